@@ -19,11 +19,16 @@ from ._exceptions import InvalidRequest
 
 __all__ = ["hints_of", "known_hints_of", "rebuilt"]
 
+_ANYTHING = (Any, Parameter.empty, object, None)
+
 
 def rebuilt(value: Any, wanted: Any) -> Any:
     """Build a value again for an annotation, which may say less than the value."""
-    if type(value) is wanted or wanted in (Any, Parameter.empty, object, None):
+    if type(value) is wanted or wanted in _ANYTHING:
         return value
+    if type(wanted) is types.GenericAlias and value is not None:
+        # Such as `list[int]`; asking `typing` takes longer than the rest.
+        return _collection(value, wanted.__origin__, wanted.__args__)
     if isinstance(wanted, (str, typing.TypeVar)):
         return value
     origin, args = get_origin(wanted), get_args(wanted)

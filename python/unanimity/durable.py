@@ -32,7 +32,7 @@ from uuid import UUID
 from ._exceptions import ConfigError, InvalidUse
 from ._observe.log import logger as named_logger
 from ._workflows.definitions import (
-    MAX_RETRIES,
+    CallKind,
     StepFunction,
     StepOptions,
     WorkflowFunction,
@@ -41,7 +41,7 @@ from ._workflows.definitions import (
 from ._workflows.errors import StepFailed, WorkflowCancelled
 from ._workflows.handle import WorkflowRun
 from ._workflows.run import current_run, run_here
-from ._workflows.store import CURRENT_KEY
+from ._workflows.store import CURRENT_KEY, run_of_key
 from ._workflows.transactions import TransactionBlock
 from ._workflows.turns import BLOCKS, awaited
 
@@ -128,7 +128,7 @@ def step(
     compensation: Callable[..., Any] | None = None,
     pivot: bool = False,
     read_only: bool = False,
-    max_retries: int = MAX_RETRIES,
+    max_retries: int | None = None,
     timeout_seconds: float | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
@@ -140,7 +140,7 @@ def step(
     compensation: Callable[..., Any] | None = None,
     pivot: bool = False,
     read_only: bool = False,
-    max_retries: int = MAX_RETRIES,
+    max_retries: int | None = None,
     timeout_seconds: float | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
@@ -149,7 +149,8 @@ def step(
 
     Its result is recorded, and it is not called again afterwards. If it raises, it is called again,
     `max_retries` times at most, and then the workflow gets the error; at once if that is one of
-    `permanent`. A killed process may have done it already, so a payment needs `idempotency_key()`.
+    `permanent`. Without `max_retries` there are three, and a server that cannot be reached is
+    waited for. A killed process may have done it already, so a payment needs `idempotency_key()`.
 
     `compensation` undoes it if the workflow fails: it gets those arguments of the step that it has
     parameters for, and `result`, which is None if nobody knows whether the step was done. After a
@@ -175,7 +176,7 @@ def step(
         give back the lamp
         no courier
     """
-    if not isinstance(max_retries, int) or isinstance(max_retries, bool) or max_retries < 0:
+    if max_retries is not None and (type(max_retries) is not int or max_retries < 0):
         raise ConfigError(f"max_retries is {max_retries!r}; give a whole number from 0")
     kinds = permanent if isinstance(permanent, tuple) else (permanent,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
@@ -192,11 +193,20 @@ def step(
     return make if function is None else make(function)
 
 
-def transaction() -> TransactionBlock:
+def transaction(
+    *,
+    compensation: Callable[..., Any] | None = None,
+    pivot: bool = False,
+    name: str | None = None,
+) -> TransactionBlock:
     """Change several stores as one step, which is done exactly once.
 
     As a decorator, `@durable.transaction()`, it makes a step of a function that gets the
     transaction first, and may also read, lock and enlist a connection.
+
+    If the workflow fails, another transaction undoes it, also exactly once: the operations that a
+    block adds to `tx.compensation`, or the `compensation` of a function, which gets the transaction
+    first, and the rest as that of a `step`. `pivot` and `name` are as for a step.
 
     Examples:
         >>> from unanimity import durable
@@ -205,13 +215,14 @@ def transaction() -> TransactionBlock:
         ...     async with durable.transaction() as tx:
         ...         tx.on("stock").put("lamp", pieces)
         ...         tx.on("search").put("lamp", "a lamp")
+        ...         tx.compensation.on("search").delete("lamp")
         >>> service = memory_service(["stock", "search"], workflows=[receive_lamps])
         >>> run = await service.start_workflow(receive_lamps, 5)
         >>> await run.result()
         >>> await service.stores["stock"].get("lamp")
         5
     """
-    return TransactionBlock()
+    return TransactionBlock(StepOptions(compensation, pivot, kind=CallKind.TRANSACTION), name)
 
 
 class saga:  # noqa: N801
@@ -337,7 +348,7 @@ def random() -> _random.Random:
 
 
 def run_id() -> str:
-    """Return the id of the run, such as "order-7".
+    """Return the id of the run, such as "order-7"; also in its steps.
 
     Examples:
         >>> from unanimity import durable
@@ -349,7 +360,8 @@ def run_id() -> str:
         >>> await run.result()
         'order-7'
     """
-    return current_run("durable.run_id()").id
+    key = CURRENT_KEY.get()
+    return current_run("durable.run_id()").id if key is None else run_of_key(key)
 
 
 def uuid4() -> UUID:

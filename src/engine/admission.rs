@@ -207,6 +207,12 @@ impl State {
             let message = conflict_message(&request.id, entry.machine.outcome().state);
             return refuse(request, waiter, "request.conflict", message);
         }
+        let is_recorded = entry.is_begun && entry.pending_record.is_none_or(|it| !it.is_begin);
+        if is_recorded && request.is_workflow_run() {
+            // As in `answer_stored`.
+            let outcome = entry.machine.outcome();
+            return entry.answer(core, vec![waiter], &outcome);
+        }
         if entry.machine.awaits_answer() {
             return entry.waiters.push(waiter);
         }

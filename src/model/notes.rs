@@ -31,6 +31,10 @@ pub const WORKFLOW_KEY: &str = "unanimity.workflow";
 /// The key of `metadata` with the id of the run that has called this step.
 pub const RUN_KEY: &str = "unanimity.run";
 
+/// The participant by which a transaction starts runs and sends messages. It stages nothing: its
+/// commit reads the operations from the journal.
+pub const WORKFLOWS_STORE: &str = "workflows";
+
 /// Whether a key of `metadata` does not count when two requests are compared: trace context, and
 /// keys that the package adds.
 pub(super) fn is_added_key(key: &str) -> bool {

@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, IdError, StoreName};
+use super::notes::WORKFLOWS_STORE;
 use super::value::{Entry, Value};
 
 /// The keys that the engine needs after a crash: they are never omitted.
@@ -82,8 +83,11 @@ impl Operation {
     }
 
     /// A copy with digests in place of values that have more than `most` bytes, except for the keys
-    /// that the engine needs after a crash.
+    /// that the engine needs after a crash, and for what only the journal keeps.
     pub fn omitting(&self, most: usize) -> Self {
+        if self.store.as_str() == WORKFLOWS_STORE && self.body.get("run").is_some() {
+            return self.clone();
+        }
         let Value::Map(entries) = &self.body else { return self.clone() };
         let omitting = |(key, value): &Entry| {
             let is_read = NEVER_OMITTED.contains(&key.as_str());

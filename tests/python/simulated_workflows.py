@@ -36,6 +36,7 @@ class World:
         self.chance = random.Random(seed)
         self.journal: dict[str, Any] = {}
         self.done: Counter[str] = Counter()
+        self.begun: set[tuple[str, bool]] = set()
         self.holds: set[str] = set()
         self.seconds = 1_000_000.0
 
@@ -48,7 +49,7 @@ class SimulatedWorkflows:
         self.service = SimpleNamespace(
             stores={},
             describe=self.describe,
-            _describe_all=one_by_one(self.describe),
+            _describe_calls=one_by_one(self.describe),
             abort_coordination=self.abort,
         )
         self.drivers: dict[str, Driver] = {}
@@ -93,6 +94,12 @@ class SimulatedWorkflows:
         child = child_id(RUN, number)
         assert child not in self.world.journal, f"{child} was begun before"
         metadata = driver.note_for(call, undoes=more.pop("undoes", False))
+        note = metadata[NOTE_KEY]
+        if call is not None:
+            # A kill may repeat a step within its record, but it never gets a second one.
+            what = note["place"], "undoes" in note
+            assert what not in self.world.begun, f"{what} was begun before"
+            self.world.begun.add(what)
         now = datetime.now(timezone.utc)
         record = SimpleNamespace(
             coordination_id=child,
@@ -102,6 +109,7 @@ class SimulatedWorkflows:
             steps=[SimpleNamespace(result=None)],
             state=TransactionState.PREPARING,
             outcome=None,
+            decision=None,
             completed_at=None,
             error_message=None,
             created_at=now,
@@ -120,21 +128,23 @@ class SimulatedWorkflows:
 
     def start_step(self, driver: Driver, call: Call, number: int) -> None:
         record = self._begin(driver, call, number)
-        self._attempt(driver, record)
+        self._attempt(driver, record, number)
 
-    def _attempt(self, driver: Driver | None, record: Any) -> None:
+    def _attempt(self, driver: Driver | None, record: Any, number: int = 0) -> None:
         """Do a step, and record that later: a kill in between repeats it."""
 
         def run() -> None:
             if record.completed_at is not None:
                 return
+            if driver is not None:
+                driver.noted(number, record.metadata[NOTE_KEY])
             result = record.call.work.do(self.world, record.call.arguments)
 
             def over() -> None:
                 if record.completed_at is None:
                     self._end(record, result)
                     if driver is not None:
-                        driver.answered(record.call, result, record.metadata[NOTE_KEY])
+                        driver.answered(record.call, result)
 
             self.soon(over)
 
@@ -146,10 +156,11 @@ class SimulatedWorkflows:
     async def note(self, driver: Driver, number: int) -> None:
         record = self._begin(driver, None, number)
         self._end(record, {"value": None})
-        driver.noted(record.metadata[NOTE_KEY])
+        driver.noted(number, record.metadata[NOTE_KEY])
 
     async def undo_step(self, driver: Driver, call: Call, number: int) -> None:
         record = self._begin(driver, call, number, undoes=True)
+        driver.noted(number, record.metadata[NOTE_KEY])
         self._undo(record)
         await self.end_of(record.coordination_id)
 
@@ -198,7 +209,10 @@ async def run_with_kills(
         process = SimulatedWorkflows(world)
         driver = Driver(process, deployed, RUN, copy_context())  # type: ignore[arg-type]
         process.recover()
-        await driver.start({}, 0, is_new=not world.journal)
+        if world.journal:
+            await driver.resume({}, 0)
+        else:
+            driver.start({}, 0)
         try:
             result = await process.live(
                 driver, world.chance.randrange(60) if life < kills else 5000

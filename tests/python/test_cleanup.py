@@ -50,7 +50,6 @@ _SHARED_WAITS = {
     "_coordination/service.py",
     "_runtime/one_at_a_time.py",
     "_stores/http_app.py",
-    "_workflows/runtime.py",
 }
 
 

@@ -475,7 +475,8 @@ const CAUSES_MAX: usize = 8;
 /// answer of HTTP that says so; or an error of a database's driver for which no server has a code.
 /// Clients have errors of their own, which are mostly some `OSError` or `OperationalError` with the
 /// original as their context.
-fn is_cut_off(error: &Bound<'_, PyAny>) -> bool {
+#[pyfunction]
+pub(crate) fn is_cut_off(error: &Bound<'_, PyAny>) -> bool {
     let py = error.py();
     let mut error = error.clone();
     for _ in 0..CAUSES_MAX {

@@ -542,14 +542,13 @@ impl Coordinator {
         Ok(())
     }
 
-    /// As `describe`, for a list of ids: a list.
-    fn describe_all(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
+    /// What a replay needs of these calls of a workflow's run: a list; see [`records::call`].
+    fn describe_calls(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
         let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
         let reply = answer_to(&self.bridge, future, |py, found: Vec<Option<Found>>| {
             let rows = PyList::empty(py);
             for one in &found {
-                let row =
-                    one.as_ref().map(|found| records::stored(py, &found.stored)).transpose()?;
+                let row = one.as_ref().map(|found| records::call(py, &found.stored)).transpose()?;
                 rows.append(row)?;
             }
             Ok(rows.into_any().unbind())

@@ -60,6 +60,7 @@ fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     unanimity::db::sqlite::initialize();
     module.add_function(wrap_pyfunction!(version, module)?)?;
     module.add_function(wrap_pyfunction!(explain::check_request, module)?)?;
+    module.add_function(wrap_pyfunction!(call::is_cut_off, module)?)?;
     module.add_class::<bridge::Bridge>()?;
     module.add_class::<coordinator::Coordinator>()?;
     module.add_class::<call::EarlierResults>()?;

@@ -511,7 +511,7 @@ class CoordinationService(
         self, call: Callable[[_engine.Coordinator, asyncio.Future[_Answer]], None]
     ) -> _Answer:
         """Call a method of the coordinator that completes a future, and wait for the answer."""
-        coordinator = await self._ready()
+        coordinator = self._coordinator_if_ready() or await self._ready()
         future: asyncio.Future[_Answer] = asyncio.get_running_loop().create_future()
         call(coordinator, future)
         return await future
@@ -964,14 +964,11 @@ class CoordinationService(
         )
         return None if row is None else CoordinationRecord.from_engine(row)
 
-    async def _describe_all(self, coordination_ids: list[str]) -> list[CoordinationRecord | None]:
-        """As `describe` for each of them, in one call of the engine."""
-        from .._history.records import CoordinationRecord
-
-        rows: list[dict[str, Any] | None] = await self._call_coordinator(
-            lambda coordinator, future: coordinator.describe_all(coordination_ids, future)
+    async def _describe_calls(self, coordination_ids: list[str]) -> list[Any]:
+        """Read what a replay needs of these calls of a run, in one call of the engine."""
+        return await self._call_coordinator(
+            lambda coordinator, future: coordinator.describe_calls(coordination_ids, future)
         )
-        return [None if row is None else CoordinationRecord.from_engine(row) for row in rows]
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not started" if self._started is None else "started"

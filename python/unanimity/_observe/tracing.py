@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from opentelemetry import trace as otel
-from opentelemetry.context import Context, attach
+from opentelemetry.context import Context, attach, get_current
 from opentelemetry.trace import Link, Span, SpanKind, set_span_in_context
 
 from .. import _engine
@@ -97,6 +97,11 @@ class Tracing:
             if headers and trace is not None and not trace.has_begun:
                 self._give_up(request.coordination_id)
             raise
+
+    @staticmethod
+    def carry_into(context: contextvars.Context) -> None:
+        """Make the current span the current one of another context too."""
+        context.run(attach, get_current())
 
     def _begin(
         self,

@@ -40,6 +40,8 @@ _Answer = TypeVar("_Answer")
 
 _IDLE_RUNNERS_MAX = 16
 _SYNC_THREADS_MAX = 16
+# A call with so much time, such as the run of a workflow, needs no timer.
+_NEVER_SECONDS = 100 * 365 * 86_400
 
 # The loop itself holds its runners, through its watch on the descriptor, and drops them when it is
 # closed; a strong reference here would keep every loop for ever.
@@ -366,7 +368,9 @@ class _CallTimeout:
     ) -> None:
         self._task = task
         context, self._called_in = contexts
-        self._timer = loop.call_later(timeout, self._expire, context=context)
+        self._timer = None
+        if timeout < _NEVER_SECONDS:
+            self._timer = loop.call_later(timeout, self._expire, context=context)
         self.expired = self._has_cancelled = False
 
     def _expire(self) -> None:
@@ -377,7 +381,8 @@ class _CallTimeout:
 
     def lift(self) -> None:
         """End the timeout, so that it does not cancel the runner's next call."""
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         if self._has_cancelled and hasattr(self._task, "uncancel"):
             self._task.uncancel()
 

@@ -13,7 +13,8 @@ from .loop import NeverRests
 from .records import (
     WORKFLOW_KEY,
     Describe,
-    DescribeAll,
+    DescribeCalls,
+    child_id,
     one_by_one,
     read_history,
     read_message,
@@ -85,15 +86,16 @@ async def read_recording(
     describe: Describe,
     run_id: str,
     arguments: dict[str, Any],
-    describe_all: DescribeAll | None = None,
+    describe_calls: DescribeCalls | None = None,
 ) -> Recording:
     """Read everything that a run has recorded."""
-    history = await read_history(describe_all or one_by_one(describe), run_id)
+    history = await read_history(describe_calls or one_by_one(describe), run_id)
     recording = Recording(arguments, history)
     while (found := await read_message(describe, run_id, len(recording.messages))) is not None:
         recording.messages[str(found[0].number)] = found
-    told = {it.what for it in recording.history.told if it.kind == "result" and not it.error}
-    for started in recording.history.started:
-        if started.place in told and not started.is_undo:
-            recording.results[started.place] = await result_in(describe, started.record)
+    unknown = [it for it in history.started if it.result is None and not it.is_undo]
+    told = {it[1] for it in history.told if it[0] == "result" and len(it) == 3} if unknown else ()
+    for started in unknown:
+        if started.place in told and (record := await describe(child_id(run_id, started.number))):
+            started.result = await result_in(describe, record)
     return recording

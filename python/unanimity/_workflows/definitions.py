@@ -11,15 +11,18 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial, update_wrapper
-from typing import Any, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar, cast
 
 from .._exceptions import ConfigError, InvalidUse
 from .._runtime.bridge import in_step_thread
 from .._stores import is_async
 from .._values import module_of
-from .run import Run, run_here
+from .run import CallWork, Run, run_here
 from .turns import awaited, is_plain
 from .values import Shape
+
+if TYPE_CHECKING:
+    from .transactions import TransactionFunction
 
 __all__ = [
     "CallKind",
@@ -28,12 +31,15 @@ __all__ = [
     "WorkflowFunction",
     "called_by",
     "checked_name",
+    "compensation_arguments",
     "known_step",
+    "register",
 ]
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 
+# As many as the engine gives a step that names no number.
 MAX_RETRIES = 3
 _NAME_MAX = 64
 
@@ -54,17 +60,24 @@ class StepOptions:
     compensation: Callable[..., Any] | None = None
     is_pivot: bool = False
     is_read_only: bool = False
-    max_retries: int = MAX_RETRIES
+    max_retries: int | None = None
+    """None: `MAX_RETRIES`, of which an outage uses up none."""
     timeout_seconds: float | None = None
     permanent: tuple[type[BaseException], ...] = ()
     kind: CallKind = field(default=CallKind.STEP, kw_only=True)
 
+    @property
+    def is_transaction(self) -> bool:
+        """Whether it changes all of its stores or none, so that an error leaves nothing to undo."""
+        return self.kind is CallKind.TRANSACTION
 
+
+Registered: TypeAlias = "StepFunction[Any, Any] | TransactionFunction[Any, Any]"
 # By name, and then by module: two modules may have a step of the same name.
-_STEPS: dict[str, dict[str, StepFunction[Any, Any]]] = {}
+_STEPS: dict[str, dict[str, Registered]] = {}
 
 
-def known_step(name: str, module: str, workflow: str) -> StepFunction[Any, Any] | None:
+def known_step(name: str, module: str, workflow: str) -> Registered | None:
     """The step with this name: that of the module, that beside the workflow, or the only one.
 
     `python app/shop.py` and `import app.shop` give a module two names.
@@ -79,7 +92,8 @@ def known_step(name: str, module: str, workflow: str) -> StepFunction[Any, Any] 
     return one[0] if len(one) == 1 else None
 
 
-def _register(step: StepFunction[Any, Any]) -> None:
+def register(step: Registered) -> None:
+    """Let every process find a step by its name, without the function of its workflow."""
     function = step.function
     known = _STEPS.setdefault(step.name, {})
     before = known.get(step.module)
@@ -127,7 +141,7 @@ class StepFunction(Generic[_Parameters, _Result]):
         self.is_async = is_async(function)
         self.is_called_plainly = False
         """Whether a call outside of a workflow calls the function as it is."""
-        _register(self)
+        register(self)
         update_wrapper(self, function)
 
     def __call__(
@@ -139,16 +153,14 @@ class StepFunction(Generic[_Parameters, _Result]):
             if self.is_called_plainly:
                 return self.function(*args, **kwargs)  # type: ignore[return-value]
             return self.run(*args, **kwargs)
-        self._check_name()
+        if _STEPS[self.name][self.module] is not self:
+            self._check_name()
         arguments = self.shape.bind(args, kwargs, f"the call of {self.name}()")
-        begin = partial(run.call, self.name, arguments, self.options, self)
-        return cast("Coroutine[Any, Any, _Result]", called_by(run, self.name, begin))
+        return called_by(run, self.name, arguments, self.options, self)
 
     def _check_name(self) -> None:
         """Refuse a step whose name finds another one, which a restart would call instead."""
         found = _STEPS[self.name][self.module]
-        if found is self:
-            return
         own, other = (getattr(one.function, "__code__", None) for one in (self, found))
         if own is None or own != other or getattr(self.function, "__closure__", None):
             raise ConfigError(
@@ -183,27 +195,15 @@ class StepFunction(Generic[_Parameters, _Result]):
         """Build a recorded result again."""
         return self.shape.result(recorded)
 
-    @property
-    def undo(self) -> Callable[[dict[str, Any], Any], Awaitable[None]] | None:
-        """Calls the compensation with recorded arguments; None if there is none."""
+    async def undo(self, arguments: dict[str, Any], result: Any) -> None:
+        """Call the compensation with recorded arguments."""
         compensation = self.options.compensation
-        if compensation is None:
-            return None
-        shape = Shape(compensation)
-
-        async def undo(arguments: dict[str, Any], result: Any) -> None:
-            args, kwargs = self.shape.arguments(arguments)
-            built = dict(inspect.signature(self.function).bind(*args, **kwargs).arguments)
-            known = shape.names
-            given = {name: value for name, value in built.items() if name in known}
-            if "result" in known:
-                given["result"] = None if result is None else self.shape.result(result)
-            if is_async(compensation):
-                await compensation(**given)
-            else:
-                await in_step_thread(lambda: compensation(**given))
-
-        return undo
+        assert compensation is not None, "only a step with a compensation is undone"
+        given = compensation_arguments(Shape(compensation), self.shape, arguments, result)
+        if is_async(compensation):
+            await compensation(**given)
+        else:
+            await in_step_thread(partial(compensation, **given))
 
     def __repr__(self) -> str:
         return f"<step {self.name}>"
@@ -230,8 +230,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         run = run_here()
         if run is not None:
             arguments = self.shape.bind(args, kwargs, f"the call of {self.name}()")
-            begin = partial(run.call, self.name, arguments, _PART, self)
-            return cast("Coroutine[Any, Any, _Result]", called_by(run, self.name, begin))
+            return called_by(run, self.name, arguments, _PART, self)
         # Called like this, it would not survive a restart.
         raise InvalidUse(
             f"{self.name}() is a workflow, which a service runs: "
@@ -254,9 +253,24 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
 _PART = StepOptions(kind=CallKind.RUN)
 
 
-def called_by(run: Run, name: str, begin: Callable[[], Awaitable[Any]]) -> Any:
+def called_by(
+    run: Run, name: str, arguments: Any, options: StepOptions, work: CallWork
+) -> Coroutine[Any, Any, Any]:
     """Return what a call in a workflow returns: a coroutine, or the result in a plain function."""
-    return awaited(begin) if is_plain() else run.later(name, begin)
+    if is_plain():
+        return awaited(partial(run.call, name, arguments, options, work))  # type: ignore[no-any-return]
+    return run.later(name, arguments, options, work)
+
+
+def compensation_arguments(
+    compensation: Shape, step: Shape, arguments: dict[str, Any], result: Any
+) -> dict[str, Any]:
+    """Those recorded arguments of a step, and its result, that its compensation asks for."""
+    wanted = compensation.names
+    given = {name: value for name, value in step.by_name(arguments).items() if name in wanted}
+    if "result" in wanted:
+        given["result"] = None if result is None else step.result(result)
+    return given
 
 
 def checked_name(function: Any, name: str | None) -> str:
@@ -268,10 +282,15 @@ def checked_name(function: Any, name: str | None) -> str:
     return chosen
 
 
-def check_compensation(function: Callable[..., Any], step: Callable[..., Any]) -> None:
-    """Refuse a compensation with parameters that nobody can give it."""
-    known = {*inspect.signature(step).parameters, "result"}
-    for name, parameter in inspect.signature(function).parameters.items():
+def check_compensation(
+    function: Callable[..., Any], step: Callable[..., Any], *, skips_first: bool = False
+) -> None:
+    """Refuse a compensation with parameters that nobody can give it.
+
+    With `skips_first`, both functions get a transaction first.
+    """
+    known = {*list(inspect.signature(step).parameters)[skips_first:], "result"}
+    for name, parameter in list(inspect.signature(function).parameters.items())[skips_first:]:
         is_free = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
         if name not in known and not is_free and parameter.default is parameter.empty:
             raise ConfigError(

@@ -3,7 +3,8 @@
 Everything happens in callbacks of the service's event loop, one turn after the other, because the
 function must not be continued from inside of a task. Invariants: nothing new starts before every
 recorded call was made again, and before what was cut off or has failed is undone; what the function
-was told is recorded with the next thing that it starts.
+was told is recorded with the next thing that it starts; no number is more than `WINDOW` above one
+that is recorded for certain.
 """
 
 from __future__ import annotations
@@ -12,33 +13,45 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import ServiceClosed, UnanimityError
 from .._observe.log import logger
 from .._types import CoordinationResult, Outcome
+from .causes import JOURNAL_OUTAGES, MISTAKES, is_journal_outage, is_mistake
 from .check import read_recording
 from .definitions import CallKind, known_step
 from .loop import NeverRests
-from .records import NOTE_KEY, RUN_KEY, Started, child_id, read_history, read_message
-from .replay import Misfit, Overtaken, Recording, outcome_of, replay
+from .records import (
+    NOTE_KEY,
+    RUN_KEY,
+    WINDOW,
+    History,
+    Started,
+    child_id,
+    read_history,
+    read_message,
+)
+from .replay import Misfit, Overtaken, Recording, has_raised, outcome_of, replay
 from .run import Call, Message, Run, Told
-from .store import MISTAKES, is_mistake
+from .transactions import recorded_block
 from .values import plain, record_of_error
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["Asleep", "Driver", "Ended"]
+__all__ = ["LOOK_SECONDS", "Asleep", "Driver", "Ended", "Interrupted"]
 
 _logger = logger("unanimity.workflows")
 
 # How long a turn may keep the event loop from its other work.
 _TURN_SECONDS = 0.01
 # A message from another process is looked for after so many seconds, then less and less often.
-_LOOK_SECONDS = (0.25, 5.0)
+LOOK_SECONDS = (0.25, 5.0)
+# Each call repeats what the function was told until one is recorded for certain; so much at most.
 _TOLD_MAX = 100
 # After so many seconds, what a function was told is recorded: its timers outlive the process.
 _NOTE_SECONDS = 1.0
@@ -49,6 +62,8 @@ _REST_SECONDS_PER_CALL = 0.01
 # How long it stays if somebody needs it.
 _STAY_SECONDS = 60.0
 _END = object()
+_PAUSED = "store.paused"
+_GIVEN_UP = "does not wait for it"
 _NEVER_RESTS = "the function goes round in a circle: it waits for no step, timer or message"
 
 
@@ -59,6 +74,10 @@ class Ended(Exception):
         """Keep the error as it is recorded."""
         super().__init__(record["text"] or record["type"])
         self.record = record
+
+
+class Interrupted(Exception):
+    """The journal is away, or an operator has paused the workflow. The run is replayed later."""
 
 
 class Asleep(Exception):
@@ -110,58 +129,66 @@ class Driver:
         self._told_from = 0
         self._is_noting = False
         self._next_number = 0
-        self._numbers: dict[str, int] = {}
+        # The highest number that is recorded for certain.
+        self._recorded = -1
         self._transactions: dict[str, asyncio.Task[None]] = {}
         self._undone: dict[str, Started] = {}
         self.next_message = 0
-        self._is_looking = self._has_news = False
+        self._is_looking = self._has_news = self._is_time_untold = False
         self._look: asyncio.TimerHandle | None = None
-        self._look_pause = _LOOK_SECONDS[0]
+        self._look_pause = LOOK_SECONDS[0]
 
     # ---- begin -------------------------------------------------------------------------------
 
-    async def start(self, arguments: dict[str, Any], began_at: int, *, is_new: bool) -> None:
+    def start(self, arguments: dict[str, Any], began_at: int) -> None:
+        """Call the function of a new run. Messages of other processes need `look_later`."""
+        self._replaying = _first_call(self._new_run(began_at), arguments)
+        self._schedule()
+
+    async def resume(self, arguments: dict[str, Any], began_at: int) -> None:
         """Read what is recorded, and go on from there."""
-        recording = Recording(arguments)
-        if not is_new:
-            service = self._service
-            recording = await read_recording(
-                service.describe, self.run_id, arguments, service._describe_all
-            )
-            self.next_message = len(recording.messages)
+        describe, describe_calls = self._service.describe, self._service._describe_calls
+        recording = await read_recording(describe, self.run_id, arguments, describe_calls)
+        self.next_message = len(recording.messages)
+        self._go_behind(recording.history)
+        self._replaying = self._replay(self._new_run(began_at), recording)
+        self._schedule()
+        self.look_later()
+
+    def _new_run(self, began_at: int) -> Run:
         run = self.run = Run(self.workflow, self.run_id, began_at, self._service.stores)
-        run.on_thread = lambda: self._loop.call_soon_threadsafe(self._schedule)
-        history = recording.history
+        run.on_thread = self._schedule_from_thread
+        return run
+
+    def _go_behind(self, history: History) -> None:
+        """Record behind what is recorded."""
         self._next_number = history.next_number
+        self._recorded = history.next_number - 1
         self._told_from = len(history.told)
         self._undone = {started.place: started for started in history.started if started.is_undo}
-        self._replaying = self._replay(run, recording)
-        self._schedule()
-        self._look_later()
 
     def _replay(self, run: Run, recording: Recording) -> Iterator[None]:
         """Repeat what is recorded, and wait for what was not over."""
         yield from replay(run, recording)
-        for started in recording.history.started:
-            if started.is_undo:
-                continue
-            self._numbers[started.place] = started.number
-            call = run.calls[started.place]
-            if not call.is_over:
-                waiting = self._spawn(self._await_call(call, started.number))
-                if call.options.kind is CallKind.TRANSACTION:
+        for call in run.calls.values():
+            # What the function has given up is not tried again.
+            if call.number is not None and not call.future.done():
+                waiting = self._spawn(self._await_call(call, call.number))
+                if call.options.is_transaction:
                     self._transactions[call.place] = waiting
-        told = {told.what for told in recording.history.told if told.kind == "message"}
+        told = {told[1] for told in recording.history.told if told[0] == "message"}
         for message, at in recording.messages.values():
             if str(message.number) not in told:
                 self._hand_over(message, at)
-        run.forget_calls()
 
     async def _await_call(self, call: Call, number: int) -> None:
         """Wait for something that was started before, maybe by another process."""
-        if call.options.kind is CallKind.TRANSACTION:
-            return await self._workflows.transact(self, call, number, is_new=False)
-        self.answered(call, await self._workflows.end_of(child_id(self.run_id, number)), None)
+        if call.options.is_transaction:
+            return await self._transact(call, number, is_new=False)
+        self.answered(call, await self._workflows.end_of(child_id(self.run_id, number)))
+
+    async def _transact(self, call: Call, number: int, *, is_new: bool) -> None:
+        self.answered(call, await self._workflows.transact(self, call, number, is_new=is_new))
 
     # ---- what the function is told -------------------------------------------------------------
 
@@ -172,52 +199,56 @@ class Driver:
         elif not call.is_over:
             self._spawn(self._await_call(call, number))
 
-    def answered(self, call: Call, recorded: dict[str, Any], note: dict[str, Any] | None) -> None:
-        """Tell the function how a call has ended, unless it knows; its `note` is on disk."""
-        if note is not None:
-            self.noted(note)
+    def answered(self, call: Call, recorded: dict[str, Any]) -> None:
+        """Tell the function how a call has ended, unless it knows."""
         self._transactions.pop(call.place, None)
+        self._tell(partial(self._tell_result, call, recorded))
 
-        def tell(run: Run) -> None:
-            if call.is_over or call.future.done():
-                return
-            result, error = outcome_of(call, recorded)
-            # The journal has the errors of steps, but not those of transactions.
-            is_noted = call.options.kind is CallKind.TRANSACTION and error is not None
-            at = self._now()
-            told = Told("result", call.place, at, recorded["error"] if is_noted else None)
-            self._told.append(told)
-            run.tell_result(call, at, result, error)
-
-        self._tell(tell)
-
-    def step_answered(
-        self, call: Call, recorded: dict[str, Any], note: dict[str, Any] | None
-    ) -> None:
+    def step_answered(self, call: Call, recorded: dict[str, Any]) -> None:
         """As `answered`, in a callback of the loop: the function goes on at once."""
-        self._is_scheduled = True
-        self.answered(call, recorded, note)
+        self._inbox.append(partial(self._tell_result, call, recorded))
         self._turn()
 
-    def _hand_over(self, message: Message, at: int) -> None:
-        def tell(run: Run) -> None:
-            now = max(at, self._now())
-            self._told.append(Told("message", str(message.number), now))
-            run.tell_message(message, now)
+    def _tell_result(self, call: Call, recorded: dict[str, Any], run: Run) -> None:
+        if call.is_over or call.future.done():
+            return
+        result, error = outcome_of(call, recorded)
+        at = self._now()
+        told: Told = ["result", call.place, at]
+        if error is not None and call.options.is_transaction:
+            # The journal has the errors of steps, but not those of transactions.
+            told.append(recorded["error"])
+        self._told.append(told)
+        run.tell_result(call, at, result, error)
 
-        self._tell(tell)
+    def _hand_over(self, message: Message, sent_at: int) -> None:
+        self._tell(partial(self._tell_message, message, sent_at))
+
+    def _tell_message(self, message: Message, sent_at: int, run: Run) -> None:
+        if _is_due(run, sent_at):
+            # It came too late for that timer, although no process has noticed the time.
+            self._inbox.appendleft(partial(self._tell_message, message, sent_at))
+            return self._tell_time(run, sent_at)
+        # A timer that has become due since then is still told, behind the message.
+        at = max(sent_at, self._now())
+        self._told.append(["message", str(message.number), at])
+        run.tell_message(message, at)
 
     def time_came(self) -> None:
         """Let the function go on if a timer is due."""
-
-        def tell(run: Run) -> None:
-            due, at = run.next_timer(), self._now()
-            if due is not None and due <= at / 1e6 + 1e-6:
-                self._told.append(Told("time", "", at))
-                run.tell_time(at)
-
         self._timer = self._due = None
-        self._tell(tell)
+        if self.run is not None and self.run.waits_for:
+            # Another process may have sent a message in time.
+            self._is_time_untold = True
+            self.look()
+        else:
+            self._tell(self._tell_time)
+
+    def _tell_time(self, run: Run, at: int | None = None) -> None:
+        at = self._now() if at is None else at
+        if _is_due(run, at):
+            self._told.append(["time", "", at])
+            run.tell_time(at)
 
     def is_past_pivot(self) -> bool:
         """Whether nothing may be undone any more."""
@@ -245,6 +276,9 @@ class Driver:
             self._is_scheduled = True
             self._loop.call_soon(self._turn, context=self.context)
 
+    def _schedule_from_thread(self) -> None:
+        self._loop.call_soon_threadsafe(self._schedule)
+
     def _turn(self) -> None:
         """Tell the function what has happened, and do what it wants then."""
         self._is_scheduled = False
@@ -252,11 +286,11 @@ class Driver:
             self._rest.cancel()
             self._rest = None
         run = self.run
-        if run is None or self.finished.done():
+        if run is None or run.is_leaving or self.finished.done():
             return
         until = monotonic() + _TURN_SECONDS
         try:
-            while run.work(until - monotonic()):
+            while run.work(until):
                 if self._replaying is not None:
                     if next(self._replaying, _END) is _END:
                         self._replaying = None
@@ -280,37 +314,57 @@ class Driver:
     def _go_on(self, run: Run) -> None:
         if run.trouble is not None:
             raise Misfit(run.trouble)
-        if self._is_settling:
+        task = run.task
+        if self._is_settling or self._next_number - self._recorded > WINDOW:
             return
-        assert run.task is not None, "it has begun"
-        if run.task.done() and run.end_rest():
+        assert task is not None, "it has begun"
+        if task.done() and run.end_rest():
             # As asyncio.run() does it.
             return self._schedule()
         if run.cut_off or run.to_undo:
             self._is_settling = True
             self._spawn(self._settle(run))
             return
-        if run.task.done():
+        if task.done():
             forgotten = run.forgotten()
-            if forgotten is not None and not _has_raised(run.task):
+            if forgotten is not None and not has_raised(task):
                 raise Misfit(f"{forgotten}() was not done, because its `await` is missing")
-            return self._finish(run, run.task)
-        # What was told is repeated with each start until one is certain, so the first goes ahead.
-        while run.new and not (self._is_noting and len(self._told) > _TOLD_MAX):
-            self._is_noting = True
-            self._begin(run.new.popleft())
+            return self._finish(run, task)
+        self._begin_calls(run.new)
         self._set_timer(run)
-        if self._told and self._due is not None and self._note is None:
-            self._note = self._loop.call_later(_NOTE_SECONDS, self._note_told)
+        if self._told and self._note is None and (self._due is not None or run.open_calls == 0):
+            self._note = self._loop.call_later(_NOTE_SECONDS, self._note_late)
         if run.open_calls == 0:
             self._rest_after(_REST_SECONDS + _REST_SECONDS_PER_CALL * self._next_number)
 
-    def _note_told(self) -> None:
-        """Record what the function was told: its timers are counted from there."""
+    def _begin_calls(self, calls: deque[Call]) -> None:
+        """Start new calls, as many as may be started before the next one is recorded."""
+        while calls:
+            call = calls[0]
+            # Unless it was started before, or the function has given it up already.
+            if call.number is None and not call.future.done():
+                if self._next_number - self._recorded >= WINDOW or len(self._told) > _TOLD_MAX:
+                    # The calls under way may be transactions that never get a record.
+                    return self._note_told()
+                self._begin(call)
+            calls.popleft()
+
+    def _note_late(self) -> None:
+        """Record what the function was told, when it waits: its timers are counted from there."""
         self._note = None
-        if self._told and not self._is_noting and not self._is_settling:
+        if self._told and not self._is_settling:
+            self._note_told()
+
+    def _note_told(self) -> None:
+        """Record what the function was told by itself, unless that is under way."""
+        if not self._is_noting and self._next_number - self._recorded <= WINDOW:
             self._is_noting = True
-            self._spawn(self._workflows.note(self, self._take_number()))
+            self._spawn(self._write_note(self._take_number()))
+
+    async def _write_note(self, number: int) -> None:
+        await self._workflows.note(self, number)
+        self._is_noting = False
+        self._schedule()
 
     def _take_number(self) -> int:
         self._next_number += 1
@@ -323,7 +377,7 @@ class Driver:
         """Take a function from the memory that waits; it is called again when it goes on."""
         self._rest = None
         run = self.run
-        if run is not None and self.is_waiting() and not (self._told and self._due is not None):
+        if run is not None and self.is_waiting() and not self._told:
             self._spawn(self._leave(run))
         else:
             # It looks for messages just now, or records what it was told.
@@ -341,7 +395,7 @@ class Driver:
 
     def _set_timer(self, run: Run) -> None:
         due = run.next_timer()
-        if due == self._due:
+        if due == self._due or self._is_time_untold:
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -354,45 +408,37 @@ class Driver:
     # ---- calls ---------------------------------------------------------------------------------
 
     def _begin(self, call: Call) -> None:
-        """Start a call, unless it was started before, or the function has given it up already."""
-        if call.is_started or call.future.done():
-            return
-        number = self._take_number()
-        call.is_started = True
-        self._numbers[call.place] = number
-        if call.options.kind is CallKind.TRANSACTION:
-            work = self._workflows.transact(self, call, number, is_new=True)
-            self._transactions[call.place] = self._spawn(work)
-        elif call.options.kind is CallKind.RUN:
+        number = call.number = self._take_number()
+        kind = call.options.kind
+        if kind is CallKind.STEP:
+            self._workflows.start_step(self, call, number)
+        elif kind is CallKind.RUN:
             self._workflows.start_part(self, call, number)
         else:
-            self._workflows.start_step(self, call, number)
+            self._transactions[call.place] = self._spawn(self._transact(call, number, is_new=True))
 
     def note_for(self, call: Call | None, *, undoes: bool = False) -> dict[str, Any]:
         """The metadata of what is started now, with what the function was told before."""
-        note: dict[str, Any] = {
-            "from": self._told_from,
-            "told": [told.as_list() for told in self._told],
-        }
+        note: dict[str, Any] = {"from": self._told_from, "told": self._told[:]}
         if call is not None:
-            note.update(place=call.place, name=call.name)
+            note["place"], note["name"] = call.place, call.name
             if undoes:
                 note["undoes"] = True
             if call.options.is_read_only:
                 note["reads"] = True
-        patches = {} if self.run is None else self.run.patches
-        if any(patches.values()):
-            note["patches"] = sorted(name for name, is_on in patches.items() if is_on)
+        if self.run is not None and self.run.patches:
+            note["patches"] = sorted(name for name, is_on in self.run.patches.items() if is_on)
         return {RUN_KEY: self.run_id, NOTE_KEY: note}
 
-    def noted(self, note: dict[str, Any]) -> None:
-        """A record with this note is certain: its part of the story need not be repeated."""
+    def noted(self, number: int, note: dict[str, Any]) -> None:
+        """The record with this note is certain: what it was told need not be repeated."""
         through = note["from"] + len(note["told"])
         if through > self._told_from:
             del self._told[: through - self._told_from]
             self._told_from = through
-        if self._is_noting:
-            self._is_noting = False
+        if number > self._recorded:
+            self._recorded = number
+        if self.run is not None and self.run.new:
             self._schedule()
 
     async def _settle(self, run: Run) -> None:
@@ -402,7 +448,11 @@ class Driver:
                 if self._told:
                     # A replay has to give it up for the same reason.
                     await self._workflows.note(self, self._take_number())
-                await self._cut(run, run.cut_off.popleft())
+                calls = [it for it in run.cut_off if it.number is not None and not it.is_over]
+                run.cut_off.clear()
+                # All at once, because each goes on working until it is ended.
+                await asyncio.gather(*(self._spawn(self._cut(run, call)) for call in calls))
+                run.to_undo.extend(call for call in calls if call.has_effect)
             else:
                 await self._undo(run.to_undo.popleft())
         self._is_settling = False
@@ -410,70 +460,71 @@ class Driver:
 
     async def _cut(self, run: Run, call: Call) -> None:
         """End a call for which the function does not wait any more."""
-        if not call.is_started or call.is_over:
-            return
+        assert call.number is not None, "it was started"
         call.is_over = True
-        child = child_id(self.run_id, self._numbers[call.place])
-        if call.options.kind is CallKind.TRANSACTION:
-            return await self._cut_transaction(call.place, child)
-        if call.options.kind is CallKind.RUN:
-            await self._workflows.cancel(child, "the workflow that called it does not wait for it")
-        elif not call.options.is_pivot:
-            await self._service.abort_coordination(child, "the workflow does not wait for it")
-        recorded = await self._workflows.end_of(child)
+        child = child_id(self.run_id, call.number)
+        if call.options.is_transaction:
+            recorded = await self._cut_transaction(call.place, child)
+        else:
+            if call.options.kind is CallKind.RUN:
+                await self._workflows.cancel(child, f"the workflow that called it {_GIVEN_UP}")
+            elif not call.options.is_pivot:
+                await self._service.abort_coordination(child, f"the workflow {_GIVEN_UP}")
+            recorded = await self._workflows.end_of(child)
         if "value" in recorded and call.options.is_pivot:
             run.trouble = (
                 f"{call.name}() is a pivot, and has succeeded after the function gave it up; "
                 "let the function wait for it"
             )
         if call.options.compensation is not None:
-            call.recorded = recorded.get("value")
-            call.has_effect = True
-            run.to_undo.append(call)
+            _take_effect(call, recorded)
 
-    async def _cut_transaction(self, place: str, child: str) -> None:
-        """End a transaction, whose function may not have come to its end."""
+    async def _cut_transaction(self, place: str, child: str) -> dict[str, Any]:
+        """End a transaction, whose function may not have come to its end; returns its result."""
         task = self._transactions.pop(place, None)
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
         state = await self._service.get_coordination_status(child)
-        if state is not None and state.outcome is Outcome.UNKNOWN:
-            await self._service.abort_coordination(
-                state.coordination_id, "the workflow does not wait for it"
-            )
-            await self._service.wait_for(child)
+        if state is None or state.outcome is Outcome.ABORTED:
+            return {}
+        reason = f"the workflow {_GIVEN_UP}"
+        is_aborted = await self._service.abort_coordination(state.coordination_id, reason)
+        return {} if is_aborted else await self._workflows.end_of(child)
 
     async def _undo(self, call: Call) -> None:
         """Call the compensation of a step, until it has succeeded."""
         if not call.has_effect:
             return
         call.has_effect = False
-        recorded = self._undone.get(call.place)
-        if recorded is None:
-            await self._workflows.undo_step(self, call, self._take_number())
+        begun = self._undone.get(call.place)
+        number = self._take_number() if begun is None else begun.number
+        if call.options.is_transaction:
+            await self._workflows.transact(self, call, number, is_new=begun is None, undoes=True)
+        elif begun is None:
+            await self._workflows.undo_step(self, call, number)
         else:
-            await self._workflows.end_of(recorded.record.coordination_id)
+            await self._workflows.end_of(child_id(self.run_id, number))
 
     async def undo_recorded(self) -> None:
         """Undo what the run has done, without its function, because an operator has ended it."""
-        history = await read_history(self._service._describe_all, self.run_id)
-        self._next_number = history.next_number
-        self._told_from = len(history.told)
-        self._undone = {started.place: started for started in history.started if started.is_undo}
+        history = await read_history(self._service._describe_calls, self.run_id)
+        self._go_behind(history)
         for started in reversed(history.started):
             if started.is_undo:
                 continue
-            child = started.record.coordination_id
-            await self._service.abort_coordination(child, "its run was ended")
-            recorded = await self._workflows.end_of(child)
-            step = known_step(started.name, started.module, self.workflow.module)
-            if step is None or step.options.compensation is None:
+            child = child_id(self.run_id, started.number)
+            if started.result is None:
+                await self._service.abort_coordination(child, "its run was ended")
+            recorded = started.result or await self._workflows.end_of(child)
+            work = recorded_block(started) or known_step(
+                started.name, started.module, self.workflow.module
+            )
+            if work is None or work.options.compensation is None:
                 continue
             future: asyncio.Future[Any] = self._loop.create_future()
-            call = Call(started.place, started.name, started.arguments, step.options, future)
-            call.work, call.has_effect = step, not recorded.get("refused", False)
-            call.recorded = recorded.get("value")
+            call = Call(started.place, started.name, started.arguments, work.options, future, work)
+            _take_effect(call, recorded)
             await self._undo(call)
 
     # ---- the end ---------------------------------------------------------------------------------
@@ -528,8 +579,18 @@ class Driver:
             if task is not _current_task():
                 task.cancel()
         run = self.run
-        if run is not None and not run.is_leaving:
+        if run is None or run.is_leaving:
+            return
+        if run.task is not None and run.task.done():
+            run.forgotten()
+            run.close()
+        else:
             self._loop.call_soon(run.leave, context=self.context)
+
+    async def stopped(self) -> None:
+        """Wait until nothing of a stopped driver can be recorded behind the next one's read."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
 
     # ---- messages --------------------------------------------------------------------------------
 
@@ -541,7 +602,7 @@ class Driver:
 
     def look(self) -> None:
         """Look for messages now."""
-        self._look_pause = _LOOK_SECONDS[0]
+        self._look_pause = LOOK_SECONDS[0]
         self._has_news = True
         self._look_again()
 
@@ -551,18 +612,26 @@ class Driver:
             while self._has_news:
                 self._has_news = False
                 while (found := await self._read_message()) is not None:
-                    self._look_pause = _LOOK_SECONDS[0]
+                    self._look_pause = LOOK_SECONDS[0]
                     self._hand_over(*found)
+            if self._is_time_untold:
+                self._is_time_untold = False
+                self._tell(self._tell_time)
+        except UnanimityError as error:
+            # The next look finds them.
+            if not is_journal_outage(error):
+                raise
         finally:
             self._is_looking = False
-            self._look_later()
+            self.look_later()
 
-    def _look_later(self) -> None:
+    def look_later(self) -> None:
+        """Look for messages of other processes after a pause, which grows while there are none."""
         if self.finished.done():
             return
         if self._look is not None:
             self._look.cancel()
-        pause, self._look_pause = self._look_pause, min(2 * self._look_pause, _LOOK_SECONDS[1])
+        pause, self._look_pause = self._look_pause, min(2 * self._look_pause, LOOK_SECONDS[1])
         self._look = self._loop.call_later(pause, self._look_again, context=self.context)
 
     def _look_again(self) -> None:
@@ -585,6 +654,8 @@ class Driver:
                 return self.stop()
             if isinstance(error, Overtaken):
                 return self._end(error)
+            if is_journal_outage(error) or getattr(error, "code", None) == _PAUSED:
+                return self._end(Interrupted(str(error)))
             if not isinstance(error, (UnanimityError, Misfit, *MISTAKES)):
                 _logger.error("the run %s cannot go on", self.run_id, exc_info=error)
             self._end(Misfit(f"it cannot go on now: {_words(error)}"))
@@ -595,14 +666,30 @@ class Driver:
         return task
 
 
-def _has_raised(task: asyncio.Task[Any]) -> bool:
-    return task.cancelled() or task.exception() is not None
+def _first_call(run: Run, arguments: dict[str, Any]) -> Iterator[None]:
+    """The replay of a run that has recorded nothing."""
+    run.begin(arguments)
+    yield
+
+
+def _is_due(run: Run, at: int) -> bool:
+    due = run.next_timer()
+    return due is not None and due <= at / 1e6 + 1e-6
+
+
+def _take_effect(call: Call, recorded: dict[str, Any]) -> None:
+    """Note what has to be undone of a call whose result the function was not told."""
+    call.recorded = recorded.get("value")
+    is_refused = call.options.is_transaction or recorded.get("refused", False)
+    call.has_effect = "value" in recorded or not is_refused
 
 
 def _refusal(result: CoordinationResult) -> Exception:
     """Why a step could not begin."""
     if result.code == "request.conflict":
         return Overtaken(result.coordination_id)
+    if result.code in JOURNAL_OUTAGES or result.code == _PAUSED:
+        return Interrupted(result.error_message)
     return Misfit(f"it cannot go on now: {result.error_message}")
 
 

@@ -45,7 +45,7 @@ class WorkflowRun(Generic[_Result]):
         """
         service = self._workflows.service
         ended, returned = await self._workflows.returned_by(self.id, timeout)
-        if returned and ended.outcome is Outcome.COMMITTED:
+        if returned and ended.success:
             (name,) = workflows_in(ended.participating_stores)
             return cast(_Result, self._workflows.known[name].shape.result(returned[0]))
         record = await service.describe(self.id)

@@ -122,9 +122,25 @@ async def send(
     }
     number = workflows.next_message_of(run_id)
     while not await _is_sent(workflows, run_id, number, body):
-        number += 1
+        number = await _first_free(workflows, run_id, number)
     workflows.look(run_id)
     return True
+
+
+async def _first_free(workflows: Workflows, run_id: str, taken: int) -> int:
+    """The first number behind this one that no message has. Numbers have no gaps."""
+
+    async def is_free(number: int) -> bool:
+        return await workflows.service._status_of(inbox_id(run_id, number)) is None
+
+    step = 1
+    while not await is_free(taken + step):
+        taken, step = taken + step, 2 * step
+    free = taken + step
+    while free - taken > 1:
+        middle = (taken + free) // 2
+        taken, free = (taken, middle) if await is_free(middle) else (middle, free)
+    return free
 
 
 async def _is_sent(workflows: Workflows, run_id: str, number: int, body: dict[str, Any]) -> bool:

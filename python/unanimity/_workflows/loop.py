@@ -38,11 +38,11 @@ class NeverRests(BaseException):
 class RunTask(asyncio.Task[Any]):
     """A task with a place that is the same in each replay.
 
-    asyncio and anyio keep tasks in sets, whose order follows from their hashes. So the hash is the
-    number of the task too.
+    asyncio and anyio keep tasks in sets, whose order follows from their hashes. So the hash follows
+    from the id of the run and the number of the task.
     """
 
-    number: int
+    _hash: int
     place: str
     children: int
     calls: int
@@ -51,8 +51,8 @@ class RunTask(asyncio.Task[Any]):
         """Take the next place below the task that creates it."""
         parent = loop.current_task()
         run = loop.run_of_workflow
-        run.tasks += 1
-        self.number = run.tasks
+        run.last_hash += 1
+        self._hash = run.last_hash
         if parent is None:
             run.roots += 1
             self.place = str(run.roots)
@@ -60,14 +60,11 @@ class RunTask(asyncio.Task[Any]):
             parent.children += 1
             self.place = f"{parent.place}.{parent.children}"
         self.children = self.calls = 0
-        run.live_tasks[run.tasks] = self
         super().__init__(coro, loop=loop, **options)
+        run.add_task(self)
 
     def __hash__(self) -> int:
-        return self.number
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
+        return self._hash
 
 
 if TYPE_CHECKING:
@@ -83,7 +80,7 @@ class RunLoop(_Base):  # type: ignore[misc]
     def __init__(self, run: Run) -> None:
         """Begin with nothing to do."""
         self.run_of_workflow = run
-        self._ready: deque[events.Handle] = deque()
+        self.ready: deque[events.Handle] = deque()
         self._is_running = False
         self._thread: int | None = None
         # The callbacks since it last had nothing to do.
@@ -96,7 +93,7 @@ class RunLoop(_Base):  # type: ignore[misc]
     ) -> events.Handle:
         """Call it behind all that is ready."""
         handle = events.Handle(callback, args, self, context)
-        self._ready.append(handle)
+        self.ready.append(handle)
         return handle
 
     def call_soon_threadsafe(
@@ -208,24 +205,21 @@ class RunLoop(_Base):  # type: ignore[misc]
 
     # ---- the work --------------------------------------------------------------------------------
 
-    def work(self, seconds: float) -> bool:
-        """Run what is ready, for so long; returns whether nothing is left."""
-        if not self._ready:
-            return True
-        until = monotonic() + seconds
+    def work(self, until: float) -> bool:
+        """Run what is ready, until that time of `monotonic`; returns whether nothing is left."""
         before = events._get_running_loop()
         events._set_running_loop(self)
         self._is_running = True
         self._thread = get_ident()
         try:
-            while self._ready:
+            while self.ready:
                 self._worked += 1
                 if not self._worked % _LOOKS_AT_CLOCK:
                     if self._worked > _CALLBACKS_MAX:
                         raise NeverRests
                     if monotonic() > until:
                         return False
-                handle = self._ready.popleft()
+                handle = self.ready.popleft()
                 if not handle.cancelled():
                     handle._run()
             self._worked = 0

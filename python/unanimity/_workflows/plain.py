@@ -36,7 +36,7 @@ from ..durable import (
     transaction,
     uuid4,
 )
-from .definitions import MAX_RETRIES, StepFunction, WorkflowFunction
+from .definitions import StepFunction, WorkflowFunction
 from .run import current_run
 from .turns import awaited
 
@@ -85,7 +85,7 @@ def step(
     compensation: Callable[..., Any] | None = None,
     pivot: bool = False,
     read_only: bool = False,
-    max_retries: int = MAX_RETRIES,
+    max_retries: int | None = None,
     timeout_seconds: float | None = None,
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,

@@ -3,12 +3,14 @@
 The n-th thing that a run starts has the id `RUN//n`. The first coordination with an id wins, so the
 steps of a run have one order, whoever continues it. Each says what the function had been told when
 it was started. That is all that a replay needs: nothing follows from what it was told later.
+
+Invariant: numbers can be missing, but a recorded one is at most `WINDOW` above the one before it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -25,9 +27,10 @@ __all__ = [
     "LAST",
     "NOTE_KEY",
     "RUN_KEY",
+    "WINDOW",
     "WORKFLOW_KEY",
     "Describe",
-    "DescribeAll",
+    "DescribeCalls",
     "History",
     "Started",
     "child_id",
@@ -41,17 +44,21 @@ __all__ = [
 
 Describe: TypeAlias = "Callable[[str], Awaitable[CoordinationRecord | None]]"
 """Reads the record of a coordination."""
-DescribeAll: TypeAlias = "Callable[[list[str]], Awaitable[list[CoordinationRecord | None]]]"
-"""Reads the records of several coordinations at once."""
+CallRow: TypeAlias = "tuple[dict[str, Any], str | None, Any, Any, bool]"
+"""Of a call: its metadata, module, arguments, the result of a step, and whether it committed."""
+DescribeCalls: TypeAlias = "Callable[[list[str]], Awaitable[list[CallRow | None]]]"
+"""Reads several calls at once."""
 
 # Keys of the metadata: of the run itself, and of what belongs to it.
 WORKFLOW_KEY = "unanimity.workflow"
 RUN_KEY = "unanimity.run"
 NOTE_KEY = "unanimity.told"
 
-# So many records are read at once. Of what is started side by side, one may be missing that was
-# never begun, but never so many in a row.
-WINDOW = 64
+# A transaction has no record while its function works or it waits for a lock, and none at all if
+# its function raises. A reader stops after so many missing numbers in a row.
+WINDOW = 32
+# The most calls that are read at once.
+_PORTION = 500
 LAST = "end"
 
 
@@ -70,22 +77,21 @@ def inbox_id(run_id: str, number: int) -> str:
     return f"{run_id}//inbox/{number}"
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Started:
     """A call that a run has started, or the undoing of one."""
 
     number: int
     place: str
     name: str
+    module: str
     arguments: Any
     is_undo: bool
     is_read_only: bool
-    record: CoordinationRecord
-
-    @property
-    def module(self) -> str:
-        """The module of the step's function."""
-        return str(self.record.operations[0].get("module", ""))
+    undoing: list[dict[str, Any]] | None
+    """The operations that undo a block."""
+    result: dict[str, Any] | None
+    """How it has ended. If this is None, `result_in` may know more."""
 
 
 @dataclass
@@ -98,58 +104,58 @@ class History:
     next_number: int = 0
     """The number of what is started next."""
 
-
-def one_by_one(describe: Describe) -> DescribeAll:
-    """Read several records by a call for each."""
-
-    async def describe_all(ids: list[str]) -> list[CoordinationRecord | None]:
-        return list(await asyncio.gather(*map(describe, ids)))
-
-    return describe_all
-
-
-async def read_history(describe_all: DescribeAll, run_id: str) -> History:
-    """Read what a run has started, in its order."""
-    history = History()
-    async for number, record in _children(describe_all, run_id):
-        note = record.metadata[NOTE_KEY]
-        for offset, told in enumerate(note["told"], note["from"]):
-            if offset == len(history.told):
-                history.told.append(Told.of(told))
-        history.patches.update(dict.fromkeys(note.get("patches", ()), True))
-        history.next_number = number + 1
+    def add(self, number: int, row: CallRow) -> None:
+        """Take the next record."""
+        metadata, module, arguments, result, has_committed = row
+        note = metadata[NOTE_KEY]
+        known = len(self.told) - note["from"]
+        if known >= 0:
+            self.told += note["told"][known:]
+        if "patches" in note:
+            self.patches.update(dict.fromkeys(note["patches"], True))
+        self.next_number = number + 1
         if "place" not in note:
             # It only records what the function was told.
-            continue
-        history.started.append(
-            Started(
-                number,
-                note["place"],
-                note["name"],
-                note.get("arguments", record.operations[0].get("arguments")),
-                note.get("undoes", False),
-                note.get("reads", False),
-                record,
-            )
-        )
-    return history
-
-
-async def _children(
-    describe_all: DescribeAll, run_id: str
-) -> AsyncIterator[tuple[int, CoordinationRecord]]:
-    first = 0
-    while True:
-        numbers = range(first, first + WINDOW)
-        found = await describe_all([child_id(run_id, number) for number in numbers])
-        is_any = False
-        for number, record in zip(numbers, found, strict=True):
-            if record is not None:
-                is_any = True
-                yield number, record
-        if not is_any:
             return
-        first += WINDOW
+        if "arguments" in note:
+            # The operations of a transaction are those of its stores.
+            module, arguments = note.get("module"), note["arguments"]
+            result = metadata.get(ANSWER_KEY) if has_committed else None
+        result = result if type(result) is dict else None
+        what = number, note["place"], note["name"], module or "", arguments
+        how = "undoes" in note, "reads" in note, note.get("undoing")
+        self.started.append(Started(*what, *how, result))
+
+
+def one_by_one(describe: Describe) -> DescribeCalls:
+    """Read several calls by a record for each."""
+
+    async def describe_calls(ids: list[str]) -> list[CallRow | None]:
+        records = await asyncio.gather(*map(describe, ids))
+        return [None if record is None else _row_of(record) for record in records]
+
+    return describe_calls
+
+
+def _row_of(record: CoordinationRecord) -> CallRow:
+    first = record.operations[0] if record.operations else {}
+    result = record.steps[0].result if record.steps else None
+    has_committed = record.decision == "COMMIT"
+    return record.metadata, first.get("module"), first.get("arguments"), result, has_committed
+
+
+async def read_history(describe_calls: DescribeCalls, run_id: str) -> History:
+    """Read what a run has started, in its order."""
+    history, first = History(), 0
+    while first < history.next_number + WINDOW:
+        # The longer a run is, the more is read ahead.
+        numbers = range(first, history.next_number + WINDOW + min(history.next_number, _PORTION))
+        rows = await describe_calls([child_id(run_id, number) for number in numbers])
+        for number, row in zip(numbers, rows, strict=True):
+            if row is not None:
+                history.add(number, row)
+        first = numbers.stop
+    return history
 
 
 async def read_message(describe: Describe, run_id: str, number: int) -> tuple[Message, int] | None:

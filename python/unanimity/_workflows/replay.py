@@ -6,6 +6,7 @@ recorded, nothing goes on, because it may be about to pay a second time.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,7 +15,7 @@ from .records import History, Started
 from .run import Call, Message, Run, Told
 from .values import error_from_record
 
-__all__ = ["Misfit", "Overtaken", "Recording", "outcome_of", "replay"]
+__all__ = ["Misfit", "Overtaken", "Recording", "has_raised", "outcome_of", "replay"]
 
 
 class Misfit(Exception):
@@ -30,9 +31,7 @@ class Recording:
     """What is known about a run."""
 
     arguments: dict[str, Any]
-    history: History = field(default_factory=History)
-    results: dict[str, dict[str, Any] | None] = field(default_factory=dict)
-    """The recorded results, by the place of the call."""
+    history: History
     messages: dict[str, tuple[Message, int]] = field(default_factory=dict)
     """The messages by their number, and when they were sent."""
 
@@ -47,67 +46,88 @@ def replay(run: Run, recording: Recording) -> Iterator[None]:
     run.patches = dict(history.patches)
     run.expected = set(calls)
     run.left = len(history.told)
-    run.begin(run.workflow.shape.arguments(recording.arguments))
+    run.begin(recording.arguments)
     yield
     for told in history.told:
         run.left -= 1
-        if told.kind == "time":
-            run.tell_time(told.at)
-        elif told.kind == "message":
-            if told.what not in recording.messages:
-                raise Misfit(f"the message {told.what} is no longer in the journal")
-            run.tell_message(recording.messages[told.what][0], told.at)
+        kind = told[0]
+        if kind == "result":
+            _tell_result(run, told, calls.pop(told[1], None))
+        elif kind == "time":
+            run.tell_time(told[2])
+        elif told[1] in recording.messages:
+            run.tell_message(recording.messages[told[1]][0], told[2])
         else:
-            _tell_result(run, told, calls, recording)
+            raise Misfit(f"the message {told[1]} is no longer in the journal")
         yield
     for place, started in calls.items():
-        call = run.calls.get(place)
-        if call is None:
-            raise Misfit(_misfit(started, run))
-        _check(started, call)
-        call.is_started = True
+        _match(run, started, run.calls.get(place))
+    _check_undone(run, history)
 
 
-def _tell_result(run: Run, told: Told, calls: dict[str, Started], recording: Recording) -> None:
-    started, call = calls.get(told.what), run.calls.get(told.what)
-    if started is None and told.error is not None and call is not None and not call.is_over:
-        # A transaction whose function has raised before anything of it was recorded.
-        return run.tell_result(call, told.at, *outcome_of(call, {"error": told.error}))
-    if started is None:
-        raise Misfit(f"the record of the call {told.what} is no longer in the journal")
-    if call is None or call.is_over:
-        raise Misfit(_misfit(started, run))
-    _check(started, call)
-    recorded = recording.results.get(told.what) if told.error is None else {"error": told.error}
-    if recorded is None:
-        raise Misfit(f"the result of {started.name}() is not in the journal")
-    call.is_started = True
+def _check_undone(run: Run, history: History) -> None:
+    """Refuse code that counts on a step which the recorded code has undone."""
+    if run.task is not None and (has_raised(run.task) or (run.task.done() and run.has_rest())):
+        # The driver undoes more at the end.
+        return
+    to_undo = set(run.to_undo)
+    for started in history.started:
+        call = run.calls.get(started.place) if started.is_undo else None
+        if call is not None and call not in to_undo and (call.has_effect or not call.future.done()):
+            raise Misfit(f"recorded: {started.name}() was undone; the code goes on with it")
+
+
+def has_raised(task: asyncio.Task[Any]) -> bool:
+    """Whether a task has ended with an error, or was cancelled."""
+    return task.done() and (task.cancelled() or task.exception() is not None)
+
+
+def _tell_result(run: Run, told: Told, started: Started | None) -> None:
+    call = run.calls.get(told[1])
+    if call is not None and call.future.done():
+        # The recorded code has waited for it.
+        call = None
+    if started is not None:
+        call = _match(run, started, call)
+    elif call is None or len(told) == 3:
+        # Only a transaction whose function has raised has no record of its own.
+        raise Misfit(f"the record of the call {told[1]} is no longer in the journal")
+    recorded = {"error": told[3]} if len(told) > 3 else started and started.result
+    if not recorded:
+        raise Misfit(f"the result of {call.name}() is not in the journal")
     result, error = outcome_of(call, recorded)
-    run.tell_result(call, told.at, result, error)
+    run.tell_result(call, told[2], result, error)
 
 
 def outcome_of(call: Call, recorded: dict[str, Any]) -> tuple[Any, BaseException | None]:
     """Build the recorded result of a call again, or its error."""
     if "error" in recorded:
-        call.was_refused = recorded.get("refused", False)
+        call.was_refused = call.options.is_transaction or recorded.get("refused", False)
         return None, error_from_record(recorded["error"])
     call.recorded = recorded["value"]
     try:
-        return call.result_of(call.recorded), None
+        return call.work.result(call.recorded), None
     except Exception as problem:
         raise Misfit(f"the result of {call.name}() does not fit: {problem}") from problem
 
 
-def _check(started: Started, call: Call) -> None:
-    """Refuse a call that is not the recorded one."""
+def _match(run: Run, started: Started, call: Call | None) -> Call:
+    """Take a call for the recorded one, or refuse it."""
+    if call is None:
+        raise Misfit(_misfit(started, run))
     if started.name != call.name:
         raise Misfit(f"recorded: {started.name}(); the code calls: {call.name}()")
-    if started.is_read_only or call.accepts(started.arguments):
-        return
-    raise Misfit(
-        f"recorded: {started.name}({_shown(started.arguments)}); "
-        f"the code calls it with {_shown(call.arguments)}"
-    )
+    is_same = started.arguments == call.arguments or started.is_read_only
+    if not (is_same or call.work.accepts(started.arguments, call.arguments)):
+        raise Misfit(
+            f"recorded: {started.name}({_shown(started.arguments)}); "
+            f"the code calls it with {_shown(call.arguments)}"
+        )
+    call.number = started.number
+    while run.new and run.new[0].number is not None:
+        # A long run would keep all of its calls until the end of the replay.
+        run.new.popleft()
+    return call
 
 
 def _shown(arguments: Any) -> str:
@@ -116,7 +136,7 @@ def _shown(arguments: Any) -> str:
 
 
 def _misfit(started: Started, run: Run) -> str:
-    waiting = sorted({call.name for call in run.calls.values() if not call.is_over})
+    waiting = sorted({call.name for call in run.calls.values() if not call.future.done()})
     task = run.task
     if not waiting and task is not None and task.done() and not task.cancelled():
         error = task.exception()

@@ -12,7 +12,7 @@ import heapq
 import random
 from asyncio import events
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
@@ -20,9 +20,10 @@ from functools import cached_property, partial
 from inspect import CORO_CREATED, getcoroutinestate
 from math import inf
 from queue import SimpleQueue
+from time import monotonic
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Protocol, cast
-from weakref import WeakValueDictionary
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from zlib import crc32
 
 from .._exceptions import InvalidUse
 from .loop import RunLoop
@@ -36,6 +37,8 @@ __all__ = ["CANCEL_TOPIC", "Call", "Message", "Run", "Told", "current_run", "run
 CANCEL_TOPIC = "unanimity.cancel"
 # A function that does not end when it is cancelled is left alone.
 _LEAVING_SECONDS = 0.1
+# Tasks that have ended, and timers that were cancelled, are dropped from so many on.
+_TASKS_KEPT = _TIMERS_KEPT = 64
 
 _RUN: ContextVar[Run | None] = ContextVar("unanimity_run", default=None)
 
@@ -50,7 +53,7 @@ class CallWork(Protocol):
         """Build a recorded result again."""
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Call:
     """A call of a step, or a transaction, by the function."""
 
@@ -61,10 +64,13 @@ class Call:
     """Plain values, as the journal keeps them."""
     options: StepOptions
     future: asyncio.Future[Any]
+    work: CallWork
+    """What is done: a step's function, a transaction, or another workflow."""
     blocks: tuple[int, ...] = ()
-    work: CallWork | None = None
-    """What is done: a step's function, or a transaction."""
-    is_started: bool = False
+    number: int | None = None
+    """Its number in the journal, once it was started."""
+    on_end: Callable[[asyncio.Future[Any]], None] | None = None
+    """What the future calls if the function gives the call up."""
     is_over: bool = False
     has_effect: bool = False
     """Whether something may have to be undone."""
@@ -72,16 +78,6 @@ class Call:
     """Whether it has failed for certain, without an effect."""
     recorded: Any = None
     """Its result, plain."""
-
-    def accepts(self, recorded: Any) -> bool:
-        """Whether a recorded call is this one."""
-        return recorded == self.arguments or (
-            self.work is not None and self.work.accepts(recorded, self.arguments)
-        )
-
-    def result_of(self, recorded: Any) -> Any:
-        """Build a recorded result again."""
-        return recorded if self.work is None else self.work.result(recorded)
 
 
 @dataclass(frozen=True)
@@ -94,27 +90,12 @@ class Message:
     value: Any
 
 
-@dataclass(frozen=True)
-class Told:
-    """Something that the function was told, and when, in microseconds since 1970."""
+Told: TypeAlias = "list[Any]"
+"""Something that the function was told, as the journal keeps it.
 
-    kind: str
-    """"result" of a call, "message", or "time"."""
-    what: str
-    """The place of the call, or the number of the message."""
-    at: int
-    error: Any = None
-    """The error of a call, encoded."""
-
-    def as_list(self) -> list[Any]:
-        """As the journal keeps it."""
-        given = [self.kind, self.what, self.at]
-        return given if self.error is None else [*given, self.error]
-
-    @classmethod
-    def of(cls, given: list[Any]) -> Told:
-        """From the journal."""
-        return cls(*given)
+First "result", "message" or "time"; then the place of the call, or the number of the message; then
+when it was told, in microseconds since 1970. The error of a transaction follows.
+"""
 
 
 @dataclass
@@ -139,7 +120,10 @@ class Run:
         self.name = workflow.name
         self.id = id
         self.now = began_at / 1e6
-        self.tasks = self.roots = self._calls_outside = 0
+        self._began_at = began_at
+        self.last_hash = crc32(id.encode())
+        """That of its latest task. Tasks of all runs are in one set of asyncio's."""
+        self.roots = self._calls_outside = 0
         self.left = 0
         """How much of what is recorded it was not told yet."""
         self.expected: set[str] = set()
@@ -155,8 +139,8 @@ class Run:
         self.threads_working = 0
         """How many threads of the function work. Nothing is told to it meanwhile."""
         self._handed: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self.live_tasks: WeakValueDictionary[int, asyncio.Task[Any]] = WeakValueDictionary()
-        """By their number."""
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._tasks_max = _TASKS_KEPT
         self.calls: dict[str, Call] = {}
         self.open_calls = 0
         self.new: deque[Call] = deque()
@@ -164,26 +148,25 @@ class Run:
         self.cut_off: deque[Call] = deque()
         """Calls for which the function waits no more, though they had begun."""
         self.to_undo: deque[Call] = deque()
-        self.attributes: dict[str, Any] = {}
         self.patches: dict[str, bool] = {}
         self.waits_for: set[str] = set()
         self._finished: list[Call] = []
         self._made: dict[int, CoroutineType[Any, Any, Any]] = {}
         self._made_count = 0
         self._timers: list[tuple[float, int, events.TimerHandle]] = []
-        self._timer_count = 0
+        self._timer_count = self._timers_cancelled = 0
         self._topics: dict[str, _Topic] = {}
         self._known_messages: set[str] = set()
         self._loop = RunLoop(self)
         self._blocks = 0
         self._failed_blocks: set[int] = set()
-        self._has_ended_rest = self._forgets = False
+        self._has_ended_rest = False
         self.task: asyncio.Task[Any] | None = None
 
     @cached_property
     def random(self) -> random.Random:
         """Random numbers that are the same in each replay. Few functions need them."""
-        return random.Random(self.id)
+        return random.Random(f"{self.id} {self._began_at}")
 
     @property
     def is_replaying(self) -> bool:
@@ -192,13 +175,13 @@ class Run:
 
     # ---- what the driver does ----------------------------------------------------------------
 
-    def begin(self, arguments: tuple[list[Any], dict[str, Any]]) -> None:
-        """Call the function, and let it work until it waits."""
-        args, kwargs = arguments
+    def begin(self, arguments: dict[str, Any]) -> None:
+        """Have the function called with recorded arguments when the run works next."""
+        args, kwargs = self.workflow.shape.arguments(arguments)
         # A replay has no context of a caller, so the first time has none either.
         context = Context()
         context.run(_RUN.set, self)
-        self._loop.call_soon(context.run, self._start, args, kwargs)
+        self._loop.call_soon(self._start, args, kwargs, context=context)
 
     def _start(self, args: list[Any], kwargs: dict[str, Any]) -> None:
         function: Any = self.workflow.function
@@ -208,13 +191,13 @@ class Run:
             coroutine = run_in_turns(self, partial(function, *args, **kwargs))
         self.task = self._loop.create_task(coroutine)
 
-    def work(self, seconds: float = inf) -> bool:
-        """Let the function work, for so long; returns whether it waits again."""
+    def work(self, until: float = inf) -> bool:
+        """Let the function work, until that time of `monotonic`; returns whether it waits again."""
         while True:
             while self.threads_working and not (self.on_thread and self._handed.empty()):
                 self._handed.get()()
                 self.threads_working -= 1
-            is_at_rest = self._loop.work(seconds)
+            is_at_rest = not self._loop.ready or self._loop.work(until)
             if not self.threads_working:
                 return is_at_rest
             if self.on_thread is not None and self._handed.empty():
@@ -226,36 +209,32 @@ class Run:
         if self.on_thread is not None:
             self.on_thread()
 
-    def forget_calls(self) -> None:
-        """Forget the calls that nobody asks for, from now on: the replay is over."""
-        self._forgets = True
-        self.calls = {
-            place: call
-            for place, call in self.calls.items()
-            if not call.is_over or call.options.compensation is not None
-        }
-
     def tell_result(self, call: Call, at: int, result: Any, error: BaseException | None) -> None:
         """Tell the function how a call has ended."""
         self._move_clock(at)
         call.is_over = True
-        if call.options.compensation is not None:
-            self._finished.append(call)
-        if error is None:
-            call.has_effect = call.options.compensation is not None
-            self.is_past_pivot |= call.options.is_pivot
-        elif not call.was_refused:
-            call.has_effect = True
-            if call.options.compensation is not None:
-                self.to_undo.append(call)
-        if not call.future.done():
-            if error is None:
-                call.future.set_result(result)
-            else:
-                call.future.set_exception(error)
-        if call.options.compensation is None and self._forgets:
+        options, future = call.options, call.future
+        if options.compensation is None:
             # Nothing asks for it any more.
-            self.calls.pop(call.place, None)
+            del self.calls[call.place]
+        else:
+            self._finished.append(call)
+            call.has_effect = error is None or not call.was_refused
+            if error is not None and call.has_effect:
+                self.to_undo.append(call)
+        if error is None and options.is_pivot:
+            self.is_past_pivot = True
+        if future.done():
+            return
+        assert call.on_end is not None, "the function has made the call"
+        # The same as `_ended`, without a turn of the loop.
+        future.remove_done_callback(call.on_end)
+        call.on_end = None
+        self.open_calls -= 1
+        if error is None:
+            future.set_result(result)
+        else:
+            future.set_exception(error)
 
     def tell_message(self, message: Message, at: int) -> None:
         """Hand over a message; one with a known id is ignored."""
@@ -304,19 +283,23 @@ class Run:
         """Undo every step that has an effect, the last one first."""
         self._undo(call for call in reversed(self._finished))
 
+    def has_rest(self) -> bool:
+        """Whether a task or a call of the function has not ended."""
+        return self.open_calls > 0 or not all(task.done() for task in self._tasks)
+
     def end_rest(self) -> bool:
         """Cancel what still runs when the function has returned; returns whether there was any."""
-        if self._has_ended_rest:
+        if self._has_ended_rest or not self.has_rest():
             return False
         self._has_ended_rest = True
-        running = [task for _, task in sorted(self.live_tasks.items()) if not task.done()]
+        running = [task for task in self._tasks if not task.done()]
         # `asyncio.gather` needs no task for a step, and lets it run when another one has failed.
         calls = [call for call in self.calls.values() if not call.future.done()]
         for task in running:
             task.cancel()
         for call in calls:
             call.future.cancel()
-        return bool(running or calls)
+        return True
 
     def leave(self) -> None:
         """End the tasks, so that the run can leave the memory. Steps are refused meanwhile."""
@@ -325,23 +308,39 @@ class Run:
         if self.task is not None and not self.task.done():
             self.task.cancel()
             self.on_thread = _ignore
-            self.work(_LEAVING_SECONDS)
+            self.work(monotonic() + _LEAVING_SECONDS)
+
+    def close(self) -> None:
+        """Drop the references in circles when the function has ended, to spare the collector."""
+        self.is_leaving = True
+        self.task = self.on_thread = None
+        self._tasks.clear()
+        del self._loop
 
     # ---- what the function does ------------------------------------------------------------------
 
-    def later(self, name: str, begin: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, Any]:
+    def add_task(self, task: asyncio.Task[Any]) -> None:
+        """Keep a task of the function, to cancel it at the end."""
+        if len(self._tasks) >= self._tasks_max:
+            self._tasks = [task for task in self._tasks if not task.done()]
+            self._tasks_max = _TASKS_KEPT + 2 * len(self._tasks)
+        self._tasks.append(task)
+
+    def later(
+        self, name: str, arguments: Any, options: StepOptions, work: CallWork
+    ) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that makes a call when it is awaited, as any `async` function does."""
         self._made_count += 1
-        number = self._made_count
-
-        async def call() -> Any:
-            del self._made[number]
-            return await begin()
-
-        made = cast("CoroutineType[Any, Any, Any]", call())
+        made: Any = self._call_now(self._made_count, name, arguments, options, work)
         made.__name__ = made.__qualname__ = name
-        self._made[number] = made
-        return made
+        self._made[self._made_count] = made
+        return made  # type: ignore[no-any-return]
+
+    async def _call_now(
+        self, number: int, name: str, arguments: Any, options: StepOptions, work: CallWork
+    ) -> Any:
+        self._made.pop(number, None)
+        return await self.call(name, arguments, options, work)
 
     def forgotten(self) -> str | None:
         """The name of a call that was never awaited, and so was not done; None if there is none."""
@@ -357,7 +356,8 @@ class Run:
         """Call a step, and return the future of its result."""
         if self.is_leaving:
             raise asyncio.CancelledError("the run leaves the memory")
-        if not self._failed_blocks.isdisjoint(BLOCKS.get()):
+        blocks = BLOCKS.get()
+        if blocks and not self._failed_blocks.isdisjoint(blocks):
             raise asyncio.CancelledError("an error has left the durable.saga() around it")
         task = self._loop.current_task()
         if task is None:
@@ -366,10 +366,10 @@ class Run:
         else:
             task.calls += 1
             place = f"{task.place}/{task.calls}"
-        future = self._loop.create_future()
-        call = Call(place, name, arguments, options, future, BLOCKS.get(), work)
-        future.add_done_callback(lambda ended: self._ended(call, ended))
-        self.calls[place] = call
+        future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
+        call = self.calls[place] = Call(place, name, arguments, options, future, work, blocks)
+        call.on_end = partial(self._ended, call)
+        future.add_done_callback(call.on_end)
         self.open_calls += 1
         self.expected.discard(place)
         self.new.append(call)
@@ -431,11 +431,11 @@ class Run:
 
     def drop_timer(self, handle: events.TimerHandle) -> None:
         """Forget cancelled timers, when they are many."""
-        if len(self._timers) > 64 and 2 * sum(it[2].cancelled() for it in self._timers) > len(
-            self._timers
-        ):
+        self._timers_cancelled += 1
+        if self._timers_cancelled > _TIMERS_KEPT + len(self._timers) // 2:
             self._timers = [timer for timer in self._timers if not timer[2].cancelled()]
             heapq.heapify(self._timers)
+            self._timers_cancelled = 0
 
     def touched_by_thread(self) -> None:
         """A thread wants to continue the function, at a moment that no replay can repeat."""
@@ -449,11 +449,14 @@ class Run:
     def report(self, context: dict[str, Any]) -> None:
         """Keep an error that no task has handled."""
         error = context.get("exception")
-        if error is not None and not isinstance(error, Exception) and self.trouble is None:
+        # The collector reports a cancelled `gather` that nobody has awaited.
+        is_harmless = error is None or isinstance(error, (Exception, asyncio.CancelledError))
+        if not is_harmless and self.trouble is None:
             self.trouble = f"{type(error).__name__}: {error}"
 
     def _move_clock(self, at: int) -> None:
-        self.now = max(self.now, at / 1e6)
+        if at / 1e6 > self.now:
+            self.now = at / 1e6
 
 
 def _ignore() -> None:

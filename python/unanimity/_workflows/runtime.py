@@ -9,21 +9,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
 from math import inf
 from time import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from .._arguments import checked_text
 from .._coordination.ids import mint
-from .._exceptions import ConfigError, InvalidRequest, TransactionFailed
+from .._exceptions import ConfigError, InvalidRequest, TransactionFailed, UnanimityError
 from .._runtime.steps import CURRENT
 from .._stores import OperationRequest, OperationResult, UnknownOperationResult
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
+from .causes import is_journal_outage
 from .definitions import WorkflowFunction
-from .driver import Asleep, Driver, Ended
+from .driver import LOOK_SECONDS, Asleep, Driver, Ended, Interrupted
 from .errors import StepFailed
 from .handle import WorkflowRun
 from .inbox import Inbox, checked_id, operation_to_start, send
@@ -40,7 +43,7 @@ from .records import (
 )
 from .replay import Misfit, Overtaken
 from .run import CANCEL_TOPIC, Call
-from .store import WorkflowStore
+from .store import WorkflowStore, key_of
 from .transactions import run_transaction
 from .values import record_of_error
 
@@ -52,14 +55,11 @@ __all__ = ["Workflows"]
 
 # A run may last as long as the engine allows.
 _FOR_EVER = 10**10
+_SAGA = CoordinationType.SAGA_ORCHESTRATION
 # A compensation is tried for some minutes, then an operator is asked.
 _UNDO_RETRIES = 12
-# How often a parked step is looked at.
+# How often a parked step is looked at, or a journal that is away.
 _PAUSE_SECONDS = (0.1, 2.0)
-# A run that sleeps looks for messages of other processes after so many seconds.
-_LOOK_SECONDS = (0.25, 5.0)
-# When the start of a run looks whether another process has it.
-_BEGIN_SECONDS = 0.05
 # A run that waits for less does not leave its process.
 _REST_MIN = 60.0
 
@@ -78,6 +78,34 @@ class _AlwaysRunning:
         return True
 
 
+_OF_RUNS = Context()
+_OF_RUNS.run(CURRENT.set, _AlwaysRunning())  # type: ignore[arg-type]
+_Result: TypeAlias = "asyncio.Future[CoordinationResult]"
+
+
+@dataclass(slots=True)
+class _Start:
+    """A run that was submitted here, and whose function was not called yet."""
+
+    request: CoordinationRequest
+    result: _Result
+    on_result: Callable[[_Result], None]
+    waiters: list[asyncio.Future[None]]
+    """Those who wait until it is recorded, or refused."""
+
+
+@dataclass(slots=True)
+class _OpenCall:
+    """A step or a part that a driver here waits for."""
+
+    driver: Driver
+    call: Call
+    number: int
+    note: dict[str, Any]
+    result: _Result
+    on_result: Callable[[_Result], None]
+
+
 class Workflows:
     """The runs of one service."""
 
@@ -87,16 +115,24 @@ class Workflows:
         """Check the workflows; nothing runs before the service does."""
         self.service = service
         self.known = _by_name(workflows)
+        for name in (Inbox.store_name, *map(store_name, self.known)):
+            if name in service.stores:
+                raise ConfigError(
+                    f"workflows need the name of the store '{name}'; give the store another one"
+                )
         self.drivers: dict[str, Driver] = {}
         self.skipped_seconds = 0.0
         """By how much tests have moved the clock."""
-        self._begun: dict[str, asyncio.Future[None]] = {}
+        self._starts: dict[str, _Start] = {}
+        # New runs that have not looked for messages of other processes yet. They share a timer.
+        self._young: set[Driver] = set()
+        self._young_timer: asyncio.TimerHandle | None = None
         # What functions have returned here for whose end somebody waits.
         self._awaited: dict[str, list[Any]] = {}
         self._sleeping: dict[str, tuple[Asleep, asyncio.Event]] = {}
-        self._new: dict[str, int] = {}
+        self._waking: set[str] = set()
         self._mistakes: dict[str, asyncio.Future[BaseException]] = {}
-        self._steps: dict[str, tuple[Driver, Call, dict[str, Any]]] = {}
+        self._steps: dict[str, _OpenCall] = {}
 
     def stores(self) -> Mapping[str, Any]:
         """The participants that run the workflows, for the engine."""
@@ -110,7 +146,7 @@ class Workflows:
 
     def is_waiting(self) -> bool:
         """Whether every run here waits for a timer or a message."""
-        if self._new:
+        if self._starts or self._waking:
             return False
         # A run may also wait for workflows that are parts of it, and wait themselves.
         parts = Counter(run_of(part) for part in (*self.drivers, *self._sleeping))
@@ -129,7 +165,7 @@ class Workflows:
             driver.time_came()
         for run_id, (asleep, woken) in self._sleeping.items():
             if asleep.due is not None and asleep.due <= self.time():
-                self._new[run_id] = 0
+                self._waking.add(run_id)
                 woken.set()
 
     def activity_of(self, run_id: str) -> str | None:
@@ -152,57 +188,82 @@ class Workflows:
         known = self._checked(workflow)
         run_id = mint() if run_id is None else checked_id(run_id)
         arguments = known.shape.bind(args, kwargs, f"the call of {known.name}()")
-        began_at = int(self.time() * 1e6)
-        request = _run_request(run_id, known.name, arguments, {WORKFLOW_KEY: began_at})
-        coordinator = await self.service._ready()
+        if self.service._coordinator_if_ready() is None:
+            await self.service._ready()
         loop = asyncio.get_running_loop()
-        # All who start it at this moment wait for the same.
-        begun = self._begun.setdefault(run_id, loop.create_future())
-        self._new.setdefault(run_id, began_at)
-        future, active_id = self._context().run(self.service._submit, coordinator, request, None)
-
-        def over(ended: asyncio.Future[Any]) -> None:
-            self._run_over(run_id, ended, active_id)
-            _set(begun)
-
-        future.add_done_callback(over)
-        # Another process may have it.
-        look = loop.call_later(_BEGIN_SECONDS, _set, begun)
-        try:
-            await asyncio.shield(begun)
-            if not future.done() and run_id not in self.drivers:
-                await self._await_begin(run_id, future)
-        finally:
-            look.cancel()
-            self._begun.pop(run_id, None)
-        if future.done() and not future.cancelled():
-            result = future.result()
-            if result.outcome is Outcome.REFUSED:
-                self.service._refusals.note(result)
-                self._new.pop(run_id, None)
-                result.raise_for_state()
+        while (earlier := self._starts.get(run_id)) is not None:
+            # The engine answers the next start at once if this one is recorded.
+            earlier.waiters.append(loop.create_future())
+            await earlier.waiters[-1]
+        request = self._run_request(run_id, known.name, arguments, {})
+        result = self._context().run(self._submit, request)
+        begun = loop.create_future()
+        self._await_start(request, result, [begun])
+        await begun
+        if result.done() and not result.cancelled():
+            _raise_unless_recorded(result.result())
         return WorkflowRun(self, run_id)
 
     def run_of(self, run_id: str) -> WorkflowRun[Any]:
         """The handle of a run."""
         return WorkflowRun(self, checked_id(run_id))
 
-    async def _await_begin(self, run_id: str, ended: asyncio.Future[Any]) -> None:
-        """Wait until the function is called here, or the run is known to be elsewhere."""
-        pause = _BEGIN_SECONDS
-        while run_id not in self.drivers:
-            if await self.service.get_coordination_status(run_id) is not None:
-                return
-            await asyncio.wait({ended}, timeout=pause)
-            if ended.done():
-                return
-            pause = min(2 * pause, 1.0)
+    def _run_request(
+        self, run_id: str, name: str, arguments: dict[str, Any], metadata: dict[str, Any]
+    ) -> CoordinationRequest:
+        """The saga that is a run."""
+        metadata[WORKFLOW_KEY] = int(self.time() * 1e6)
+        operation = {"store": store_name(name), "type": name, "work": "run", "arguments": arguments}
+        return _request(run_id, operation, metadata)
 
-    def _run_over(self, run_id: str, ended: asyncio.Future[Any], active_id: str | None) -> None:
-        self.service._forget(active_id)
-        if not ended.cancelled():
-            ended.exception()
-        self._new.pop(run_id, None)
+    def _await_start(
+        self, request: CoordinationRequest, result: _Result, waiters: list[asyncio.Future[None]]
+    ) -> None:
+        on_result = partial(self._start_over, request.coordination_id)
+        result.add_done_callback(on_result)
+        self._starts[request.coordination_id] = _Start(request, result, on_result, waiters)
+
+    def _start_over(self, run_id: str, result: _Result) -> None:
+        """The engine has answered a start: it knew the run before, or has refused it."""
+        if not result.cancelled() and result.exception() is None:
+            self.service._refusals.note(result.result())
+        start = self._starts.get(run_id)
+        if start is not None and start.result is result:
+            self._end_start(run_id)
+
+    def _end_start(self, run_id: str) -> None:
+        for waiter in self._starts.pop(run_id).waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def _take_start(self, request: OperationRequest) -> int | None:
+        """When a run has begun that has recorded nothing yet; None if it may have."""
+        run_id = request.transaction_id
+        start = self._starts.get(run_id)
+        # A run that is continued has an operation from the journal, whoever starts it again.
+        if start is None or start.request.operations[0] is not request.operation:
+            return None
+        self._end_start(run_id)
+        start.result.remove_done_callback(start.on_result)
+        if self.step_began(run_id) is None:
+            self._drop(start.result)
+        began_at: int = start.request.metadata[WORKFLOW_KEY]
+        return began_at
+
+    def _submit(self, request: CoordinationRequest) -> _Result:
+        """Submit a request in the current context, which is one of `_context`."""
+        service = self.service
+        assert service._coordinator is not None, "a run needs a started service"
+        future, active_id = service._submit(service._coordinator, request, None)
+        service._forget(active_id)
+        return future
+
+    def _drop(self, result: _Result) -> None:
+        """Spare the engine a result that nobody reads, unless it ends a span."""
+        if self.service._tracing is None:
+            result.cancel()
+        else:
+            result.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
     def _checked(self, workflow: Any) -> WorkflowFunction[..., Any]:
         name = workflow.name if isinstance(workflow, WorkflowFunction) else workflow
@@ -215,69 +276,108 @@ class Workflows:
             )
         return known
 
-    @staticmethod
-    def _context() -> Context:
-        """The context of what a run requests: it needs no place, as a step needs none."""
-        context = copy_context()
-        context.run(CURRENT.set, _AlwaysRunning())  # type: ignore[arg-type]
+    def _context(self) -> Context:
+        """The context of what a run requests: it needs no place, as a step needs none.
+
+        It has nothing of the caller but the trace. A replay would lack the rest, and the run must
+        not borrow the caller's locks.
+        """
+        context = _OF_RUNS.copy()
+        if self.service._tracing is not None:
+            self.service._tracing.carry_into(context)
         return context
 
     async def run(
         self, workflow: WorkflowFunction[..., Any], request: OperationRequest
     ) -> OperationResult:
         """Call the function of a run, which may have begun in another process."""
-        run_id = request.transaction_id
-        store = store_name(workflow.name)
-        began_at = self._new.pop(run_id, None)
-        if request.attempt > 1:
-            began_at = None
-        is_new = began_at is not None
+        run_id, store = request.transaction_id, store_name(workflow.name)
+        arguments, began_at = request.operation["arguments"], self._take_start(request)
+        pause = _PAUSE_SECONDS[0]
         while True:
-            driver = Driver(self, workflow, run_id, self._context())
-            asleep: Asleep | None = None
-            result = None
-            self.drivers[run_id] = driver
-            self._new.pop(run_id, None)
-            if (begun := self._begun.get(run_id)) is not None:
-                _set(begun)
+            try:
+                ended = await self._drive(workflow, run_id, arguments, began_at)
+                if ended is not None:
+                    return ended
+            except (Interrupted, UnanimityError) as error:
+                # The engine would count it against the run, and undo it after a few.
+                if not (isinstance(error, Interrupted) or is_journal_outage(error)):
+                    raise
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, _PAUSE_SECONDS[1])
+            except Misfit as misfit:
+                self.found_mistake(run_id, misfit.__cause__ or TransactionFailed(str(misfit)))
+                return UnknownOperationResult(store, "FAILED", None, str(misfit), retryable=False)
+            began_at = None
+
+    async def _drive(
+        self,
+        workflow: WorkflowFunction[..., Any],
+        run_id: str,
+        arguments: dict[str, Any],
+        began_at: int | None,
+    ) -> OperationResult | None:
+        """Call the function once; a new run has `began_at`. None if it has to be replayed."""
+        store = store_name(workflow.name)
+        driver = self.drivers[run_id] = Driver(self, workflow, run_id, self._context())
+        self._waking.discard(run_id)
+        try:
             try:
                 if began_at is None:
                     record = await self.service.describe(run_id)
                     began_at = 0 if record is None else int(record.metadata[WORKFLOW_KEY])
-                await driver.start(request.operation["arguments"], began_at, is_new=is_new)
+                    await driver.resume(arguments, began_at)
+                else:
+                    driver.start(arguments, began_at)
+                    self._look_soon(driver)
                 result = await driver.finished
-            except Overtaken:
-                # What is recorded counts.
-                is_new = False
-                continue
-            except Asleep as found:
-                asleep = found
-            except Misfit as misfit:
-                self.found_mistake(run_id, misfit.__cause__ or TransactionFailed(str(misfit)))
-                return UnknownOperationResult(store, "FAILED", None, str(misfit), retryable=False)
-            except Ended as ended:
-                await self._note_error(store, run_id, ended.record)
-                return OperationResult(store, "FAILED", None, str(ended), retryable=False)
             finally:
-                driver.stop()
-                if self.drivers.get(run_id) is driver:
-                    del self.drivers[run_id]
-            if asleep is None:
-                if (returned := self._awaited.get(run_id)) is not None:
-                    returned[:] = [result]
-                return OperationResult(store, "SUCCESS", {"value": result})
-            if asleep.epoch is not None:
-                await self._let_sleep(store, run_id, asleep, asleep.epoch)
-                # Nobody hears this: whoever wakes the run calls its function again.
-                return OperationResult(store, "SUCCESS")
-            is_new = False
-            await self._sleep(run_id, asleep)
+                self._let_go(driver)
+        except Overtaken:
+            # What is recorded counts.
+            await driver.stopped()
+            return None
+        except (Interrupted, Misfit):
+            await driver.stopped()
+            raise
+        except Ended as ended:
+            await self._note_error(store, run_id, ended.record)
+            return OperationResult(store, "FAILED", None, str(ended), retryable=False)
+        except Asleep as asleep:
+            if asleep.epoch is None:
+                await self._sleep(run_id, asleep)
+                return None
+            await self._let_sleep(store, run_id, asleep, asleep.epoch)
+            # Nobody hears this: whoever wakes the run calls its function again.
+            return OperationResult(store, "SUCCESS")
+        if (returned := self._awaited.get(run_id)) is not None:
+            returned[:] = [result]
+        return OperationResult(store, "SUCCESS", {"value": result})
+
+    def _let_go(self, driver: Driver) -> None:
+        driver.stop()
+        self._young.discard(driver)
+        if self.drivers.get(driver.run_id) is driver:
+            del self.drivers[driver.run_id]
+
+    def _look_soon(self, driver: Driver) -> None:
+        """Have a new run look for messages in a moment. Most have ended by then."""
+        self._young.add(driver)
+        if self._young_timer is None:
+            loop = asyncio.get_running_loop()
+            self._young_timer = loop.call_later(LOOK_SECONDS[0], self._look_now, context=Context())
+
+    def _look_now(self) -> None:
+        self._young_timer = None
+        young, self._young = self._young, set()
+        for driver in young:
+            driver.look_later()
 
     async def _sleep(self, run_id: str, asleep: Asleep) -> None:
         """Wait until a run that has left the memory has something to do."""
         woken = asyncio.Event()
         self._sleeping[run_id] = asleep, woken
-        message, pause = inbox_id(run_id, asleep.next_message), _LOOK_SECONDS[0]
+        message, pause = inbox_id(run_id, asleep.next_message), LOOK_SECONDS[0]
         try:
             while not woken.is_set():
                 left = inf if asleep.due is None else asleep.due - self.time()
@@ -285,10 +385,10 @@ class Workflows:
                     return
                 with suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(woken.wait(), min(left, pause))
-                pause = min(2 * pause, _LOOK_SECONDS[1])
+                pause = min(2 * pause, LOOK_SECONDS[1])
         finally:
             # Until the function is called again, the run counts as busy.
-            self._new.setdefault(run_id, 0)
+            self._waking.add(run_id)
             del self._sleeping[run_id]
 
     async def _note_error(self, store: str, run_id: str, record: dict[str, Any]) -> None:
@@ -300,8 +400,10 @@ class Workflows:
             "error": record,
             "compensation": None,
         }
-        request = self._step_request(child_id(run_id, LAST), operation, {RUN_KEY: run_id})
-        await self.submitted(request)
+        request = _request(child_id(run_id, LAST), operation, {RUN_KEY: run_id})
+        result = await self.submitted(request)
+        if result.code != "request.conflict":
+            _raise_unless_recorded(result)
 
     async def undo_run(self, workflow: WorkflowFunction[..., Any], run_id: str) -> None:
         """Undo what a run has done that an operator has ended."""
@@ -314,131 +416,101 @@ class Workflows:
     # ---- steps -----------------------------------------------------------------------------------
 
     def start_step(self, driver: Driver, call: Call, number: int) -> None:
-        """Start a step; `step_ended` tells how it has ended."""
-        store = store_name(driver.workflow.name)
-        step: StepFunction[..., Any] = call.work  # type: ignore[assignment]
-        run_id = driver.run_id
-        operation = {
-            "store": store,
-            "type": call.name,
-            "work": "step",
-            "module": step.module,
-            "arguments": call.arguments,
-            "key": f"{run_id}/{call.place}",
-        }
+        """Start a step, in the driver's context; `step_ended` tells how it has ended."""
+        operation = _operation(driver, call, "step")
+        retries = call.options.max_retries
         if driver.is_past_pivot():
             # Nothing can be undone, so it has to succeed: when the retries are used up, the engine
             # asks an operator.
-            operation |= {"pivot": True, "max_retries": call.options.max_retries}
+            operation["pivot"] = True
         else:
+            operation["compensation"] = None
             # The participant counts the retries: after the last one, the function gets the error.
-            operation |= {"compensation": None, "max_retries": call.options.max_retries + 2}
-        metadata = driver.note_for(call)
-        child = child_id(run_id, number)
-        self._steps[child] = driver, call, metadata[NOTE_KEY]
-        request = self._step_request(child, operation, metadata)
-        self._submit_step(driver, call, request, number)
+            retries = None if retries is None else retries + 2
+        if retries is not None:
+            operation["max_retries"] = retries
+        request = _request(child_id(driver.run_id, number), operation, driver.note_for(call))
+        self._submit_call(driver, call, number, request)
 
-    def _submit_step(
-        self, driver: Driver, call: Call, request: CoordinationRequest, number: int
-    ) -> None:
-        coordinator = self.service._coordinator_if_ready() or self.service._coordinator
-        assert coordinator is not None, "a run needs a started service"
-        future, active_id = self._context().run(self.service._submit, coordinator, request, None)
+    def start_part(self, driver: Driver, call: Call, number: int) -> None:
+        """Start another workflow as a part of a run."""
+        part = child_id(driver.run_id, number)
+        request = self._run_request(part, call.name, call.arguments, driver.note_for(call))
+        self._await_start(request, self._submit_call(driver, call, number, request), [])
 
-        def over(ended: asyncio.Future[Any]) -> None:
-            self.service._forget(active_id)
-            known = self._steps.pop(request.coordination_id, None)
-            if ended.cancelled() or ended.exception() is not None or known is None:
-                return
-            self.service._refusals.note(ended.result())
-            driver.step_over(call, number, ended.result())
+    def _submit_call(
+        self, driver: Driver, call: Call, number: int, request: CoordinationRequest
+    ) -> _Result:
+        child, result = request.coordination_id, self._submit(request)
+        on_result = partial(self._call_over, child)
+        result.add_done_callback(on_result)
+        note = request.metadata[NOTE_KEY]
+        self._steps[child] = _OpenCall(driver, call, number, note, result, on_result)
+        return result
 
-        future.add_done_callback(over)
-
-    @staticmethod
-    def _step_request(
-        child: str, operation: dict[str, Any], metadata: dict[str, Any]
-    ) -> CoordinationRequest:
-        return CoordinationRequest(
-            child,
-            CoordinationType.SAGA_ORCHESTRATION,
-            [operation["store"]],
-            [operation],
-            _FOR_EVER,
-            "session",
-            metadata,
-        )
-
-    def step_began(self, child: str) -> None:
-        """Note that the start of a step is on disk, because it runs."""
+    def _call_over(self, child: str, result: _Result) -> None:
+        """The engine has answered a call whose result its driver has not got from `step_ended`."""
         known = self._steps.get(child)
-        if known is not None:
-            known[0].noted(known[2])
+        has_failed = result.cancelled() or result.exception() is not None
+        if known is None or known.result is not result:
+            return
+        del self._steps[child]
+        if not has_failed:
+            self.service._refusals.note(result.result())
+            known.driver.step_over(known.call, known.number, result.result())
+
+    def step_began(self, child: str) -> Any:
+        """Note that the start of a call is on disk, because it runs; returns its work, if known."""
+        known = self._steps.get(child)
+        if known is None:
+            return None
+        known.driver.noted(known.number, known.note)
+        return known.call.work
 
     def step_ended(self, child: str, ended: dict[str, Any]) -> None:
         """Tell a run how one of its steps has ended, if it is here."""
         known = self._steps.pop(child, None)
         if known is not None:
-            driver, call, note = known
+            known.result.remove_done_callback(known.on_result)
+            self._drop(known.result)
             # Behind the answer to the engine, so that its record is written first.
-            loop = asyncio.get_running_loop()
-            loop.call_soon(driver.step_answered, call, ended, note, context=driver.context)
-
-    def start_part(self, driver: Driver, call: Call, number: int) -> None:
-        """Start another workflow as a part of a run."""
-        part = child_id(driver.run_id, number)
-        began_at = int(self.time() * 1e6)
-        metadata = {**driver.note_for(call), WORKFLOW_KEY: began_at}
-        workflow: Any = call.work
-        request = _run_request(part, workflow.name, call.arguments, metadata)
-        self._new[part] = began_at
-        self._steps[part] = driver, call, metadata[NOTE_KEY]
-        self._submit_step(driver, call, request, number)
+            driver, loop = known.driver, known.result.get_loop()
+            loop.call_soon(driver.step_answered, known.call, ended, context=driver.context)
 
     async def note(self, driver: Driver, number: int) -> None:
         """Record what a function was told, before anything follows from it."""
         store = store_name(driver.workflow.name)
         operation = {"store": store, "type": "note", "work": "note", "compensation": None}
         metadata = driver.note_for(None)
-        request = self._step_request(child_id(driver.run_id, number), operation, metadata)
+        request = _request(child_id(driver.run_id, number), operation, metadata)
         result = await self.submitted(request)
         if result.code == "request.conflict":
             raise Overtaken(request.coordination_id)
         result.raise_for_state()
-        driver.noted(metadata[NOTE_KEY])
+        driver.noted(number, metadata[NOTE_KEY])
 
     async def undo_step(self, driver: Driver, call: Call, number: int) -> None:
         """Call the compensation of a step, until it has succeeded."""
-        store = store_name(driver.workflow.name)
-        step: Any = call.work
-        operation = {
-            "store": store,
-            "type": call.name,
-            "work": "undo",
-            "module": step.module,
-            "arguments": call.arguments,
-            "result": call.recorded,
-            "key": f"{driver.run_id}/{call.place}",
-            # Without one, the engine asks an operator when the retries are used up.
-            "pivot": True,
-            "max_retries": _UNDO_RETRIES,
-        }
-        request = self._step_request(
-            child_id(driver.run_id, number), operation, driver.note_for(call, undoes=True)
-        )
+        # Without a compensation, the engine asks an operator when the retries are used up.
+        more = {"result": call.recorded, "pivot": True, "max_retries": _UNDO_RETRIES}
+        child, metadata = child_id(driver.run_id, number), driver.note_for(call, undoes=True)
+        request = _request(child, _operation(driver, call, "undo") | more, metadata)
         result = await self.submitted(request)
         if result.code == "request.conflict":
-            raise Overtaken(request.coordination_id)
+            raise Overtaken(child)
+        _raise_unless_recorded(result)
+        driver.noted(number, metadata[NOTE_KEY])
         if result.outcome is not Outcome.COMMITTED:
-            await self.end_of(request.coordination_id)
+            await self.end_of(child)
 
     # ---- transactions ----------------------------------------------------------------------------
 
-    async def transact(self, driver: Driver, call: Call, number: int, *, is_new: bool) -> None:
-        """Run a transaction of a workflow until it has committed, exactly once."""
-        ended = await run_transaction(self.service, driver, call, number, is_new=is_new)
-        driver.answered(call, ended, None)
+    async def transact(
+        self, driver: Driver, call: Call, number: int, *, is_new: bool, undoes: bool = False
+    ) -> dict[str, Any]:
+        """Run a transaction of a workflow, or its compensation, exactly once."""
+        service = self.service
+        return await run_transaction(service, driver, call, number, is_new=is_new, undoes=undoes)
 
     def found_mistake(self, run_id: str, error: BaseException) -> None:
         """Tell those who wait for a run that its code has a mistake, if no other process has it."""
@@ -454,9 +526,17 @@ class Workflows:
 
         The list is empty if that was not in this process, or another caller has it.
         """
+        service = self.service
         returned = self._awaited.setdefault(run_id, [])
         try:
-            ended = await self.wait_for(run_id, timeout)
+            if service._coordinator_if_ready() is None:
+                await service._ready()
+            if service._journal_location() is None:
+                ended = await self._end_or_mistake(run_id, timeout)
+            elif timeout is None and run_id in self.drivers:
+                ended = await service._end_of(run_id)
+            else:
+                ended = await service.wait_for(run_id, timeout)
         finally:
             if self._awaited.get(run_id) is returned:
                 del self._awaited[run_id]
@@ -464,11 +544,8 @@ class Workflows:
         returned.clear()
         return ended, taken
 
-    async def wait_for(self, run_id: str, timeout: float | None) -> CoordinationResult:
-        """Wait for the end of a run. A mistake in the code is raised, if nobody can mend it."""
-        await self.service._ready()
-        if self.service._journal_location() is not None:
-            return await self.service.wait_for(run_id, timeout)
+    async def _end_or_mistake(self, run_id: str, timeout: float | None) -> CoordinationResult:
+        """Wait for the end of a run. A mistake in the code is raised, as nobody can mend it."""
         mistake = self._mistakes.setdefault(run_id, asyncio.get_running_loop().create_future())
         ended = asyncio.ensure_future(self.service.wait_for(run_id, timeout))
         try:
@@ -567,21 +644,32 @@ class Workflows:
     async def _let_sleep(self, store: str, run_id: str, asleep: Asleep, epoch: int) -> None:
         """Let it sleep on, unless something has come meanwhile."""
         message = inbox_id(run_id, asleep.next_message)
-        if asleep.has_news or await self.service.describe(message) is not None:
-            return await self.wake(run_id)
+        try:
+            if asleep.has_news or await self.service.describe(message) is not None:
+                return await self.wake(run_id)
+        except UnanimityError as error:
+            if not is_journal_outage(error):
+                raise
+            # It is no longer this process's, and wakes by itself in a moment.
+            return
         coordinator = await self.service._ready()
         coordinator.sleep_until(run_id, store, epoch, _micros(asleep.due))
 
     async def wake(self, run_id: str) -> None:
         """Have a run continued that sleeps without a process."""
-        await self.service._call_coordinator(
-            lambda coordinator, future: coordinator.wake(run_id, future)
-        )
+        # Also while the service closes, which waits for the delivery of its messages.
+        coordinator = self.service._coordinator
+        assert coordinator is not None, "the engine has asked for it"
+        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        coordinator.wake(run_id, woken)
+        await woken
 
     # ---- the end ---------------------------------------------------------------------------------
 
     def stop(self) -> None:
         """Start nothing more. The next process continues the runs."""
+        if self._young_timer is not None:
+            self._young_timer.cancel()
         for driver in list(self.drivers.values()):
             driver.stop()
 
@@ -592,23 +680,32 @@ class Workflows:
             driver.finished.cancel()
 
 
-def _set(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
-
-
 def _micros(seconds: float | None) -> int | None:
     return None if seconds is None else int(seconds * 1e6)
 
 
-def _run_request(
-    run_id: str, name: str, arguments: dict[str, Any], metadata: dict[str, Any]
-) -> CoordinationRequest:
-    """The saga that is a run."""
-    store = store_name(name)
-    operation = {"store": store, "type": name, "work": "run", "arguments": arguments}
-    kind = CoordinationType.SAGA_ORCHESTRATION
-    return CoordinationRequest(run_id, kind, [store], [operation], _FOR_EVER, "session", metadata)
+def _request(id: str, operation: dict[str, Any], metadata: dict[str, Any]) -> CoordinationRequest:
+    """The saga of one step that is a run, or a step of one."""
+    stores = [operation["store"]]
+    return CoordinationRequest(id, _SAGA, stores, [operation], _FOR_EVER, "session", metadata)
+
+
+def _operation(driver: Driver, call: Call, work: str) -> dict[str, Any]:
+    """The operation that does a step, or undoes it."""
+    step: StepFunction[..., Any] = call.work  # type: ignore[assignment]
+    return {
+        "store": store_name(driver.workflow.name),
+        "type": call.name,
+        "work": work,
+        "module": step.module,
+        "arguments": call.arguments,
+        "key": key_of(driver.run_id, call.place),
+    }
+
+
+def _raise_unless_recorded(result: CoordinationResult) -> None:
+    if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
+        result.raise_for_state()
 
 
 def _by_name(workflows: Iterable[Any]) -> dict[str, WorkflowFunction[..., Any]]:

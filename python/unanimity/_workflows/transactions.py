@@ -1,32 +1,49 @@
 """Transactions of a workflow: steps whose decision is their record.
 
 There are two forms: a block that collects operations in the function itself, and a function of its
-own, which may also read, lock and enlist a connection. Invariant: one attempt commits at most, and
-the journal has its answer with the decision, so that a replay does not run it again.
+own, which may also read, lock and enlist a connection. The compensation of each is a transaction
+too. Invariants: one attempt commits at most, and the journal has its answer with the decision, so
+that a replay does not run it again; an attempt that is given up cannot begin afterwards.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial, update_wrapper
+from threading import Event
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 from uuid import UUID
 
 from .._coordination.attempts import Attempts
 from .._coordination.names import name_in, offered_by
-from .._exceptions import InvalidUse, UnanimityError
+from .._exceptions import InvalidUse, ServiceClosed, UnanimityError
+from .._runtime.blocking import ServiceLoop
 from .._runtime.bridge import in_step_thread
+from .._runtime.cleanup import run_to_completion
 from .._stores import is_async
 from .._stores.operations import add_to
 from .._types import CoordinationRequest, CoordinationType
-from .definitions import CallKind, StepOptions, called_by, checked_name
+from .._values import module_of
+from .causes import is_journal_outage, is_mistake, is_temporary
+from .definitions import (
+    CallKind,
+    StepOptions,
+    called_by,
+    check_compensation,
+    checked_name,
+    compensation_arguments,
+    register,
+)
 from .inbox import operation_to_send, operation_to_start
 from .names import store_name
-from .records import NOTE_KEY, child_id
+from .records import NOTE_KEY, Started, child_id
 from .replay import Overtaken
 from .run import Call, current_run, run_here
-from .store import is_mistake
+from .store import CURRENT_KEY, key_of
 from .turns import awaited, is_plain
 from .values import Shape, plain, record_of_error
 
@@ -36,31 +53,23 @@ if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .driver import Driver
 
-__all__ = ["TransactionBlock", "TransactionFunction", "run_transaction"]
+__all__ = ["TransactionBlock", "TransactionFunction", "recorded_block", "run_transaction"]
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 # Of one call; a replay or a redrive begins anew.
 _ATTEMPTS = 8
-_BLOCK = StepOptions(kind=CallKind.TRANSACTION)
+# After these attempts, an outage is waited out with such pauses.
+_OUTAGE_SECONDS = (0.5, 10.0)
 
 
-class TransactionBlock:
-    """Collects operations in an `async with` block of a workflow, and changes all stores or none.
-
-    As a decorator, it makes a step of a function that gets the transaction first.
-    """
+class Collected:
+    """Operations of several stores, which are collected for one transaction."""
 
     def __init__(self) -> None:
         """Begin without operations."""
         self._request = CoordinationRequest("", CoordinationType.TWO_PHASE_COMMIT, [], [])
         self._has_ended = False
-
-    def __call__(
-        self, function: Callable[Concatenate[Transaction, _Parameters], Awaitable[_Result]]
-    ) -> TransactionFunction[_Parameters, _Result]:
-        """Make a step of a function, as a decorator."""
-        return TransactionFunction(function, _BLOCK, None)
 
     def on(self, store: Any) -> Any:
         """Return the operations of a store as methods, each of which adds one."""
@@ -88,6 +97,32 @@ class TransactionBlock:
         message_id = str(UUID(int=run.random.getrandbits(128))) if id is None else id
         self._add(*operation_to_send(run_id, topic, value, message_id))
 
+
+class TransactionBlock(Collected):
+    """Collects operations in an `async with` block of a workflow, and changes all stores or none.
+
+    As a decorator, it makes a step of a function that gets the transaction first.
+    """
+
+    def __init__(self, options: StepOptions, name: str | None) -> None:
+        """Begin without operations; `durable.transaction` makes this."""
+        super().__init__()
+        self._options, self._name = options, name
+        self.compensation = Collected()
+        """The operations that undo it, as one transaction, if the workflow fails."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _Parameters], Awaitable[_Result]]
+    ) -> TransactionFunction[_Parameters, _Result]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Any, _Parameters], _Result]
+    ) -> TransactionFunction[_Parameters, _Result]: ...
+    def __call__(self, function: Any) -> Any:
+        """Make a step of a function, as a decorator."""
+        return TransactionFunction(function, self._options, self._name)
+
     async def lock(self, *_: Any, **__: Any) -> None:
         """Refuse: a replay could not take the lock at the same moment."""
         raise InvalidUse(_NEEDS_FUNCTION.format("lock()"))
@@ -97,8 +132,7 @@ class TransactionBlock:
         raise InvalidUse(_NEEDS_FUNCTION.format("enlist()"))
 
     async def __aenter__(self) -> TransactionBlock:
-        current_run("durable.transaction()")
-        return self
+        return self._enter()
 
     async def __aexit__(
         self,
@@ -106,12 +140,11 @@ class TransactionBlock:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._has_ended = True
-        if kind is None and self._request.operations:
+        if self._end(kind):
             await self._begin()
 
     def __enter__(self) -> TransactionBlock:
-        current_run("durable.transaction()")
+        self._enter()
         if not is_plain():
             raise InvalidUse("an `async` workflow writes `async with durable.transaction()`")
         return self
@@ -122,14 +155,29 @@ class TransactionBlock:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._has_ended = True
-        if kind is None and self._request.operations:
+        if self._end(kind):
             awaited(self._begin)
+
+    def _enter(self) -> TransactionBlock:
+        current_run("durable.transaction()")
+        if self._options.compensation is not None:
+            raise InvalidUse(
+                "compensation= is for @durable.transaction() on a function; in a block, add the "
+                "operations that undo it to `tx.compensation`"
+            )
+        return self
+
+    def _end(self, kind: type[BaseException] | None) -> bool:
+        """Take no more operations; returns whether there is something to do."""
+        self._has_ended = self.compensation._has_ended = True
+        return kind is None and bool(self._request.operations)
 
     def _begin(self) -> Any:
         operations = plain(self._request.operations, "the transaction")
+        undoing = plain(self.compensation._request.operations, "the compensation")
+        block = _Block(self._options, undoing)
         run = current_run("durable.transaction()")
-        return run.call("transaction", operations, _BLOCK, _Operations(operations))
+        return run.call(self._name or "transaction", operations, block.options, block)
 
 
 _NEEDS_FUNCTION = (
@@ -138,23 +186,38 @@ _NEEDS_FUNCTION = (
 )
 
 
-class _Operations:
-    """The work of a block."""
+class _Block:
+    """The work of a block, whose operations are its arguments."""
 
-    def __init__(self, operations: list[dict[str, Any]]) -> None:
-        self._operations = operations
+    def __init__(self, options: StepOptions, undoing: list[dict[str, Any]]) -> None:
+        self._undoing = undoing
+        self.options = replace(options, compensation=_add_all) if undoing else options
 
-    async def run(self, tx: Transaction, arguments: Any) -> None:
-        for operation in self._operations:
-            fields = {name: it for name, it in operation.items() if name not in ("store", "type")}
-            fields.pop("operation_id", None)
-            tx.add(operation["store"], operation["type"], **fields)
+    def note(self) -> dict[str, Any]:
+        return {"undoing": self._undoing} if self._undoing else {}
+
+    def to_do(self, arguments: Any) -> Callable[[Any], Any]:
+        return partial(_add_all, arguments)
+
+    def to_undo(self, arguments: Any, result: Any) -> Callable[[Any], Any]:
+        return partial(_add_all, self._undoing)
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         return False
 
     def result(self, recorded: Any) -> Any:
         return recorded
+
+
+async def _add_all(operations: list[dict[str, Any]], tx: Transaction) -> None:
+    for operation in operations:
+        tx.add(**{name: it for name, it in operation.items() if name != "operation_id"})
+
+
+def recorded_block(started: Started) -> _Block | None:
+    """The work of a recorded block with a compensation; None for every other call."""
+    undoing = started.undoing
+    return None if undoing is None else _Block(StepOptions(kind=CallKind.TRANSACTION), undoing)
 
 
 class TransactionFunction(Generic[_Parameters, _Result]):
@@ -168,7 +231,7 @@ class TransactionFunction(Generic[_Parameters, _Result]):
 
     def __init__(
         self,
-        function: Callable[Concatenate[Transaction, _Parameters], Awaitable[_Result]],
+        function: Callable[Concatenate[Any, _Parameters], Any],
         options: StepOptions,
         name: str | None,
     ) -> None:
@@ -177,6 +240,10 @@ class TransactionFunction(Generic[_Parameters, _Result]):
         self.options = options
         self.name = checked_name(function, name)
         self.shape = Shape(function, skips_first=True)
+        self.module = module_of(function.__module__)
+        if options.compensation is not None:
+            check_compensation(options.compensation, function, skips_first=True)
+            register(self)
         update_wrapper(self, function)
 
     def __call__(
@@ -190,16 +257,23 @@ class TransactionFunction(Generic[_Parameters, _Result]):
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...)) runs it"
             )
         arguments = self.shape.bind(args, kwargs, f"the call of {self.name}()")
-        begin = partial(run.call, self.name, arguments, self.options, self)
-        return cast("Coroutine[Any, Any, _Result]", called_by(run, self.name, begin))
+        return called_by(run, self.name, arguments, self.options, self)
 
-    async def run(self, tx: Transaction, arguments: dict[str, Any]) -> Any:
-        """Call the function with recorded arguments."""
-        args, kwargs = self.shape.arguments(arguments)
-        function: Any = self.function
-        if is_async(function):
-            return await function(tx, *args, **kwargs)
-        return await in_step_thread(lambda: function(tx, *args, **kwargs))
+    def note(self) -> dict[str, Any]:
+        """What is recorded to find its compensation without the function of the workflow."""
+        return {"module": self.module}
+
+    def to_do(self, arguments: dict[str, Any]) -> Callable[[Any], Any]:
+        """The function with recorded arguments, which takes the transaction."""
+        return _taking_transaction(self.function, *self.shape.arguments(arguments))
+
+    def to_undo(self, arguments: dict[str, Any], result: Any) -> Callable[[Any], Any]:
+        """The same for its compensation."""
+        compensation = self.options.compensation
+        assert compensation is not None, "only a transaction with a compensation is undone"
+        shape = Shape(compensation, skips_first=True)
+        given = compensation_arguments(shape, self.shape, arguments, result)
+        return _taking_transaction(compensation, [], given)
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         """Whether recorded arguments are those of a call by the code of now."""
@@ -213,42 +287,133 @@ class TransactionFunction(Generic[_Parameters, _Result]):
         return f"<transaction {self.name}>"
 
 
+def _taking_transaction(
+    function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]
+) -> Callable[[Any], Any]:
+    async def call(tx: Any) -> Any:
+        return await function(tx, *args, **kwargs)
+
+    return call if is_async(function) else lambda tx: function(tx, *args, **kwargs)
+
+
 async def run_transaction(
-    service: CoordinationService, driver: Driver, call: Call, number: int, *, is_new: bool
+    service: CoordinationService,
+    driver: Driver,
+    call: Call,
+    number: int,
+    *,
+    is_new: bool,
+    undoes: bool,
 ) -> dict[str, Any]:
     """Run a transaction until it has committed, and return its result, or the error, as recorded.
 
-    If it was recorded before, it is not run again.
+    If it was recorded before, it is not run again. A compensation has to succeed, so its error is
+    raised.
     """
-    note = driver.note_for(call)
-    note[NOTE_KEY]["arguments"] = call.arguments
-    tries = Attempts(service, child_id(driver.run_id, number), _ATTEMPTS, {"metadata": note})
-    has_committed = not is_new and await tries.has_committed()
     work: Any = call.work
-    while not has_committed:
-        try:
-            async with tries.transaction() as tx:
-                result = await work.run(tx, call.arguments)
-                if not tx._request.operations and tx._enlisted is None:
-                    # A transaction that changes nothing records its result all the same.
-                    add_to(tx._request, store_name(driver.workflow.name), "note", {})
-                tries.record(tx, {"value": plain(result, f"the result of {call.name}()")})
-            has_committed = True
-        except UnanimityError as error:
-            if is_mistake(error):
-                raise
-            if error.code == "request.conflict":
-                raise Overtaken(call.name) from error
-            try:
-                has_committed = await tries.has_committed_after(error)
-            except UnanimityError as final:
-                return {"error": record_of_error(final)}
-        except Exception as error:
-            if is_mistake(error):
-                raise
-            return {"error": record_of_error(error)}
+    metadata = driver.note_for(call, undoes=undoes)
+    note = metadata[NOTE_KEY]
+    note.update({"arguments": None} if undoes else {"arguments": call.arguments, **work.note()})
+    tries = Attempts(service, child_id(driver.run_id, number), _ATTEMPTS, {"metadata": metadata})
+    CURRENT_KEY.set(key_of(driver.run_id, call.place))
+
+    def record(tx: Transaction, result: Any) -> None:
+        if not tx._request.operations and tx._enlisted is None:
+            # A transaction that changes nothing records its result all the same.
+            add_to(tx._request, store_name(driver.workflow.name), "note", {})
+        value = None if undoes else plain(result, f"the result of {call.name}()")
+        tries.record(tx, {"value": value})
+
+    async def attempt() -> None:
+        do = work.to_undo(call.arguments, call.recorded) if undoes else work.to_do(call.arguments)
+        await _attempt(service, tries.transaction(), do, record)
+
+    try:
+        if is_new or not await tries.has_committed():
+            await _until_committed(tries, attempt)
+    except (Overtaken, ServiceClosed):
+        raise
+    except Exception as error:
+        if undoes or is_mistake(error) or is_journal_outage(error):
+            raise
+        return {"error": record_of_error(error)}
     if is_new:
         # Otherwise the journal has the note of an earlier process.
-        driver.noted(note[NOTE_KEY])
+        driver.noted(number, note)
     answer: dict[str, Any] = tries.answer
     return answer
+
+
+async def _until_committed(tries: Attempts, attempt: Callable[[], Awaitable[None]]) -> None:
+    """Make attempts; raises an error that is no outage when they are used up."""
+    pause = _OUTAGE_SECONDS[0]
+    while True:
+        try:
+            if await _has_committed(tries, attempt):
+                return
+        except Exception as error:
+            if isinstance(error, ServiceClosed) or not is_temporary(error):
+                raise
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _OUTAGE_SECONDS[1])
+
+
+async def _has_committed(tries: Attempts, attempt: Callable[[], Awaitable[None]]) -> bool:
+    try:
+        await attempt()
+    except UnanimityError as error:
+        if error.code == "request.conflict":
+            raise Overtaken(str(error)) from error
+        return await tries.has_committed_after(error)
+    return True
+
+
+async def _attempt(
+    service: CoordinationService,
+    tx: Transaction,
+    function: Callable[[Any], Any],
+    record: Callable[[Transaction, Any], None],
+) -> None:
+    """Call the function in a transaction. If this is cancelled, the transaction is aborted."""
+
+    def abort() -> None:
+        # It may wait for a lock, and has no record then that the next driver could find.
+        service._abort_soon(tx.coordination_id, "the workflow does not wait for it")
+
+    if not is_async(function):
+        return await _attempt_in_thread(service, tx, function, record, abort)
+    try:
+        async with tx:
+            record(tx, await function(tx))
+    except asyncio.CancelledError:
+        abort()
+        raise
+
+
+class _GivenUp(Exception):
+    """Nobody waits for the transaction of a plain function any more."""
+
+
+async def _attempt_in_thread(
+    service: CoordinationService,
+    tx: Transaction,
+    function: Callable[[Any], Any],
+    record: Callable[[Transaction, Any], None],
+    abort: Callable[[], None],
+) -> None:
+    """The same for a plain function, which cannot be stopped, and is waited for."""
+    from ..sync import Transaction as BlockingTransaction
+
+    is_given_up = Event()
+
+    def in_thread() -> None:
+        with suppress(_GivenUp), BlockingTransaction.wrap(tx, ServiceLoop(service)) as blocking:
+            record(tx, function(blocking))
+            if is_given_up.is_set():
+                raise _GivenUp
+
+    def give_up() -> None:
+        is_given_up.set()
+        abort()
+
+    await run_to_completion(in_step_thread(in_thread), give_up)

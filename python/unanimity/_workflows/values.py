@@ -11,19 +11,19 @@ import sys
 from collections import abc
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from importlib import import_module
 from inspect import Parameter, Signature, signature
 from typing import Any
 
 from .._exceptions import InvalidRequest
-from .._rebuilt import known_hints_of, rebuilt
+from .._rebuilt import hints_of, rebuilt
 from .._values import encode
 from .errors import StepFailed
 
 __all__ = ["Shape", "error_from_record", "plain", "record_of_error"]
 
-_SCALARS = (type(None), bool, int, float, str, bytes)
-_BYTES_MAX = 16 << 20
+_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 # An error that a step raises is recorded with at most so many characters.
 _MESSAGE_MAX = 10_000
 
@@ -33,12 +33,18 @@ def plain(value: Any, what: str = "a value") -> Any:
     kind = type(value)
     if kind in _SCALARS:
         return value
+    if kind is list or kind is tuple:
+        return [item if type(item) in _SCALARS else plain(item, what) for item in value]
     if kind is dict or (isinstance(value, abc.Mapping) and encode(value) is None):
-        return {_key(name, what): plain(item, what) for name, item in value.items()}
-    if kind in (list, tuple, set, frozenset):
-        items = [plain(item, what) for item in value]
+        return {
+            name if type(name) is str else _key(name, what): (
+                item if type(item) in _SCALARS else plain(item, what)
+            )
+            for name, item in value.items()
+        }
+    if kind is set or kind is frozenset:
         # The order of a set differs between processes.
-        return sorted(items, key=repr) if kind in (set, frozenset) else items
+        return sorted((plain(item, what) for item in value), key=repr)
     found = encode(value)
     if found is None or isinstance(found, str):
         reason = "" if found is None else f": it {found}"
@@ -73,6 +79,10 @@ class Shape:
         is_simple = kinds <= {Parameter.POSITIONAL_OR_KEYWORD}
         self._simple = tuple(found.parameters) if is_simple else None
 
+    @cached_property
+    def _hints(self) -> dict[str, Any]:
+        return hints_of(self._function)
+
     @property
     def names(self) -> frozenset[str]:
         """The names of its parameters."""
@@ -81,19 +91,20 @@ class Shape:
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], what: str) -> dict[str, Any]:
         """Take the arguments of a call apart, by name, with the defaults of the moment."""
         if self._simple is not None and not kwargs and len(args) == len(self._simple):
-            values = zip(self._simple, args, strict=True)
-            return {name: plain(value, f"{what}, {name}") for name, value in values}
+            named = dict(zip(self._simple, args, strict=False))
+            for name, value in named.items():
+                if type(value) not in _SCALARS:
+                    named[name] = plain(value, f"{what}, {name}")
+            return named
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         return {name: plain(value, f"{what}, {name}") for name, value in bound.arguments.items()}
 
     def arguments(self, recorded: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Build recorded arguments again. New parameters get their defaults."""
-        hints = known_hints_of(self._function)
-        if self._simple is not None and len(recorded) == len(self._simple):
-            with suppress(KeyError):
-                values = ((recorded[name], hints.get(name, Any)) for name in self._simple)
-                return [rebuilt(value, hint) for value, hint in values], {}
+        hints = self._hints
+        if tuple(recorded) == self._simple:
+            return [rebuilt(value, hints.get(name, Any)) for name, value in recorded.items()], {}
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         for name, parameter in self._signature.parameters.items():
@@ -109,6 +120,11 @@ class Shape:
             else:
                 args.append(rebuilt(value, hint))
         return args, kwargs
+
+    def by_name(self, recorded: dict[str, Any]) -> dict[str, Any]:
+        """Build recorded arguments again, each under the name of its parameter."""
+        args, kwargs = self.arguments(recorded)
+        return dict(self._signature.bind(*args, **kwargs).arguments)
 
     def _place_of(self, name: str) -> int:
         return list(self._signature.parameters).index(name)
@@ -128,7 +144,7 @@ class Shape:
 
     def result(self, recorded: Any) -> Any:
         """Build a recorded result again."""
-        return rebuilt(recorded, known_hints_of(self._function).get("return", Any))
+        return rebuilt(recorded, self._hints.get("return", Any))
 
 
 def record_of_error(error: BaseException) -> dict[str, Any]:

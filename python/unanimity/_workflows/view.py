@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from .._history.records import CoordinationRecord
 from .._types import Outcome
 from .._views.model import State, Table
-from .records import WORKFLOW_KEY, Started, one_by_one, read_history
+from .records import WORKFLOW_KEY, Started, child_id, one_by_one, read_history
 
 if TYPE_CHECKING:
     from .._control.source import Reader
@@ -36,22 +36,28 @@ def describe_with(reader: Reader) -> Describe:
 
 def steps_table(reader: Reader, record: CoordinationRecord) -> Table:
     """The steps that a run has started, in their order."""
-    history = asyncio.run(read_history(one_by_one(describe_with(reader)), record.coordination_id))
-    rows = [_row(started) for started in history.started]
+    records: dict[str, CoordinationRecord | None] = {}
+    describe = describe_with(reader)
+
+    async def keep(coordination_id: str) -> CoordinationRecord | None:
+        records[coordination_id] = await describe(coordination_id)
+        return records[coordination_id]
+
+    run_id = record.coordination_id
+    history = asyncio.run(read_history(one_by_one(keep), run_id))
+    found = ((started, records[child_id(run_id, started.number)]) for started in history.started)
+    rows = [_row(started, record) for started, record in found if record is not None]
     return Table("steps of the workflow", COLUMNS, rows, "It has started no step yet.")
 
 
-def _row(started: Started) -> tuple[Any, ...]:
-    record = started.record
+def _row(started: Started, record: CoordinationRecord) -> tuple[Any, ...]:
     took = None if record.completed_at is None else record.completed_at - record.created_at
     name = f"undo {started.name}" if started.is_undo else started.name
-    return name, _state(started), record.created_at, took, record.coordination_id
+    return name, _state(started, record), record.created_at, took, record.coordination_id
 
 
-def _state(started: Started) -> State:
-    record = started.record
-    result = record.steps[0].result if record.steps else None
-    if isinstance(result, dict) and "error" in result:
+def _state(started: Started, record: CoordinationRecord) -> State:
+    if started.result is not None and "error" in started.result:
         return State("failed")
     if record.steps and record.outcome is None:
         return State(record.steps[0].state)

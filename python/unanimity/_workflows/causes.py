@@ -1,0 +1,55 @@
+"""Sorts the errors that a run meets: which of them its function gets, and which are waited out.
+
+Invariant: neither a mistake in the code nor an outage undoes a run, because neither says anything
+about its work.
+"""
+
+from __future__ import annotations
+
+from .._engine import is_cut_off
+from .._exceptions import ConfigError, InvalidUse, UnanimityError
+
+__all__ = ["JOURNAL_OUTAGES", "MISTAKES", "is_journal_outage", "is_mistake", "is_temporary"]
+
+MISTAKES = (
+    *(NameError, AttributeError, TypeError, ImportError, SyntaxError, NotImplementedError),
+    *(ConfigError, InvalidUse),
+)
+JOURNAL_OUTAGES = frozenset(
+    ("journal.unavailable", "journal.unconfirmed", "request.journal_unavailable")
+)
+# Another attempt of a transaction succeeds when these are over.
+_TEMPORARY = frozenset(
+    (
+        *("store.paused", "lock.unavailable", "lock.lost", "lock.deadlock", "lock.being_delivered"),
+        *(f"transaction.aborted.{why}" for why in ("recovery", "elsewhere", "consensus")),
+        *(f"transaction.aborted.{why}" for why in ("lock_timeout", "deadlock", "lock_lost")),
+        "transaction.aborted.locks_unavailable",
+    )
+)
+
+
+def is_mistake(error: BaseException) -> bool:
+    """Whether an error, or one of a group, is a mistake in the code."""
+    inner = getattr(error, "exceptions", None)
+    if isinstance(inner, tuple):
+        return any(is_mistake(one) for one in inner)
+    return isinstance(error, MISTAKES)
+
+
+def is_journal_outage(error: BaseException) -> bool:
+    """Whether the journal cannot be read or written for the moment."""
+    return _code_of(error) in JOURNAL_OUTAGES
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Whether a transaction has failed only because a store or a lock could not be had."""
+    code = _code_of(error)
+    if code == "transaction.aborted.no_vote":
+        # A store in Python may have raised anything.
+        return error.__cause__ is None or is_cut_off(error.__cause__)
+    return code in _TEMPORARY or is_cut_off(error)
+
+
+def _code_of(error: BaseException) -> str | None:
+    return error.code if isinstance(error, UnanimityError) else None

@@ -1,0 +1,225 @@
+"""What a run waits for: timers and messages in their true order, and the end of outages."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from postgres_cluster import PostgresCluster
+from unanimity import CoordinationService, MemoryStore, durable
+from unanimity._workflows import driver
+from unanimity.testing import memory_service, skip_time
+
+DAY = 86_400
+done: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _nothing_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    done.clear()
+    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
+
+
+def run(scenario: Any) -> None:
+    asyncio.run(asyncio.wait_for(scenario, 60))
+
+
+async def until(is_so: Any) -> None:
+    while not is_so():
+        await asyncio.sleep(0.005)
+
+
+@durable.step
+async def note(what: str) -> None:
+    done.append(what)
+
+
+@durable.workflow
+async def approval() -> str:
+    try:
+        return str(await durable.receive("answer", timeout_seconds=DAY))
+    except TimeoutError:
+        return "expired"
+
+
+@pytest.mark.parametrize(("sent_after", "expected"), [(0.5 * DAY, "yes"), (1.5 * DAY, "expired")])
+def test_a_message_counts_by_when_it_was_sent_although_no_process_ran(
+    tmp_path: Path, sent_after: float, expected: str
+) -> None:
+    journal = tmp_path / "journal.db"
+
+    async def scenario() -> None:
+        async with CoordinationService({}, journal=journal, workflows=[approval]) as service:
+            service._workflows.skipped_seconds = -sent_after
+            await service.start_workflow(approval, id="approval")
+        async with CoordinationService({}, journal=journal, workflows=[]) as sender:
+            await sender.send("approval", "answer", "yes")
+        with closing(sqlite3.connect(journal)) as tables:
+            # The sender has delivered it before it closed.
+            query = "SELECT coordination_id FROM coordination_transactions WHERE state != ?"
+            assert tables.execute(query, ["committed"]).fetchall() == [("approval",)]
+        service = CoordinationService({}, journal=journal, workflows=[approval])
+        service._workflows.skipped_seconds = 2 * DAY
+        async with service:
+            assert await service.get_workflow("approval").result() == expected
+
+    run(scenario())
+
+
+def test_a_message_of_another_process_is_looked_for_before_a_timer_ends_the_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver.Driver, "look_later", lambda self: None)
+    journal = tmp_path / "journal.db"
+
+    async def scenario() -> None:
+        async with (
+            CoordinationService({}, journal=journal, workflows=[approval]) as service,
+            CoordinationService({}, journal=journal, workflows=[]) as sender,
+        ):
+            started = await service.start_workflow(approval, id="approval")
+            await sender.send("approval", "answer", "yes")
+            await skip_time(service, DAY)
+            assert await started.result() == "yes"
+
+    run(scenario())
+
+
+def test_a_sleep_that_begins_after_a_replay_is_recorded_too(tmp_path: Path) -> None:
+    @durable.workflow
+    async def patient() -> None:
+        await note("begun")
+        await asyncio.sleep(DAY)
+        await asyncio.sleep(DAY)
+
+    def service() -> CoordinationService:
+        return CoordinationService({}, journal=tmp_path / "journal.db", workflows=[patient])
+
+    async def is_recorded(here: CoordinationService, number: int) -> None:
+        while await here.describe(f"patient//{number}") is None:
+            await asyncio.sleep(0.005)
+
+    async def scenario() -> None:
+        async with service() as first:
+            await first.start_workflow(patient, id="patient")
+            await is_recorded(first, 1)
+        async with service() as second:
+            await until(lambda: second._workflows.next_timer())
+            await skip_time(second, DAY)
+            await is_recorded(second, 2)
+
+    run(scenario())
+
+
+def test_messages_of_many_senders_all_arrive(tmp_path: Path) -> None:
+    @durable.workflow
+    async def collect(count: int) -> list[int]:
+        return [await durable.receive("number") for _ in range(count)]
+
+    async def scenario() -> None:
+        journal = tmp_path / "journal.db"
+        async with (
+            CoordinationService({}, journal=journal, workflows=[collect]) as service,
+            CoordinationService({}, journal=journal, workflows=[]) as sender,
+        ):
+            started = await service.start_workflow(collect, 60, id="collect")
+
+            async def send(first: int) -> None:
+                for number in range(first, first + 20):
+                    await sender.send("collect", "number", number)
+
+            await asyncio.gather(send(0), send(20), send(40))
+            got = await started.result()
+            for first in (0, 20, 40):
+                assert [it for it in got if it // 20 == first // 20] == [*range(first, first + 20)]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("retries", "calls", "result"), [(None, 6, "paid"), (1, 2, "gave up")])
+def test_an_outage_uses_up_only_retries_that_were_named(
+    retries: int | None, calls: int, result: str
+) -> None:
+    @durable.step(max_retries=retries)
+    async def pay() -> str:
+        done.append("called")
+        if len(done) < 5:
+            raise ConnectionError("nobody listens")
+        if len(done) == 5:
+            raise RuntimeError("the server has just started")
+        return "paid"
+
+    @durable.workflow
+    async def order() -> str:
+        try:
+            return await pay()
+        except ConnectionError:
+            return "gave up"
+
+    async def scenario() -> None:
+        async with memory_service(workflows=[order]) as service:
+            assert await (await service.start_workflow(order)).result() == result
+            assert len(done) == calls
+
+    run(scenario())
+
+
+def test_a_start_of_a_run_that_waits_for_better_code_returns(tmp_path: Path) -> None:
+    @durable.workflow
+    async def mistaken() -> None:
+        done.append("called")
+        raise NameError("a slip")
+
+    async def scenario() -> None:
+        async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[mistaken]) as here:
+            await asyncio.gather(*(here.start_workflow(mistaken, id="one") for _ in range(3)))
+            await until(lambda: done and not here._workflows.drivers)
+            await asyncio.wait_for(here.start_workflow(mistaken, id="one"), 30)
+            assert done == ["called"]
+
+    run(scenario())
+
+
+def test_runs_wait_out_an_outage_of_their_journal_without_an_alert() -> None:
+    @durable.step(compensation=lambda what: done.append(f"undo {what}"))
+    async def work(what: str) -> None:
+        done.append(what)
+        await until(lambda: "away" in done)
+
+    @durable.workflow
+    async def order(name: str) -> str:
+        await work(f"{name} 1")
+        async with durable.transaction() as tx:
+            tx.on("stock").put(name, 1)
+        await work(f"{name} 2")
+        return name
+
+    class Alerts(list):
+        async def send_alert(self, severity: str, title: str, message: str, details: Any) -> None:
+            self.append(message)
+
+    async def scenario(server: PostgresCluster) -> None:
+        options = {"journal": server.dsn(), "workflows": [order, approval]}
+        alerts, stores = Alerts(), {"stock": MemoryStore()}
+        async with CoordinationService(stores, alerting_service=alerts, **options) as service:
+            busy = await service.start_workflow(order, "lamp")
+            waiting = await service.start_workflow(approval)
+            await until(lambda: done)
+            await asyncio.to_thread(server.kill)
+            done.append("away")
+            service._workflows.look(waiting.id)
+            await until(lambda: service._coordinator.journal_trouble())
+            await asyncio.to_thread(server.start)
+            assert await busy.result() == "lamp"
+            await waiting.send("answer", "yes")
+            assert await waiting.result() == "yes"
+        assert [it for it in done if it.startswith("undo")] == []
+        assert [it for it in alerts if "cannot go on" in it] == []
+
+    with PostgresCluster() as server:
+        run(scenario(server))
