@@ -243,7 +243,8 @@ faults: python
 		$(BIN)/pytest -s tests/python/test_raft_faults.py \
 		tests/python/test_raft_journal_faults.py tests/python/test_raft_compaction.py \
 		tests/python/test_crash_postgres_journal.py \
-		-k 'every_promise or stores_agree or disk_is_bounded'
+		tests/python/test_workflows_killed.py tests/python/test_workflows_random.py \
+		-k 'every_promise or stores_agree or disk_is_bounded or their_code_says or its_code_says'
 
 # make torture SEED=7   a minute of load on real servers that fail in every way; SECONDS=600 for more
 torture: python

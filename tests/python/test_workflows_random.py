@@ -1,12 +1,14 @@
 """Random functions with random kills and random changes of the code.
 
-What a function holds at its end is what the world has, and code that does not fit starts nothing.
+What a function holds at its end is what the world has, no step is begun twice, and code that
+does not fit starts nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +23,8 @@ from unanimity._workflows.run import current_run
 from unanimity._workflows.turns import awaited
 from unanimity._workflows.values import record_of_error
 
-FUNCTIONS = 300
+# Of each of the four kinds; `make faults` tries 10,000 in all.
+FUNCTIONS = 2_500 if "UNANIMITY_FAULT_SECONDS" in os.environ else 300
 
 
 class NothingFree(Exception):
@@ -191,6 +194,7 @@ def test_random_functions_end_as_their_code_says(
                 returned, result, _, missed = await run_with_kills(world, original, edited, 8)
                 misfits += missed
                 assert sorted(world.holds) == (result if returned else [])
+                assert returned or "NothingFree" in result["type"], "it has ended by mistake"
             except BaseException:
                 print("seed", seed)
                 raise

@@ -182,13 +182,13 @@ class ForkServer:
         return subprocess.CompletedProcess(arguments, code, *texts)
 
 
-def shared() -> ForkServer:
-    """Return the server of this process; the first call starts it."""
-    return _server_of(os.getpid())
+def shared(second: bool = False) -> ForkServer:
+    """Return the server of this process, or a second one; the first call starts it."""
+    return _server_of(os.getpid(), second)
 
 
 @functools.cache
-def _server_of(_: int) -> ForkServer:
+def _server_of(_pid: int, _second: bool) -> ForkServer:
     server = ForkServer()
     atexit.register(server.close)
     return server

@@ -15,8 +15,9 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -108,7 +109,7 @@ def replay(
     check: Named,
     *,
     points: Iterable[str] | None = None,
-    occurrences: int = 1,
+    occurrences: int | None = 1,
     seconds: float = 120.0,
 ) -> ReplayReport:
     """Kill a scenario at every point, recover, and check; raises ReplayBroken if a check fails.
@@ -117,8 +118,8 @@ def replay(
     `scenario(service)` and `check(service)` are async. All three are functions of a module, or
     their names, "module:function". The points are those that the scenario can pass, found by
     running it once: give coordinations fixed ids, so that the points of their steps are the same
-    each time. `occurrences` crashes at the first so many times that a point is passed. Each process
-    may take `seconds`.
+    each time. `occurrences` crashes at the first so many times that a point is passed, and None at
+    every time: at each record of a workflow, for example. Each process may take `seconds`.
 
     Examples:
         >>> from unanimity.testing import replay
@@ -134,20 +135,35 @@ def replay(
         first, found = _run_point(names, Path(parent) / "0", "", seconds)
         results = [first]
         if first.state == HOLDS:
-            chosen = found if points is None else list(points)
-            armed = [
-                point if "#" in point else f"{point}#{number}"
-                for point in chosen
-                for number in range(1, 2 if "#" in point else occurrences + 1)
-            ]
-            for number, point in enumerate(armed, 1):
-                results.append(_run_point(names, Path(parent) / str(number), point, seconds)[0])
+            folders = (Path(parent) / str(number) for number in count(1))
+            for point in found if points is None else points:
+                results += _crashes_at(names, folders, point, occurrences, seconds)
     report = ReplayReport(tuple(results))
     if report.broken:
         raise ReplayBroken(report)
     if points is not None and not report.reached:
         raise ConfigError(f"the scenario reaches none of the points {list(points)}")
     return report
+
+
+def _crashes_at(
+    names: dict[str, str],
+    folders: Iterator[Path],
+    point: str,
+    occurrences: int | None,
+    seconds: float,
+) -> Iterator[ReplayResult]:
+    """Crash at each of the first occurrences of a point, or at the one that it names."""
+    if "#" in point:
+        yield _run_point(names, next(folders), point, seconds)[0]
+        return
+    for number in count(1) if occurrences is None else range(1, occurrences + 1):
+        result, _ = _run_point(names, next(folders), f"{point}#{number}", seconds)
+        if occurrences is None and result.state != HOLDS:
+            if number == 1 or result.state == BROKEN:
+                yield result
+            return
+        yield result
 
 
 def _run_point(
@@ -178,7 +194,8 @@ def _child(
     if point:
         environment["UNANIMITY_CRASH_AT"] = point
     order = {"path": sys.path, "make": names["make"], "act": names[act], "folder": str(folder)}
-    return shared().run(
+    # The check has another interpreter, in which sets of texts have another order.
+    return shared(act == "check").run(
         ["-m", "unanimity.testing._replay_child", act],
         input=json.dumps(order),
         environment=environment,

@@ -1,7 +1,7 @@
 """A child process of `replay`: it runs the scenario, or recovers and runs the check.
 
 `python -m unanimity.testing._replay_child scenario|check` reads one JSON object. Invariant: the
-check begins after all coordinations that the crash left open have ended.
+check begins after all coordinations that the crash left open have ended, except for workflows.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 
 from .._coordination.service import CoordinationService
 from .._types import CoordinationType
+from .._workflows.names import workflows_in
 from ..stores import NativeStore
 from ._child import load
 from ._faults import allow_killing
@@ -45,7 +46,10 @@ async def wait_for_open(service: CoordinationService) -> None:
     """Recover, and wait for the open coordinations."""
     await service.recover()
     for coordination_id in await service.list_active_coordinations():
-        await service.wait_for(coordination_id, _END_SECONDS)
+        found = await service.describe(coordination_id)
+        # A run may wait for a message that only the check sends.
+        if found is not None and not workflows_in(found.participating_stores):
+            await service.wait_for(coordination_id, _END_SECONDS)
 
 
 async def points_of(service: CoordinationService) -> list[str]:
