@@ -1,8 +1,8 @@
 """What is measured: the workloads, their subjects, and the goals. Data only.
 
 The first subject of a workload is ours; the others are its peers, run in turn with it. A goal is
-a rate relative to a peer, for each number of callers, or a limit of one figure. Goals that were
-set as rates were set where the peer had a known rate: they are written as the quotient of the two.
+a rate relative to a peer, for each number of callers, or a limit of one figure. A goal that was set
+as a rate where the peer had a known rate is written as the quotient of the two.
 """
 
 from __future__ import annotations
@@ -46,11 +46,15 @@ class Workload:
     """By peer: at least so many times its rate, by callers."""
     limits: dict[tuple[str, str], float] = field(default_factory=dict)
     """By subject and figure: at most so much."""
+    rates: dict[tuple[str, int], float] = field(default_factory=dict)
+    """By subject and callers: at least so many per second, on whatever machine."""
     note: str = ""
     """What a reader has to know to understand the figures."""
 
 
 _OURS = "unanimity"
+_WORKFLOW = "unanimity, workflow"
+_TRANSACTION = "unanimity, the transaction alone"
 _ASYNCPG = "asyncpg, one message, no log"
 _SQLALCHEMY = "SQLAlchemy twophase"
 _IN_TURN = "asyncpg, one request after the other"
@@ -77,7 +81,7 @@ WORKLOADS = (
                 "its result before the next step",
             ),
             Subject(
-                "unanimity, workflow",
+                _WORKFLOW,
                 "cases.w1",
                 "the same steps, called by the function of a workflow",
             ),
@@ -117,6 +121,61 @@ WORKLOADS = (
             ),
         ),
         relative_goals={_RESTATE: {1: 1_200 / 193, 16: 9_000 / 561, 64: 20.0}},
+        rates={(_WORKFLOW, 1): 800, (_WORKFLOW, 64): 4_000},
+    ),
+    Workload(
+        "workflow-step",
+        "Workflows: a transaction over two PostgreSQL databases as a step",
+        (
+            Subject(
+                "unanimity, in a workflow",
+                "cases.workflow_step",
+                "runs of 20 `durable.transaction()` blocks in a row, with the stores and the "
+                "journal of W2; the figures are those of one transaction",
+            ),
+            Subject(
+                _TRANSACTION,
+                "cases.workflow_step",
+                "the same 20 in a row, by `service.transaction()`",
+            ),
+        ),
+        callers=(1, 16),
+        server="accounts",
+        relative_goals={_TRANSACTION: {1: 0.9, 16: 0.9}},
+    ),
+    Workload(
+        "workflow-replay",
+        "Workflows: the replay of a run of 10,000 steps, in steps per second",
+        (
+            Subject(
+                "steps in a row",
+                "cases.workflow_replay",
+                "from the start of a service until the function is where it was, with reading the "
+                "journal's file; the slowdown is the time of the last 1,000 steps of the first "
+                "execution, as a multiple of that of the first 1,000",
+            ),
+            Subject("ten branches", "cases.workflow_replay", "the same in ten tasks of one run"),
+        ),
+        callers=(1,),
+        count=10_000,
+        rates={("steps in a row", 1): 50_000, ("ten branches", 1): 25_000},
+        limits={("steps in a row", "slowdown"): 1.2},
+    ),
+    Workload(
+        "workflow-asleep",
+        "Workflows: the start of a service with a million runs that sleep",
+        (
+            Subject(
+                _OURS,
+                "cases.workflow_asleep",
+                "a journal in a file, in which the row of one run that sleeps was copied; the time "
+                "of `start()`, and the most memory of the process until it has woken one of them",
+                per_round=False,
+            ),
+        ),
+        callers=(1,),
+        count=1_000_000,
+        limits={(_OURS, "seconds"): 2.0, (_OURS, "memory_mib"): 200},
     ),
     Workload(
         "w3",

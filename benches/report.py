@@ -83,7 +83,7 @@ per operation, and "server CPU us" that of the server's processes. Clients and s
 the processor cores. Journals and databases are on disk, with fsync on.
 
 Absolute figures depend on the machine and its load. Compare only figures within the same table. For
-this reason, each goal is a ratio to another system (`benches/plan.py`).
+this reason, most goals are a ratio to another system (`benches/plan.py`).
 """
 
 

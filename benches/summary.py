@@ -101,6 +101,15 @@ def verdicts_of(workload: Workload, cells: list[Cell]) -> list[Verdict]:
                     times is not None and times >= goal,
                 )
             )
+    for (subject, callers), goal in workload.rates.items():
+        rate = _median(cells, subject, callers, "rate")
+        verdicts.append(
+            Verdict(
+                f"{subject}, at {callers}: {goal:,.0f} per second",
+                "not measured" if rate is None else f"{rate:,.0f}",
+                rate is not None and rate >= goal,
+            )
+        )
     for (subject, name), limit in workload.limits.items():
         found = [cell for cell in cells if cell.subject == subject and name in cell.figures]
         value = found[0].figures[name].median if found else None

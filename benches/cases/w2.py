@@ -27,8 +27,8 @@ ROWS = 10_000
 # for each, and with more the server's CPU goes up. The variables are there to try it again.
 OUR_CONNECTIONS = int(os.environ.get("BENCH_CONNECTIONS", "16"))
 PEER_CONNECTIONS = int(os.environ.get("BENCH_PEER_CONNECTIONS", "32"))
-_NAMES = ("left", "right")
-_UPDATE = "UPDATE account SET balance = balance + 1 WHERE id = $1"
+NAMES = ("left", "right")
+UPDATE = "UPDATE account SET balance = balance + 1 WHERE id = $1"
 
 
 def transfer_request(number: int) -> CoordinationRequest:
@@ -36,15 +36,15 @@ def transfer_request(number: int) -> CoordinationRequest:
     return CoordinationRequest(
         coordination_id(number),
         CoordinationType.TWO_PHASE_COMMIT,
-        list(_NAMES),
+        list(NAMES),
         [
             {
                 "store": name,
                 "type": "execute",
-                "statement": _UPDATE,
+                "statement": UPDATE,
                 "parameters": [number % ROWS + 1],
             }
-            for name in _NAMES
+            for name in NAMES
         ],
         30,
         "session",
@@ -62,23 +62,30 @@ async def ours_shared(case: Case) -> Row:
     return await with_journal(case, f"{case.databases[0]}?options=-csearch_path%3Djournal")
 
 
+def _connections(case: Case) -> int:
+    # A PostgresStore wants two at least, because a prepare may wait for another one's commit.
+    return max(2, min(OUR_CONNECTIONS, case.callers))
+
+
+def stores_of(case: Case) -> dict[str, PostgresStore]:
+    """A store for each of the two databases."""
+    return {
+        name: PostgresStore(dsn, name, max_connections=_connections(case))
+        for name, dsn in zip(NAMES, case.databases, strict=True)
+    }
+
+
 async def with_journal(case: Case, journal: str) -> Row:
     """Two PostgresStores, and that journal."""
-    # A PostgresStore wants two at least, because a prepare may wait for another one's commit.
-    connections = max(2, min(OUR_CONNECTIONS, case.callers))
-    stores = {
-        name: PostgresStore(dsn, name, max_connections=connections)
-        for name, dsn in zip(_NAMES, case.databases, strict=True)
-    }
 
     async def transfer(number: int) -> None:
         result = await service.coordinate_transaction(transfer_request(number))
         if not result.success:
             raise AssertionError(result.error_message)
 
-    async with CoordinationService(stores, journal=journal) as service:
+    async with CoordinationService(stores_of(case), journal=journal) as service:
         row = await run_callers(case, transfer)
-    return {**row, "connections": connections}
+    return {**row, "connections": _connections(case)}
 
 
 async def asyncpg_one_message(case: Case) -> Row:
@@ -98,7 +105,7 @@ async def asyncpg_one_message(case: Case) -> Row:
     async def on_pair(pair: list[Any], number: int) -> None:
         account = number % ROWS + 1
         # A name is one in the whole server, so the two databases need two.
-        names = [f"{coordination_id(number)}-{side}" for side in _NAMES]
+        names = [f"{coordination_id(number)}-{side}" for side in NAMES]
         await asyncio.gather(
             *(
                 each.execute(

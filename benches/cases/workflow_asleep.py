@@ -1,0 +1,78 @@
+"""Many runs of a workflow that sleep: the time and memory of a service that starts with them.
+
+One run really falls asleep, and its row is copied under other ids, because starting a million takes
+a quarter of an hour. One of the copies is then woken by a message, which shows that they are whole.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
+from multiprocessing import get_context
+from pathlib import Path
+from time import perf_counter
+
+from measure import Case, Row, main
+
+from unanimity import CoordinationService, durable
+
+
+@durable.workflow
+async def waits() -> str:
+    """Wait for a message, for a month."""
+    return str(await durable.receive("answer", timeout_seconds=30 * 86_400))
+
+
+async def _let_one_sleep(journal: Path) -> None:
+    async with CoordinationService({}, journal=journal, workflows=[waits]) as service:
+        await service.start_workflow(waits, id="first")
+        first = record = await service.describe("first")
+        # It sleeps for a moment with its next epoch, and for the month with the one after that.
+        while first is not None and record is not None and record.epoch < first.epoch + 2:
+            await asyncio.sleep(0.05)
+            record = await service.describe("first")
+
+
+def _copy(journal: Path, count: int) -> None:
+    table = "coordination_transactions"
+    with closing(sqlite3.connect(journal)) as tables, tables:
+        columns = [row[1] for row in tables.execute(f"PRAGMA table_info({table})")]
+        others = ", ".join(name for name in columns if name != "coordination_id")
+        tables.execute(
+            "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT ?) "
+            f"INSERT INTO {table} (coordination_id, {others}) "
+            f"SELECT printf('run-%09d', n), {others} FROM numbers, {table} "
+            "WHERE coordination_id = 'first'",
+            [count],
+        )
+
+
+def _prepare(journal: Path, count: int) -> None:
+    asyncio.run(_let_one_sleep(journal))
+    _copy(journal, count)
+
+
+def _peak_mib() -> float:
+    status = Path("/proc/self/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1024
+
+
+async def ours(case: Case) -> Row:
+    """Start a service, and wake one run."""
+    journal = case.folder / "journal.db"
+    with ProcessPoolExecutor(1, get_context("spawn")) as other:
+        other.submit(_prepare, journal, case.count).result()
+    began = perf_counter()
+    async with CoordinationService({}, journal=journal, workflows=[waits]) as service:
+        seconds = perf_counter() - began
+        run = service.get_workflow(f"run-{case.count:09d}")
+        await run.send("answer", "yes")
+        if await run.result() != "yes":
+            raise AssertionError("the run did not get its message")
+    return {"seconds": seconds, "memory_mib": _peak_mib()}
+
+
+if __name__ == "__main__":
+    main({"unanimity": ours})
