@@ -23,7 +23,8 @@ use super::Waiter;
 use super::core::{Core, Message, Submission};
 use super::drive::State;
 use super::error::EngineError;
-use super::queries::{Follower, found_result, stored_result};
+use super::followers::Follower;
+use super::queries::{found_result, stored_result};
 use super::table::{Entry, SlotKey, unwritten_outcome};
 
 /// Answers a request that is refused before it gets a state machine.
@@ -153,9 +154,9 @@ impl State {
             return refuse(&request, waiter, "store.paused", message);
         }
         let needs_locks = !machine.locks().is_empty();
-        let is_full = self.permits.queued >= core.ports.options.queued_max;
+        let is_full = self.permits.queued() >= core.ports.options.queued_max;
         if is_full && !is_nested && !self.has_permit_for(core, &request) {
-            return refuse(&request, waiter, "request.overloaded", self.overload_message());
+            return refuse(&request, waiter, "request.overloaded", self.permits.overload_message());
         }
         let mut entry = Entry::new(machine, attachment);
         entry.recorded = recorded;
@@ -164,27 +165,17 @@ impl State {
         entry.locks.first_started = self.first_starts.of(&request.id);
         entry.waiters.push(waiter);
         let key = self.table.insert(entry);
-        if needs_locks && self.admits {
+        if needs_locks && self.permits.admits() {
             self.start_locking(core, key);
         } else {
             self.request_permit(core, key);
         }
     }
 
-    fn overload_message(&self) -> String {
-        format!(
-            "{} coordinations run, {} wait for their turn, and {} for locks; try again later, or \
-             raise max_concurrent_coordinations",
-            self.permits.busy(),
-            self.permits.queued,
-            self.permits.locking
-        )
-    }
-
     /// Refuses a coordination that could not take its locks at once, because too many wait for
     /// locks.
     pub(super) fn refuse_overloaded(&mut self, core: &Core, key: SlotKey, why: &str) {
-        let message = format!("{why}{}", self.overload_message());
+        let message = format!("{why}{}", self.permits.overload_message());
         self.release(core, key);
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
@@ -289,9 +280,7 @@ impl State {
         let Some(mut entry) = self.remove(core, key) else { return };
         let followers = Follower::of_entry(&mut entry);
         let waiting = answer_stored(entry.machine.request(), followers, stored);
-        if !waiting.is_empty() {
-            self.followers.entry(entry.id().clone()).or_default().extend(waiting);
-        }
+        self.followers.add(entry.id(), waiting);
         self.close_when_idle();
     }
 
@@ -340,9 +329,7 @@ impl State {
         let Some(mut entry) = self.remove(core, key) else { return };
         self.keep_locks(core, &mut entry);
         let followers = Follower::of_entry(&mut entry);
-        if !followers.is_empty() {
-            self.followers.entry(entry.id().clone()).or_default().extend(followers);
-        }
+        self.followers.add(entry.id(), followers);
         self.close_when_idle();
     }
 }

@@ -11,7 +11,7 @@ use crate::model::time::Timestamp;
 
 use super::core::{Core, Message};
 use super::forget::remove_old_coordinations;
-use super::recovery::Collector;
+use super::reports::Collector;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -38,13 +38,13 @@ use super::choreography::Subscriptions;
 use super::clock::Clock;
 use super::drive::State;
 use super::error::EngineError;
+use super::followers::Follower;
 use super::journal_health::JournalHealth;
 use super::late_stores::LateStores;
 use super::open_work::OpenWork;
 use super::outages::Outage;
 use super::pauses::Pauses;
 use super::projections::{ProjectionEvent, Signals};
-use super::queries::Follower;
 use super::sleep::RestReply;
 use super::table::SlotKey;
 use super::whole_reads::{ConflictReply, ReadMarks};
@@ -124,7 +124,7 @@ pub(super) enum Message {
     },
     Adopted {
         open: Vec<crate::journal::OpenCoordination>,
-        report: super::recovery::Collector,
+        report: super::reports::Collector,
     },
     PreparedListed {
         store: usize,
@@ -297,7 +297,7 @@ impl Core {
             };
             self.drain(&mut state);
             let has_journal_work = std::mem::take(&mut state.has_journal_work);
-            let gives_later_turns = state.plans_later_turns();
+            let gives_later_turns = state.key_order.plans_portion();
             drop(state);
             if gives_later_turns {
                 // Not here: this thread may be that of an event loop, which has others to serve.
@@ -411,7 +411,7 @@ impl AnswerSink for JournalListener {
 
     fn owner_died(&self) {
         if let Some(core) = self.0.upgrade() {
-            core.recover(super::recovery::Collector::new(None));
+            core.recover(super::reports::Collector::new(None));
         }
     }
 

@@ -2,43 +2,39 @@
 //!
 //! Invariant: effects that follow a record wait until the journal has answered the record.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::base::reply::Reply;
 use crate::journal::{Answer, Append, OpenCoordination};
 use crate::model::ids::CoordinationId;
-use crate::model::lock::Grant;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
-use crate::model::time::Timestamp;
-use crate::protocol::key_order::KeyQueues;
 use crate::protocol::{Effect, Input, RouteEnd};
 
 use super::Waiter;
 use super::calls::StepCall;
 use super::core::{Core, Message, can_block};
+use super::followers::Followers;
 use super::forget::MarkerCleanup;
 use super::handover::Handover;
+use super::key_queues::KeyOrder;
 use super::left_locks::LeftBehind;
 use super::locking::FirstStarts;
+use super::orphans::Orphans;
 use super::outages::Outages;
 use super::permits::Permits;
 use super::projections::ProjectionWaits;
-use super::queries::Follower;
-use super::recovery::Collector;
-use super::table::{PendingRecord, SlotKey, Table};
-use super::turns::Ticket;
+use super::reports::Reports;
+use super::table::{Entry, PendingRecord, SlotKey, Table};
 use super::whole_reads::EndedHere;
 
 /// The state under the core's lock.
-#[allow(clippy::struct_excessive_bools, reason = "they change apart from each other")]
+#[derive(Default)]
 pub(super) struct State {
     pub(super) table: Table,
     pub(super) permits: Permits,
-    /// Whether coordinations may begin. They wait until recovered ones have queued for their locks.
-    pub(super) admits: bool,
     pub(super) first_starts: FirstStarts,
     /// The buffer of the last batch of messages, reused for the next.
     pub(super) batch_buffer: Vec<Message>,
@@ -50,26 +46,12 @@ pub(super) struct State {
     /// How many records were sent to the journal so far.
     sequence: u64,
     pub(super) marker_cleanup: MarkerCleanup,
-    /// The queues of operations on the same key.
-    pub(super) key_queues: KeyQueues<Ticket>,
-    /// The keys of large requests whose turn has come, and whose coordination does not know yet.
-    pub(super) later_turns: VecDeque<Ticket>,
-    /// Whether [`Message::GiveLaterTurns`] is on its way.
-    pub(super) awaits_later_turns: bool,
+    pub(super) key_order: KeyOrder,
     pub(super) projection_waits: ProjectionWaits,
     pub(super) outages: Outages,
-    /// Callers that wait for a coordination of another process.
-    pub(super) followers: HashMap<CoordinationId, Vec<Follower>>,
-    /// Followed coordinations that the journal is being queried for.
-    pub(super) queried: HashSet<CoordinationId>,
-    /// Followed runs that slept when the journal was queried last.
-    pub(super) known_asleep: HashSet<CoordinationId>,
+    pub(super) followers: Followers,
     /// Commands for runs that are falling asleep.
     pub(super) postponed: Vec<Message>,
-    /// How many maintenance ticks there were.
-    pub(super) ticks: u32,
-    /// Locks of coordinations that other processes have taken over.
-    pub(super) kept_locks: HashMap<CoordinationId, Vec<Grant>>,
     /// Resumed coordinations that have requested their locks, and may wait for them.
     pub(super) resumed_waits: Vec<SlotKey>,
     /// Adopted coordinations whose id is still in the table.
@@ -77,12 +59,8 @@ pub(super) struct State {
     pub(super) left_behind: LeftBehind,
     pub(super) handover: Handover,
     pub(super) ended_here: EndedHere,
-    /// When an unknown prepared transaction was first seen at a store.
-    pub(super) orphans: HashMap<(usize, CoordinationId), Timestamp>,
-    pub(super) reports: Vec<Collector>,
-    /// Collects the results of the coordinations for which the start did not wait, until a caller
-    /// asks for them.
-    pub(super) left_by_start: Option<Collector>,
+    orphans: Orphans,
+    pub(super) reports: Reports,
     pub(super) closing: Option<Reply<Result<(), super::EngineError>>>,
     /// Whether the engine is being closed and nothing is running any more.
     pub(super) is_idle: bool,
@@ -90,38 +68,7 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(admits: bool) -> Self {
-        Self {
-            table: Table::default(),
-            permits: Permits::default(),
-            admits,
-            first_starts: FirstStarts::default(),
-            batch_buffer: Vec::new(),
-            outgoing: Vec::new(),
-            has_journal_work: false,
-            sequence: 0,
-            marker_cleanup: MarkerCleanup::default(),
-            key_queues: KeyQueues::default(),
-            later_turns: VecDeque::new(),
-            awaits_later_turns: false,
-            projection_waits: ProjectionWaits::default(),
-            outages: Outages::default(),
-            followers: HashMap::new(),
-            queried: HashSet::new(),
-            known_asleep: HashSet::new(),
-            postponed: Vec::new(),
-            ticks: 0,
-            kept_locks: HashMap::new(),
-            resumed_waits: Vec::new(),
-            adopted_conflicts: HashMap::new(),
-            left_behind: LeftBehind::default(),
-            handover: Handover::default(),
-            ended_here: EndedHere::default(),
-            orphans: HashMap::new(),
-            reports: Vec::new(),
-            left_by_start: None,
-            closing: None,
-            is_idle: false,
-        }
+        Self { permits: Permits::new(admits), ..Self::default() }
     }
 
     pub(super) fn handle(&mut self, core: &Core, message: Message) {
@@ -160,15 +107,15 @@ impl State {
                 self.adopt(core, open, report);
                 self.open_admission(core);
             }
-            Message::PreparedListed { store, ids } => self.prepared_listed(core, store, ids),
+            Message::PreparedListed { store, ids } => {
+                self.orphans.listed(core, &self.table, store, ids)
+            }
             Message::RouteEnded { id, end } => self.route_ended(core, &id, end),
             Message::EndOrphan { store, id, decision } => {
-                self.end_orphan(core, store, &id, decision);
+                core.end_orphan(&self.table, store, &id, decision);
             }
-            Message::FollowedRead { id, found } => self.followed_read(core, &id, found),
-            Message::Follow { id, follower } => {
-                self.followers.entry(id).or_default().push(follower);
-            }
+            Message::FollowedRead { id, found } => self.followers.answered(core, &id, found),
+            Message::Follow { id, follower } => self.followers.add(&id, vec![follower]),
             Message::ListActive(reply) => reply.send(Ok(self.table.ids())),
             Message::ListOpenWork { age, reply } => reply.send(Ok(self.open_work(core, age))),
             Message::ReadGauges(reply) => reply.send(Ok(self.gauges(core))),
@@ -180,7 +127,11 @@ impl State {
                 reply.send(Ok(self.judge_read(conflicts, mark)));
             }
             Message::MaintenanceTick => self.maintain(core),
-            Message::GiveLaterTurns => self.give_later_turns(core),
+            Message::GiveLaterTurns => {
+                for (key, turn) in self.key_order.next_portion() {
+                    self.machine_input(core, key, Input::TurnCame { turn });
+                }
+            }
             Message::Close(reply) => self.close(core, reply),
             Message::ShutDown => {
                 self.release_at_shutdown(core);
@@ -245,7 +196,7 @@ impl State {
         }
         let deadline = self.table.get_mut(key).and_then(|entry| entry.deadline());
         self.table.set_timer(key, deadline);
-        self.update_reports(key);
+        self.reports.update(&self.table, key);
     }
 
     /// Carries out effects up to the next record that must be waited for.
@@ -331,9 +282,11 @@ impl State {
                 self.call_step(core, key, StepCall { step, work, attempt, context, timeout });
             }
             Effect::Cancel { step } => self.cancel_step(core, key, step),
-            Effect::EnterTurns { turns } => self.enter_queues(core, key, &turns),
+            Effect::EnterTurns { turns } => {
+                self.key_order.enter(core, &mut self.table, key, &turns)
+            }
             Effect::AwaitProjections => self.await_projections(core, key),
-            Effect::LeaveTurn { turn } => self.leave_queue_at(core, key, turn),
+            Effect::LeaveTurn { turn } => self.key_order.leave_one(core, &self.table, key, turn),
             Effect::Propose { .. } | Effect::ReadDecision => self.call_decider(core, key, effect),
             Effect::Acquire { locks, timeout } => self.acquire(core, key, &locks, timeout),
             Effect::Release => {
@@ -365,7 +318,7 @@ impl State {
             entry.answer(core, waiters, outcome);
         }
         if is_finished {
-            self.update_reports(key);
+            self.reports.update(&self.table, key);
         }
         // Deliveries that continue after the answer need no permit.
         self.release_permit(core, key);
@@ -382,8 +335,19 @@ impl State {
                 entry.answer(core, settled, &outcome);
             }
         }
-        self.update_reports(key);
+        self.reports.update(&self.table, key);
         self.close_when_idle();
+    }
+
+    /// Removes a coordination from the table and from every queue, and resumes one that was adopted
+    /// under its id meanwhile.
+    pub(super) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
+        let entry = self.table.remove(key)?;
+        self.outages.forget(key);
+        core.observe_end(&entry);
+        self.key_order.leave_all(core, &self.table, key, &entry);
+        self.resume_adopted(core, entry.id());
+        Some(entry)
     }
 
     fn journal_answered(&mut self, core: &Core, key: SlotKey, answer: Answer) {
@@ -408,7 +372,7 @@ impl State {
                     self.marker_cleanup.durable(core, record.sequence);
                 }
                 self.pump(core, key);
-                self.update_reports(key);
+                self.reports.update(&self.table, key);
             }
             Answer::Exists(stored) => self.begin_exists(core, key, &stored),
             Answer::VersionMismatch { stream, expected, actual } => {
@@ -442,6 +406,18 @@ impl State {
         }
     }
 
+    /// Handles the maintenance tick: removes markers, lends permits, calls stores that did not
+    /// answer, lets resumed coordinations pass parked ones, and queries coordinations of other
+    /// processes.
+    fn maintain(&mut self, core: &Core) {
+        self.marker_cleanup.send(core, 1);
+        self.lend_permits(core);
+        self.probe_stores(core);
+        self.pass_parked(core);
+        self.offer_held(core);
+        self.followers.query(core);
+    }
+
     /// Removes and returns all waiting callers.
     pub(super) fn take_all_waiters(&mut self) -> Vec<Waiter> {
         let mut waiters = Vec::new();
@@ -449,8 +425,7 @@ impl State {
             waiters.append(&mut entry.take_waiters());
             waiters.append(&mut entry.operator_waiters);
         }
-        let followers = self.followers.drain().flat_map(|(_, followers)| followers);
-        waiters.extend(followers.map(|follower| follower.waiter));
+        waiters.extend(self.followers.take_waiters());
         waiters
     }
 }

@@ -19,7 +19,7 @@ use super::Found;
 use super::core::{Core, Message};
 use super::drive::State;
 use super::error::EngineError;
-use super::recovery::Collector;
+use super::reports::Collector;
 
 /// How many coordinations one notification looks up. The next one continues.
 const LOOKUPS_MAX: usize = 256;

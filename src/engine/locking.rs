@@ -30,8 +30,8 @@ use crate::protocol::lock_plan::{PlannedLock, locks_of};
 use super::admission::{answer_stored, refuse};
 use super::core::{Core, Message};
 use super::drive::State;
+use super::followers::Follower;
 use super::permits::Permit;
-use super::queries::Follower;
 use super::table::{Entry, SlotKey};
 use super::{Found, Waiter};
 
@@ -249,8 +249,7 @@ impl State {
                 entry.locks.grants = grants;
                 if entry.permit == Permit::Locking {
                     entry.locks.granted = Some(tokens);
-                    self.permits.locking -= 1;
-                    self.request_permit(core, key);
+                    self.finish_locking(core, key);
                 } else {
                     self.step(core, key, Input::Locked { tokens });
                 }
@@ -345,18 +344,8 @@ impl State {
         if let (Some(wait), Some(manager)) = (entry.locks.wait.take(), &core.ports.locks) {
             manager.cancel(wait);
         }
-        let mut grants = std::mem::take(&mut entry.locks.grants);
-        if !grants.is_empty() {
-            self.followers.entry(entry.id().clone()).or_default();
-            self.kept_locks.entry(entry.id().clone()).or_default().append(&mut grants);
-        }
-    }
-
-    /// Releases the locks of a coordination that has ended in another process.
-    pub(super) fn release_kept(&mut self, core: &Core, id: &CoordinationId) {
-        if let (Some(grants), Some(manager)) = (self.kept_locks.remove(id), &core.ports.locks) {
-            release_grants(manager.as_ref(), &RequesterId::from(id), &grants);
-        }
+        let grants = std::mem::take(&mut entry.locks.grants);
+        self.followers.keep_locks(entry.id(), grants);
     }
 
     /// Releases locks at shutdown. Those of open coordinations stay for the next owner, in this
@@ -375,23 +364,9 @@ impl State {
         for entry in self.table.entries().filter(is_released) {
             release_grants(manager.as_ref(), &RequesterId::from(entry.id()), &entry.locks.grants);
         }
-        for (id, grants) in self.kept_locks.drain().filter(|_| !keeps_left) {
-            release_grants(manager.as_ref(), &RequesterId::from(&id), &grants);
+        for (id, grants) in self.followers.take_locks().filter(|_| !keeps_left) {
+            release_grants(manager.as_ref(), &RequesterId::from(id), &grants);
         }
-    }
-
-    /// Admits new coordinations, because the recovered ones have requested their locks.
-    pub(super) fn open_admission(&mut self, core: &Core) {
-        if std::mem::replace(&mut self.admits, true) {
-            return;
-        }
-        for key in self.queued_keys() {
-            if self.table.get(key).is_some_and(|entry| !entry.machine.locks().is_empty()) {
-                self.leave_queue(key);
-                self.start_locking(core, key);
-            }
-        }
-        self.begin_next(core);
     }
 }
 
@@ -473,7 +448,7 @@ impl Core {
 }
 
 /// Releases locks. The manager repeats a release that fails, or ends its session.
-fn release_grants(manager: &dyn LockManager, requester: &RequesterId, grants: &[Grant]) {
+pub(super) fn release_grants(manager: &dyn LockManager, requester: &RequesterId, grants: &[Grant]) {
     if !grants.is_empty() {
         failpoint::hit("before_release", "locks");
     }

@@ -1,20 +1,26 @@
 //! The engine: steps machines and carries out their effects on the ports.
 //!
 //! Layer 3, the only part that spawns tasks. It decides nothing itself. [`Coordinator`] is the
-//! handle. `core` has the inbox, and `drive` steps the state machines and carries out their
-//! effects. `admission` admits requests, `permits` limits how many run at once, `locking` acquires
-//! and releases locks, and `turns` queues operations on the same key. `plan` builds state machines,
-//! and `explain` describes how a request would be coordinated. `calls` and `last_resource` call the
-//! stores, `outages` calls them again soon after an outage, `late_stores` attaches those that were
-//! away at the start, and `outbox` accepts requests that were written into stores. `recovery`
-//! resumes coordinations and ends orphans, `sleep` lets runs of workflows wait without a process,
-//! `left_locks` keeps the locks of the dead, `dead_letters` lists
-//! parked steps, and `operator` resolves coordinations without a service. `projections` send events
-//! to stores, `choreography`
-//! handles routing slips, and `partition` publishes the state of a cluster. `observing` reports to
-//! observers; `queries`, `gauges` and `open_work` answer callers, and `whole_reads` checks what
-//! callers have read from stores. `forget` removes finished coordinations, and `background` has the
-//! timer and the maintenance task.
+//! handle. `core` has the inbox, and `drive` steps the state machines of the `table` and carries
+//! out their effects.
+//!
+//! - **Before the begin:** `admission` admits requests, `plan` builds their state machines, and
+//!   `explain` describes them. `permits` limits how many run at once, `locking` acquires and
+//!   releases locks, and `key_queues` orders operations on the same key. `outbox` accepts requests
+//!   that were written into stores.
+//! - **Stores:** `calls` and `last_resource` call them, `outages` calls them again soon after an
+//!   outage, and `late_stores` attaches those that were away at the start. `projections` send them
+//!   events, and `choreography` handles routing slips.
+//! - **Other processes:** `recovery` resumes the coordinations of dead ones, `reports` tells its
+//!   caller what became of them, `orphans` ends what nobody will finish, and `left_locks` keeps
+//!   their locks. `followers` waits for the coordinations of live ones, `handover` gives them what
+//!   needs other code, and `sleep` lets runs of workflows wait without a process. `partition`
+//!   publishes the state of a cluster.
+//! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` answer them,
+//!   `whole_reads` checks what they have read from stores, and `operator` resolves coordinations
+//!   without a service. `observing` reports to observers.
+//! - **Upkeep:** `background` has the timer and the maintenance task, and `forget` removes finished
+//!   coordinations.
 //!
 //! Invariant: every waiter is answered exactly once.
 
@@ -29,11 +35,13 @@ mod drive;
 mod elsewhere;
 mod error;
 pub mod explain;
+mod followers;
 mod forget;
 mod gauges;
 mod handover;
 pub mod held_locks;
 mod journal_health;
+mod key_queues;
 mod last_resource;
 mod late_stores;
 mod left_locks;
@@ -42,6 +50,7 @@ mod observing;
 pub mod open_work;
 pub mod operator;
 mod options;
+mod orphans;
 pub mod outages;
 mod outbox;
 mod partition;
@@ -51,10 +60,10 @@ mod plan;
 mod projections;
 mod queries;
 mod recovery;
+mod reports;
 mod shutdown;
 mod sleep;
 mod table;
-mod turns;
 pub mod whole_reads;
 
 pub use admission::too_large;
@@ -77,7 +86,7 @@ use crate::participants::last_resource::Enlisted;
 use crate::participants::{Attachment, Participant};
 
 use self::core::{Core, JournalListener, Message};
-use recovery::Collector;
+use reports::Collector;
 
 /// The reply to a caller that waits for a result.
 pub type Waiter = Reply<Result<CoordinationResult, EngineError>>;

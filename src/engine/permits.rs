@@ -61,23 +61,50 @@ struct Load {
 /// The permits.
 #[derive(Debug, Default)]
 pub(super) struct Permits {
+    /// Whether coordinations may begin. They wait until recovered ones have queued for their locks.
+    admits: bool,
     /// How many are taken.
-    pub(super) running: usize,
+    running: usize,
     /// How many coordinations have lent theirs.
     lent: usize,
     /// How many wait for their locks.
-    pub(super) locking: usize,
+    locking: usize,
     /// How many wait for a permit.
-    pub(super) queued: usize,
+    queued: usize,
     queue: VecDeque<SlotKey>,
     /// By the store's index.
     loads: Vec<Load>,
 }
 
 impl Permits {
+    pub(super) fn new(admits: bool) -> Self {
+        Self { admits, ..Self::default() }
+    }
+
+    /// Whether coordinations may begin.
+    pub(super) fn admits(&self) -> bool {
+        self.admits
+    }
+
+    /// How many wait for a permit.
+    pub(super) fn queued(&self) -> usize {
+        self.queued
+    }
+
     /// How many coordinations run, including those that have lent their permit.
     pub(super) fn busy(&self) -> usize {
         self.running + self.lent
+    }
+
+    /// Tells a caller why there is no room for another request.
+    pub(super) fn overload_message(&self) -> String {
+        format!(
+            "{} coordinations run, {} wait for their turn, and {} for locks; try again later, or \
+             raise max_concurrent_coordinations",
+            self.busy(),
+            self.queued,
+            self.locking
+        )
     }
 
     fn load(&mut self, store: usize) -> &mut Load {
@@ -166,14 +193,14 @@ impl State {
     /// Whether a request would get a permit now, without waiting in the queue.
     pub(super) fn has_permit_for(&self, core: &Core, request: &CoordinationRequest) -> bool {
         let permits = core.ports.options.concurrent_max;
-        self.admits
+        self.permits.admits
             && self.permits.running < permits
             && self.permits.full_store(&self.slow_stores(core, request), permits).is_none()
     }
 
     /// Gives a coordination a permit, or puts it into the queue.
     pub(super) fn request_permit(&mut self, core: &Core, key: SlotKey) {
-        if self.admits
+        if self.permits.admits
             && let Some(entry) = self.table.get_mut(key)
             && entry.is_nested
         {
@@ -228,6 +255,26 @@ impl State {
         self.step(core, key, Input::Started);
     }
 
+    /// Requests a permit for a coordination whose locks were granted.
+    pub(super) fn finish_locking(&mut self, core: &Core, key: SlotKey) {
+        self.permits.locking -= 1;
+        self.request_permit(core, key);
+    }
+
+    /// Admits new coordinations, because the recovered ones have requested their locks.
+    pub(super) fn open_admission(&mut self, core: &Core) {
+        if std::mem::replace(&mut self.permits.admits, true) {
+            return;
+        }
+        for key in self.queued_keys() {
+            if self.table.get(key).is_some_and(|entry| !entry.machine.locks().is_empty()) {
+                self.leave_queue(key);
+                self.start_locking(core, key);
+            }
+        }
+        self.begin_next(core);
+    }
+
     /// Releases the permit of a coordination that is answered or gone, and starts the next one.
     pub(super) fn release_permit(&mut self, core: &Core, key: SlotKey) {
         let permits = core.ports.options.concurrent_max;
@@ -252,9 +299,9 @@ impl State {
     }
 
     /// Starts coordinations from the queue while there are permits.
-    pub(super) fn begin_next(&mut self, core: &Core) {
+    fn begin_next(&mut self, core: &Core) {
         let permits = core.ports.options.concurrent_max;
-        while self.admits && self.permits.running < permits {
+        while self.permits.admits && self.permits.running < permits {
             let Some(next) = self.permits.queue.pop_front() else { break };
             let Some(entry) = self.table.get(next).filter(|entry| entry.is_queued()) else {
                 continue;

@@ -16,6 +16,7 @@ use crate::protocol::{Effect, Input};
 use super::core::{Core, Message};
 use super::drive::State;
 use super::error::EngineError;
+use super::followers::Follower;
 use super::operator::describe;
 use super::table::{Entry, SlotKey, unwritten_outcome};
 use super::{Coordinator, Found, Waiter};
@@ -60,59 +61,8 @@ fn open_outcome(stored: &StoredCoordination) -> Outcome {
     }
 }
 
-/// The result for a repeated request whose time is over while another process still drives the
-/// coordination.
-fn unfinished_result(stored: &StoredCoordination) -> CoordinationResult {
-    let mut result = found_result(stored);
-    let outcome = &mut result.outcome;
-    if outcome.kind == OutcomeKind::Unknown {
-        outcome.code = Some("transaction.under_way".to_owned());
-        outcome.message = Some(
-            "another process runs this coordination, and has not ended it within the timeout; \
-             wait_for() waits for the answer"
-                .to_owned(),
-        );
-    }
-    result
-}
-
-/// A caller that waits for a coordination of another process.
-pub(super) struct Follower {
-    pub(super) waiter: Waiter,
-    /// When the answer is due; `None` for `wait_for`, whose caller has its own timeout.
-    pub(super) until: Option<Timestamp>,
-}
-
-/// How much longer the caller of a repeated request waits. The process that drives the coordination
-/// answers its own caller at the timeout, and the journal has the outcome a moment later.
-const GRACE: Duration = Duration::from_secs(1);
-
-impl Follower {
-    /// The callers of a request that began at that time.
-    pub(super) fn of_request(
-        waiters: Vec<Waiter>,
-        request: &CoordinationRequest,
-        began_at: Timestamp,
-    ) -> impl Iterator<Item = Self> {
-        let until = Some(began_at + request.timeout + GRACE);
-        waiters.into_iter().map(move |waiter| Self { waiter, until })
-    }
-
-    /// All callers that wait for an entry which another process drives now.
-    pub(super) fn of_entry(entry: &mut Entry) -> Vec<Self> {
-        let until_end = std::mem::take(&mut entry.end_waiters);
-        let until_end = until_end.into_iter().map(|waiter| Self { waiter, until: None });
-        let mut followers: Vec<Self> = until_end.collect();
-        followers.append(&mut entry.repeat_waiters);
-        let waiters = entry.take_waiters();
-        let (request, began_at) = (entry.machine.request(), entry.machine.began_at());
-        followers.extend(Self::of_request(waiters, request, began_at));
-        followers
-    }
-}
-
 /// Whether the coordination has ended, or waits for an operator.
-fn is_settled(stored: &StoredCoordination) -> bool {
+pub(super) fn is_settled(stored: &StoredCoordination) -> bool {
     stored.outcome.is_some() || stored.state == TransactionState::Failed
 }
 
@@ -301,41 +251,6 @@ impl State {
             let waiters = std::mem::take(&mut entry.operator_waiters);
             let outcome = entry.machine.outcome();
             entry.answer(core, waiters, &outcome);
-        }
-    }
-
-    /// Handles the journal's answer about a coordination of another process.
-    pub(super) fn followed_read(
-        &mut self,
-        core: &Core,
-        id: &CoordinationId,
-        found: Result<Option<Found>, EngineError>,
-    ) {
-        self.queried.remove(id);
-        let result = match found {
-            Ok(Some(found)) if !is_settled(&found.stored) => {
-                if found.stored.is_asleep() {
-                    self.known_asleep.insert(id.clone());
-                }
-                return self.answer_expired(core.clock.now(), id, &found.stored);
-            }
-            Ok(Some(found)) => Ok(found_result(&found.stored)),
-            Ok(None) => Err(EngineError::NotFound { id: id.to_string() }),
-            // The next maintenance tick repeats the query.
-            Err(_) => return,
-        };
-        self.release_kept(core, id);
-        for follower in self.followers.remove(id).unwrap_or_default() {
-            follower.waiter.send(result.clone());
-        }
-    }
-
-    /// Answers callers whose time is over with the current state.
-    fn answer_expired(&mut self, now: Timestamp, id: &CoordinationId, stored: &StoredCoordination) {
-        let Some(followers) = self.followers.get_mut(id) else { return };
-        let is_over = |follower: &mut Follower| follower.until.is_some_and(|until| until <= now);
-        for follower in followers.extract_if(.., is_over) {
-            follower.waiter.send(Ok(unfinished_result(stored)));
         }
     }
 }

@@ -23,16 +23,14 @@ use super::core::{Core, Message};
 use super::drive::State;
 use super::elsewhere::NO_TOKEN;
 use super::error::EngineError;
+use super::followers::Follower;
 use super::handover::nobody;
-use super::queries::Follower;
-use super::recovery::Collector;
+use super::reports::Collector;
 use super::table::{Entry, SlotKey};
 use super::{Coordinator, Found};
 
 /// How long a run sleeps at first.
 const MOMENT: Duration = Duration::from_secs(10);
-/// Followed runs that sleep are looked at in every so many maintenance ticks.
-const LOOK_EVERY: u32 = 20;
 
 /// Answers with the epoch of a run that has fallen asleep, or `None` if it stays awake.
 pub(super) type RestReply = Reply<Result<Option<u32>, EngineError>>;
@@ -87,9 +85,7 @@ impl State {
         let outcome = entry.machine.outcome();
         entry.answer(core, callers, &outcome);
         let followers = Follower::of_entry(&mut entry);
-        if !followers.is_empty() {
-            self.followers.entry(entry.id().clone()).or_default().extend(followers);
-        }
+        self.followers.add(entry.id(), followers);
         if let Some(reply) = entry.rests.take() {
             reply.send(Ok(Some(epoch)));
         }
@@ -107,19 +103,6 @@ impl State {
         }
         self.postponed.push(message);
         None
-    }
-
-    /// Whether a followed coordination sleeps, and was looked at a moment ago.
-    pub(super) fn is_known_asleep(&self, id: &CoordinationId) -> bool {
-        !self.known_asleep.is_empty() && self.known_asleep.contains(id)
-    }
-
-    /// Has followed runs looked at again that slept.
-    pub(super) fn look_at_sleepers(&mut self) {
-        self.ticks = self.ticks.wrapping_add(1);
-        if self.ticks.is_multiple_of(LOOK_EVERY) {
-            self.known_asleep.clear();
-        }
     }
 }
 

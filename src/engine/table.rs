@@ -18,9 +18,9 @@ use crate::protocol::{Coordination, Effect};
 
 use super::Waiter;
 use super::core::Core;
+use super::followers::Follower;
 use super::locking::HeldLocks;
 use super::permits::Permit;
-use super::queries::Follower;
 use super::sleep::RestReply;
 
 /// A slot and its generation. The journal returns it with its answers, as one number.

@@ -1,0 +1,184 @@
+//! Follows coordinations that another process drives, by querying the journal until they end.
+//!
+//! Invariants: each has at most one query under way, in case the journal is slow; its callers are
+//! answered, and the locks that this process keeps for it are released, when the journal has its
+//! end.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crate::journal::StoredCoordination;
+use crate::model::ids::CoordinationId;
+use crate::model::lock::{Grant, RequesterId};
+use crate::model::outcome::{CoordinationResult, OutcomeKind};
+use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
+
+use super::core::{Core, Message};
+use super::error::EngineError;
+use super::locking::release_grants;
+use super::queries::{found_result, is_settled};
+use super::table::Entry;
+use super::{Found, Waiter};
+
+/// Followed runs that sleep are queried in every so many maintenance ticks.
+const SLEEPERS_EVERY: u32 = 20;
+
+/// A caller that waits for a coordination of another process.
+pub(super) struct Follower {
+    pub(super) waiter: Waiter,
+    /// When the answer is due; `None` for `wait_for`, whose caller has its own timeout.
+    pub(super) until: Option<Timestamp>,
+}
+
+/// How much longer the caller of a repeated request waits. The process that drives the coordination
+/// answers its own caller at the timeout, and the journal has the outcome a moment later.
+const GRACE: Duration = Duration::from_secs(1);
+
+impl Follower {
+    /// The callers of a request that began at that time.
+    pub(super) fn of_request(
+        waiters: Vec<Waiter>,
+        request: &CoordinationRequest,
+        began_at: Timestamp,
+    ) -> impl Iterator<Item = Self> {
+        let until = Some(began_at + request.timeout + GRACE);
+        waiters.into_iter().map(move |waiter| Self { waiter, until })
+    }
+
+    /// All callers that wait for an entry which another process drives now.
+    pub(super) fn of_entry(entry: &mut Entry) -> Vec<Self> {
+        let until_end = std::mem::take(&mut entry.end_waiters);
+        let until_end = until_end.into_iter().map(|waiter| Self { waiter, until: None });
+        let mut followers: Vec<Self> = until_end.collect();
+        followers.append(&mut entry.repeat_waiters);
+        let waiters = entry.take_waiters();
+        let (request, began_at) = (entry.machine.request(), entry.machine.began_at());
+        followers.extend(Self::of_request(waiters, request, began_at));
+        followers
+    }
+}
+
+/// What waits for the end of one coordination.
+#[derive(Default)]
+struct Followed {
+    callers: Vec<Follower>,
+    /// The locks that this process had for it. The other process may not hold them yet.
+    kept_locks: Vec<Grant>,
+    is_queried: bool,
+    /// Whether it is a run that slept when the journal was queried last.
+    is_asleep: bool,
+}
+
+/// The coordinations of other processes that this one follows.
+#[derive(Default)]
+pub(super) struct Followers {
+    by_id: HashMap<CoordinationId, Followed>,
+    /// How many maintenance ticks there were.
+    ticks: u32,
+}
+
+impl Followers {
+    /// Lets these callers wait for a coordination.
+    pub(super) fn add(&mut self, id: &CoordinationId, callers: Vec<Follower>) {
+        if !callers.is_empty() {
+            self.by_id.entry(id.clone()).or_default().callers.extend(callers);
+        }
+    }
+
+    /// Keeps these locks until the end of a coordination is in the journal.
+    pub(super) fn keep_locks(&mut self, id: &CoordinationId, grants: Vec<Grant>) {
+        if !grants.is_empty() {
+            self.by_id.entry(id.clone()).or_default().kept_locks.extend(grants);
+        }
+    }
+
+    /// Notes that a run does not sleep any more.
+    pub(super) fn woke(&mut self, id: &CoordinationId) {
+        if let Some(followed) = self.by_id.get_mut(id) {
+            followed.is_asleep = false;
+        }
+    }
+
+    /// Queries the journal, at a maintenance tick. The answers go to [`Followers::answered`].
+    pub(super) fn query(&mut self, core: &Core) {
+        self.ticks = self.ticks.wrapping_add(1);
+        let queries_sleepers = self.ticks.is_multiple_of(SLEEPERS_EVERY);
+        for (id, followed) in &mut self.by_id {
+            followed.is_asleep &= !queries_sleepers;
+            if followed.is_asleep || followed.is_queried {
+                continue;
+            }
+            followed.is_queried = true;
+            let same_id = id.clone();
+            let reply = core
+                .reply(move |core, found| core.post(Message::FollowedRead { id: same_id, found }));
+            core.find_stored(id, reply);
+        }
+    }
+
+    /// Handles the journal's answer to a query.
+    pub(super) fn answered(
+        &mut self,
+        core: &Core,
+        id: &CoordinationId,
+        found: Result<Option<Found>, EngineError>,
+    ) {
+        let Some(followed) = self.by_id.get_mut(id) else { return };
+        followed.is_queried = false;
+        let result = match found {
+            Ok(Some(found)) if !is_settled(&found.stored) => {
+                followed.is_asleep = found.stored.is_asleep();
+                return followed.answer_expired(core.clock.now(), &found.stored);
+            }
+            Ok(Some(found)) => Ok(found_result(&found.stored)),
+            Ok(None) => Err(EngineError::NotFound { id: id.to_string() }),
+            // The next maintenance tick repeats the query.
+            Err(_) => return,
+        };
+        let Followed { callers, kept_locks, .. } = self.by_id.remove(id).unwrap_or_default();
+        if let Some(manager) = &core.ports.locks {
+            release_grants(manager.as_ref(), &RequesterId::from(id), &kept_locks);
+        }
+        for caller in callers {
+            caller.waiter.send(result.clone());
+        }
+    }
+
+    /// Removes and returns the kept locks of each coordination.
+    pub(super) fn take_locks(&mut self) -> impl Iterator<Item = (&CoordinationId, Vec<Grant>)> {
+        self.by_id.iter_mut().map(|(id, followed)| (id, std::mem::take(&mut followed.kept_locks)))
+    }
+
+    /// Removes and returns all waiting callers.
+    pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Waiter> {
+        let callers = self.by_id.values_mut().flat_map(|followed| followed.callers.drain(..));
+        callers.map(|caller| caller.waiter)
+    }
+}
+
+impl Followed {
+    /// Answers callers whose time is over with the current state.
+    fn answer_expired(&mut self, now: Timestamp, stored: &StoredCoordination) {
+        let is_over = |caller: &mut Follower| caller.until.is_some_and(|until| until <= now);
+        for caller in self.callers.extract_if(.., is_over) {
+            caller.waiter.send(Ok(unfinished_result(stored)));
+        }
+    }
+}
+
+/// The result for a repeated request whose time is over while another process still drives the
+/// coordination.
+fn unfinished_result(stored: &StoredCoordination) -> CoordinationResult {
+    let mut result = found_result(stored);
+    let outcome = &mut result.outcome;
+    if outcome.kind == OutcomeKind::Unknown {
+        outcome.code = Some("transaction.under_way".to_owned());
+        outcome.message = Some(
+            "another process runs this coordination, and has not ended it within the timeout; \
+             wait_for() waits for the answer"
+                .to_owned(),
+        );
+    }
+    result
+}

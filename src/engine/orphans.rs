@@ -1,0 +1,119 @@
+//! Ends prepared transactions that no coordination will finish.
+//!
+//! Invariant: a prepared transaction is rolled back as an orphan only if the journal does not know
+//! it, the store can tell this journal's transactions from others', and no live process can be
+//! about to record it: no other process has the journal open, or the safety interval has passed.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::base::reply::Reply;
+use crate::journal::StoredCoordination;
+use crate::model::ids::CoordinationId;
+use crate::model::outcome::{Acknowledgement, Decision, TransactionState};
+use crate::model::time::Timestamp;
+use crate::participants::DeliveryCall;
+
+use super::Found;
+use super::core::{Core, Message};
+use super::table::Table;
+
+/// When each unknown prepared transaction was first seen, by the index of its store and its id.
+#[derive(Default)]
+pub(super) struct Orphans(HashMap<(usize, CoordinationId), Timestamp>);
+
+impl Orphans {
+    /// Looks for orphans among the prepared transactions of a store.
+    pub(super) fn listed(
+        &mut self,
+        core: &Core,
+        table: &Table,
+        store: usize,
+        ids: Vec<CoordinationId>,
+    ) {
+        let listed: HashSet<&CoordinationId> = ids.iter().collect();
+        self.0.retain(|(at, id), _| *at != store || listed.contains(id));
+        for id in ids {
+            if table.find(&id).is_some() {
+                continue;
+            }
+            let now = core.clock.now();
+            let first_seen = *self.0.entry((store, id.clone())).or_insert(now);
+            let has_waited = now.since(first_seen) >= core.ports.options.orphan_interval;
+            // If the store also lists transactions of other journals, an unknown one belongs to
+            // another journal.
+            let is_ours = core.ports.stores[store].2;
+            core.check_orphan(store, id, is_ours && (has_waited || core.ports.journal.is_alone()));
+        }
+    }
+}
+
+impl Core {
+    /// Asks every store for its prepared transactions, if it can list them.
+    pub(super) fn sweep(&self) {
+        for (store, (name, participant, _)) in self.ports.stores.iter().enumerate() {
+            if !participant.abilities().lists_prepared {
+                continue;
+            }
+            let name = name.clone();
+            let reply = self.reply(move |core, ids: Result<Vec<CoordinationId>, _>| match ids {
+                Ok(ids) => core.post(Message::PreparedListed { store, ids }),
+                Err(error) => tracing::warn!(store = %name, %error, "cannot be listed"),
+            });
+            participant.list_prepared(reply);
+        }
+    }
+
+    /// Queries the journal for a prepared transaction that this process does not drive.
+    /// `is_unrecorded` means that no live process can be about to record it.
+    fn check_orphan(&self, store: usize, id: CoordinationId, is_unrecorded: bool) {
+        let (same_id, name) = (id.clone(), self.ports.stores[store].0.clone());
+        let reply = self.reply(move |core, found: Result<Option<Found>, _>| {
+            let decision = match found {
+                Ok(None) if is_unrecorded => {
+                    let (coordination, store) = (&same_id, &name);
+                    tracing::warn!(%coordination, %store, "prepared without an owner");
+                    Decision::Abort
+                }
+                // The coordination has ended, and the transaction is still prepared: the store's
+                // answer came too late, or the list is older than the delivery. The decision is
+                // delivered again.
+                Ok(Some(Found {
+                    stored: StoredCoordination { outcome: Some(end), decision, .. },
+                    ..
+                })) => {
+                    // An operator may have ended it otherwise than it was decided.
+                    match (decision, end.state) {
+                        (Some(Decision::Commit), TransactionState::Committed) => Decision::Commit,
+                        _ => Decision::Abort,
+                    }
+                }
+                _ => return,
+            };
+            core.post(Message::EndOrphan { store, id: same_id, decision });
+        });
+        self.find_stored(&id, reply);
+    }
+
+    /// Ends a prepared transaction that no other process will finish, unless this one drives it by
+    /// now.
+    pub(super) fn end_orphan(
+        &self,
+        table: &Table,
+        store: usize,
+        id: &CoordinationId,
+        decision: Decision,
+    ) {
+        if table.find(id).is_some() {
+            return;
+        }
+        let (_, participant, _) = &self.ports.stores[store];
+        let timeout = self.ports.options.commit_timeout;
+        let call = DeliveryCall { id: id.clone(), timeout, attachment: None, receipt: None };
+        // The next sweep repeats it if it fails.
+        let reply = Reply::new(|_: Acknowledgement| {});
+        match decision {
+            Decision::Commit => participant.commit(call, reply),
+            Decision::Abort => participant.abort(call, reply),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Reports to the caller of a recovery what became of the coordinations that it resumed.
+//!
+//! Invariant: a coordination is in a report at most once.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+
+use crate::base::reply::Reply;
+use crate::base::sync::lock;
+use crate::model::outcome::{OutcomeKind, TransactionState};
+
+use super::RecoveryReport;
+use super::error::EngineError;
+use super::table::{Entry, SlotKey, Table};
+
+/// The reports that still wait for coordinations.
+#[derive(Default)]
+pub(super) struct Reports {
+    open: Vec<Collector>,
+    /// Collects the results of the coordinations for which the start did not wait, until a caller
+    /// asks for them.
+    left_by_start: Option<Collector>,
+}
+
+impl Reports {
+    /// Has the results of resumed coordinations reported, if somebody asks for them.
+    pub(super) fn collect(&mut self, table: &Table, keys: &[SlotKey], report: Collector) {
+        let (is_start, is_awaited) =
+            report.with_state(|collecting| (collecting.is_start, collecting.reply.is_some()));
+        if !is_awaited {
+            return;
+        }
+        let runs_steps = |key: &SlotKey| {
+            table.get(*key).is_some_and(|entry| entry.machine.request().kind.has_steps())
+        };
+        let (steps, others): (Vec<SlotKey>, Vec<SlotKey>) =
+            keys.iter().copied().partition(|key| is_start && runs_steps(key));
+        report.with_state(|collecting| collecting.waiting.extend(others));
+        if is_start {
+            let left = Collector::new(None);
+            left.with_state(|collecting| collecting.waiting.extend(steps));
+            self.open.push(left.clone());
+            self.left_by_start = Some(left);
+        } else if let Some(left) = self.left_by_start.take() {
+            for key in report.take_over(&left) {
+                report.with_state(|collecting| collecting.update(key, table.get(key)));
+            }
+        }
+        if !report.send_if_complete(false) {
+            self.open.push(report);
+        }
+    }
+
+    /// Updates the reports that wait for this coordination.
+    pub(super) fn update(&mut self, table: &Table, key: SlotKey) {
+        if self.open.is_empty() {
+            return;
+        }
+        for report in &self.open {
+            report.with_state(|collecting| collecting.update(key, table.get(key)));
+        }
+        self.open.retain(|report| !report.send_if_complete(false));
+    }
+}
+
+/// Collects the results of one recovery, and sends them when every coordination has been tried.
+#[derive(Clone)]
+pub(super) struct Collector(Arc<Mutex<Collecting>>);
+
+/// Takes the report of a recovery.
+type ReportReply = Reply<Result<RecoveryReport, EngineError>>;
+
+struct Collecting {
+    waiting: HashSet<SlotKey>,
+    report: RecoveryReport,
+    reply: Option<ReportReply>,
+    /// Whether the start of the service waits for the report.
+    is_start: bool,
+}
+
+impl Collector {
+    pub(super) fn new(reply: Option<ReportReply>) -> Self {
+        Self::with(reply, false)
+    }
+
+    /// The collector of the first recovery, for which the start of the service waits. It leaves out
+    /// the coordinations that run steps: a step may take an hour, or need the started service.
+    pub(super) fn for_start(reply: ReportReply) -> Self {
+        Self::with(Some(reply), true)
+    }
+
+    fn with(reply: Option<ReportReply>, is_start: bool) -> Self {
+        let (waiting, report) = (HashSet::new(), RecoveryReport::default());
+        Self(Arc::new(Mutex::new(Collecting { waiting, report, reply, is_start })))
+    }
+
+    fn with_state<T>(&self, change: impl FnOnce(&mut Collecting) -> T) -> T {
+        change(&mut lock(&self.0))
+    }
+
+    /// Sends the report if it is complete or `is_due`. Returns whether it was sent.
+    pub(super) fn send_if_complete(&self, is_due: bool) -> bool {
+        let complete = self.with_state(|collecting| {
+            if !is_due && !collecting.waiting.is_empty() {
+                return None;
+            }
+            let reply = collecting.reply.take();
+            // Without a caller, the report is kept for `take_over`.
+            Some(reply.map(|reply| (reply, std::mem::take(&mut collecting.report))))
+        });
+        match complete {
+            None => false,
+            Some(answer) => {
+                if let Some((reply, report)) = answer {
+                    reply.send(Ok(report));
+                }
+                true
+            }
+        }
+    }
+
+    /// Takes over what another collector has, and what it still waits for, which it returns.
+    fn take_over(&self, other: &Self) -> HashSet<SlotKey> {
+        let (waiting, report) = other.with_state(|other| {
+            (std::mem::take(&mut other.waiting), std::mem::take(&mut other.report))
+        });
+        self.with_state(|collecting| {
+            collecting.waiting.extend(&waiting);
+            collecting.report.extend(report);
+        });
+        waiting
+    }
+
+    pub(super) fn fail(&self, error: EngineError) {
+        if let Some(reply) = self.with_state(|collecting| collecting.reply.take()) {
+            reply.send(Err(error));
+        }
+    }
+}
+
+impl Collecting {
+    fn update(&mut self, key: SlotKey, entry: Option<&Entry>) {
+        if !self.waiting.contains(&key) {
+            return;
+        }
+        let Some(entry) = entry else {
+            // It was added to the report before it left the table.
+            self.waiting.remove(&key);
+            return;
+        };
+        let view = entry.machine.view();
+        let id = entry.id().to_string();
+        let kind = view.outcome.kind;
+        let list = match view.state {
+            TransactionState::Committed => &mut self.report.committed,
+            TransactionState::Aborted if view.steps.is_empty() => &mut self.report.aborted,
+            TransactionState::Aborted => &mut self.report.compensated,
+            // Nobody asks yet, so there is time for the end.
+            _ if self.reply.is_none() => return,
+            _ if !entry.machine.is_quiet() || entry.pending_record.is_some() => return,
+            _ if matches!(kind, OutcomeKind::Committed | OutcomeKind::Aborted) => {
+                &mut self.report.resumed
+            }
+            _ => &mut self.report.in_doubt,
+        };
+        list.push(id);
+        self.waiting.remove(&key);
+    }
+}
+
+impl RecoveryReport {
+    fn extend(&mut self, other: Self) {
+        let Self { committed, aborted, resumed, compensated, in_doubt } = other;
+        self.committed.extend(committed);
+        self.aborted.extend(aborted);
+        self.resumed.extend(resumed);
+        self.compensated.extend(compensated);
+        self.in_doubt.extend(in_doubt);
+    }
+}
