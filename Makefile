@@ -288,9 +288,9 @@ scenarios:
 
 # make docs             rewrites what is printed from the code: protocols.md, configuration.md, metrics.md, the matrices
 docs: python
-	UPDATE_DOCS=1 $(NEXTEST) $(ENGINE) -E 'test(/^(protocols|configuration|metrics)_page::/)'
+	UPDATE_DOCS=1 $(NEXTEST) $(ENGINE) -E 'test(/^(protocols|metrics)_page::/)'
 	UPDATE_DOCS=1 $(BIN)/pytest tests/python/test_crash_matrix.py tests/python/test_refusals.py \
-		tests/python/test_killed.py
+		tests/python/test_killed.py tests/python/test_configuration_page.py
 
 $(SITE_VENV)/ready: website/requirements.txt
 	$(PYTHON) -m venv $(SITE_VENV)

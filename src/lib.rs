@@ -6,7 +6,7 @@
 //! - [`base`] (layer 0): replies, failpoints and histograms, for every layer above.
 //! - [`protocol`] (layer 1): the rules, pure state machines. Start with its law.
 //! - [`db`] (layer 1): connections to databases, migrations.
-//! - [`config`] (layer 0): what may be set, and where it is read from.
+//! - [`config`] (layer 0): the reader of YAML files, and the hiding of secrets.
 //! - [`cluster`] (layer 1): the port of a replicated log.
 //! - [`journal`], [`locks`], [`participants`], [`consensus`], [`events`] (layer 2): ports and
 //!   adapters that never meet each other.

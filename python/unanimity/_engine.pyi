@@ -37,8 +37,6 @@ __all__ = [
     "certificate_expiries",
     "check_request",
     "cluster_backup_facts",
-    "config_keys",
-    "config_schema",
     "draw_steps",
     "draw_waits",
     "files_prepared",
@@ -50,17 +48,22 @@ __all__ = [
     "metric_table",
     "migrate_postgres",
     "node_addresses",
+    "plain_value",
     "postgres_ddl",
-    "read_config",
+    "quoted",
+    "read_secret",
+    "read_yaml",
     "restore_postgres_journal",
     "revive_journal",
     "secrets_in",
     "shutdown",
+    "substitute",
     "values_from_json",
     "values_to_json",
     "version",
     "wait_circles",
     "without_secrets",
+    "yaml_scalar",
     "resource_of_key",
     "EarlierResults",
     "RowSnapshot",
@@ -89,17 +92,14 @@ def postgres_ddl(parts: Sequence[str] = ...) -> str: ...
 def migrate_postgres(dsn: str, part: str, patience_seconds: float) -> list[tuple[str, bool]]: ...
 def restore_postgres_journal(dsn: str, file: str) -> tuple[int, list[str]]: ...
 def revive_journal(file: str) -> None: ...
-def read_config(
-    file: str | None,
-    mapping: dict[str, Any] | None,
-    environment: dict[str, str],
-    arguments: dict[str, Any] | None,
-) -> tuple[
-    list[tuple[str, Any, Any, str, int | None, str | None]],
-    list[tuple[str, int | None, str, str, str, str]],
-]: ...
-def config_keys() -> list[tuple[str, str]]: ...
-def config_schema() -> str: ...
+def read_yaml(
+    path: str, environment: dict[str, str], make: Callable[..., Any]
+) -> tuple[Any, list[tuple[int, str, str, str]]]: ...
+def yaml_scalar(text: str) -> object: ...
+def substitute(text: str, environment: dict[str, str]) -> str | None: ...
+def plain_value(given: object, what: str) -> Any: ...
+def quoted(given: str | float) -> str: ...
+def read_secret(name: str) -> str: ...
 def version() -> str: ...
 def make_private_file(path: str | PathLike[str]) -> None: ...
 def make_private_folder(

@@ -1,25 +1,30 @@
-//! Hides passwords and other secrets.
-//!
-//! Invariant: every text of the configuration that is shown passes through here. Passwords are
-//! searched in every text, even if none is expected.
+//! Reads secrets from their files, and hides passwords and other secrets in texts.
 
-use super::keys::{Key, Secrecy};
+use std::fs::File;
+use std::io::Read;
+
+use super::encoding::decode;
 use crate::model::value::Value;
 
 /// The text that is shown in place of a secret.
-pub const MASK: &str = "***";
+const MASK: &str = "***";
+/// The limit for a secret that is read from a file.
+const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// The value with its secrets hidden.
-pub fn masked(key: &Key, value: &Value) -> Value {
-    match (key.secrecy, value) {
-        (_, Value::Null) => Value::Null,
-        (Secrecy::Secret, _) => Value::Text(MASK.into()),
-        (_, Value::Text(text)) => Value::Text(without_secrets(text).into()),
-        (_, Value::List(values)) => {
-            Value::List(values.iter().map(|value| masked(key, value)).collect())
-        }
-        (_, other) => other.clone(),
+/// Reads the file of a secret. `Err` continues a sentence that begins with the key.
+pub fn read_secret(name: &str) -> Result<String, String> {
+    let unreadable = |error: std::io::Error| format!("is {name:?}, which cannot be read: {error}");
+    let mut bytes = Vec::new();
+    let file = File::open(name).map_err(unreadable)?;
+    file.take(SECRET_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    if bytes.len() as u64 > SECRET_BYTES_MAX {
+        return Err(format!("is {name:?}, which has more than {SECRET_BYTES_MAX} bytes"));
     }
+    let text = decode(&bytes).map_err(|_| format!("is {name:?}, which is not UTF-8"))?;
+    // Editors end a file with a line break, which does not belong to the secret.
+    let text = text.strip_suffix('\n').unwrap_or(&text);
+    let text = text.strip_suffix('\r').unwrap_or(text);
+    if text.is_empty() { Err(format!("is {name:?}, which is empty")) } else { Ok(text.to_owned()) }
 }
 
 /// The prefix of each further secret in a text, on a line of its own.
@@ -38,12 +43,9 @@ pub fn secrets_in(text: &[u8]) -> Vec<&[u8]> {
     std::iter::once(first).chain(previous.into_iter().map(<[u8]>::trim_ascii_start)).collect()
 }
 
-/// A value for an error message about its key, shortened.
-pub(super) fn quoted(key: Option<&Key>, value: &Value) -> String {
+/// A text, a number or a truth value for an error message: shortened, and without passwords.
+pub fn quoted(value: &Value) -> String {
     const LONGEST: usize = 60;
-    if key.is_some_and(|key| key.secrecy != Secrecy::Open) {
-        return format!("a secret {}", kind(value));
-    }
     match value {
         Value::Text(text) => {
             let text = without_secrets(text);
@@ -55,21 +57,7 @@ pub(super) fn quoted(key: Option<&Key>, value: &Value) -> String {
         Value::Bool(truth) => truth.to_string(),
         Value::Int(number) => number.to_string(),
         Value::Float(number) => format!("{number:?}"),
-        other => kind(other).to_owned(),
-    }
-}
-
-/// The name of a value's type, for users of files and of programs.
-pub(super) fn kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "nothing",
-        Value::Bool(_) => "truth value",
-        Value::Int(_) | Value::Float(_) => "number",
-        Value::Text(_) => "text",
-        Value::Bytes(_) => "bytes",
-        Value::List(_) => "a list",
-        Value::Map(_) => "a section",
-        Value::Typed(typed) => kind(&typed.value),
+        _ => MASK.to_owned(),
     }
 }
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-/// Replaces every reference; `None` if the text has none.
-pub(super) fn substitute(
+/// Replaces every reference; `None` if the text has none. `Err` has the problem, and how to fix it.
+pub fn substitute(
     text: &str,
     environment: &BTreeMap<String, String>,
 ) -> Result<Option<String>, (String, String)> {

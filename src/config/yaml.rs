@@ -13,15 +13,13 @@ use std::path::Path;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
-use super::ROOT;
-use super::check::Reading;
 use super::encoding::decode;
-use super::node::{Content, Entry, Node};
-use super::problem::Origin;
 use super::scalar::resolve;
 use super::substitute::substitute;
 use crate::model::value::Value;
 
+/// The key at the top of a file, which contains all sections.
+const ROOT: &str = "coordination_service";
 /// The limit for the size of a file.
 const BYTES_MAX: usize = 256 << 10;
 /// The limit for the nodes of a tree, including the copies of aliases.
@@ -32,27 +30,70 @@ const DEPTH_MAX: usize = 32;
 /// The line, the problem, and how to fix it.
 type Refusal = (usize, String, String);
 
-/// Reads a file. Returns `None` if that fails, after the problem was reported to `reading`.
-pub(super) fn read_file(path: &Path, reading: &mut Reading<'_>) -> Option<Node> {
-    let origin = Origin::File { name: path.display().to_string(), line: 0 };
+/// A value with its line.
+#[derive(Clone, Debug)]
+pub struct Node {
+    /// The value.
+    pub content: Content,
+    /// Counted from 1. In a section, it is the line of the key.
+    pub line: usize,
+}
+
+/// What a node has.
+#[derive(Clone, Debug)]
+pub enum Content {
+    /// A scalar. If it refers to the environment, it keeps the text that results, so that the type
+    /// of its key can decide how to read it.
+    Scalar(Value, Option<String>),
+    /// A list.
+    List(Vec<Node>),
+    /// A section.
+    Map(Vec<(String, Node)>),
+    /// An invalid value, whose problem was reported.
+    Invalid,
+}
+
+impl Node {
+    /// The number of nodes in the tree.
+    fn count(&self) -> usize {
+        1 + match &self.content {
+            Content::Scalar(..) | Content::Invalid => 0,
+            Content::List(nodes) => nodes.iter().map(Self::count).sum(),
+            Content::Map(entries) => entries.iter().map(|(_, node)| node.count()).sum(),
+        }
+    }
+}
+
+/// The line or 0, the key with its sections or nothing, the problem, and how to fix it.
+pub type Problem = (usize, String, String, String);
+
+/// Reads a file, and replaces its references to the environment. Returns the tree, unless the whole
+/// file is refused, and all problems.
+pub fn read_file(
+    path: &Path,
+    environment: &BTreeMap<String, String>,
+) -> (Option<Node>, Vec<Problem>) {
+    let mut tree = Tree {
+        environment,
+        problems: Vec::new(),
+        open: Vec::new(),
+        anchors: BTreeMap::new(),
+        nodes: 0,
+        root: None,
+    };
     let mut bytes = Vec::new();
     let read =
         File::open(path).and_then(|file| file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    let tree = match read {
+    let root = match read {
         Err(error) => Err((
             0,
             format!("cannot be read: {error}"),
             "give the path of a YAML file that this process may read".to_owned(),
         )),
-        Ok(_) => text_of(&bytes).and_then(|text| tree_of(&text, &origin, reading)),
+        Ok(_) => text_of(&bytes).and_then(|text| tree.parse(&text)),
     };
-    match tree {
-        Ok(node) => Some(node),
-        Err((line, message, hint)) => {
-            reading.report(origin.at(line), "", message, hint);
-            None
-        }
-    }
+    let report = |(line, message, hint)| tree.problems.push((line, String::new(), message, hint));
+    (root.map_err(report).ok(), tree.problems)
 }
 
 fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, Refusal> {
@@ -61,24 +102,6 @@ fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, Refusal> {
         return Err((0, message, "give the configuration alone".to_owned()));
     }
     decode(bytes).map_err(|line| (line, "is not UTF-8".to_owned(), "save it as UTF-8".to_owned()))
-}
-
-fn tree_of(text: &str, origin: &Origin, reading: &mut Reading<'_>) -> Result<Node, Refusal> {
-    let mut tree =
-        Tree { reading, origin, open: Vec::new(), anchors: BTreeMap::new(), nodes: 0, root: None };
-    for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| {
-            let line = error.marker().line().max(1);
-            (line, format!("is no YAML: {}", error.info()), syntax_hint(text, line))
-        })?;
-        tree.take(event, span.start.line().max(1))?;
-    }
-    match tree.root {
-        Some(node) if !node.is_null() => Ok(node),
-        _ => {
-            Err((0, "is empty".to_owned(), format!("begin with {ROOT}: and the sections below it")))
-        }
-    }
 }
 
 fn syntax_hint(text: &str, line: usize) -> String {
@@ -103,20 +126,34 @@ struct Open {
 enum Parts {
     List(Vec<Node>),
     /// The entries so far, and the key of the next value.
-    Map(Vec<Entry>, Option<(String, usize)>),
+    Map(Vec<(String, Node)>, Option<(String, usize)>),
 }
 
 /// The tree that is being built.
-struct Tree<'a, 'b> {
-    reading: &'a mut Reading<'b>,
-    origin: &'a Origin,
+struct Tree<'a> {
+    environment: &'a BTreeMap<String, String>,
+    problems: Vec<Problem>,
     open: Vec<Open>,
     anchors: BTreeMap<usize, Node>,
     nodes: usize,
     root: Option<Node>,
 }
 
-impl Tree<'_, '_> {
+impl Tree<'_> {
+    fn parse(&mut self, text: &str) -> Result<Node, Refusal> {
+        for event in Parser::new_from_str(text) {
+            let (event, span) = event.map_err(|error| {
+                let line = error.marker().line().max(1);
+                (line, format!("is no YAML: {}", error.info()), syntax_hint(text, line))
+            })?;
+            self.take(event, span.start.line().max(1))?;
+        }
+        let root = self.root.take();
+        root.filter(|root| !matches!(root.content, Content::Scalar(Value::Null, _))).ok_or_else(
+            || (0, "is empty".to_owned(), format!("begin with {ROOT}: and the sections below it")),
+        )
+    }
+
     fn take(&mut self, event: Event<'_>, line: usize) -> Result<(), Refusal> {
         match event {
             Event::DocumentStart(_) if self.root.is_some() => {
@@ -166,23 +203,25 @@ impl Tree<'_, '_> {
         names.collect::<Vec<_>>().join(".")
     }
 
+    fn report_tag(&mut self, tag: Option<&Tag>, line: usize) {
+        if let Some(tag) = tag {
+            let message = format!("has the tag {}{}", tag.handle, tag.suffix);
+            self.problems.push((line, self.path(), message, "leave the tag out".to_owned()));
+        }
+    }
+
     fn scalar(&mut self, text: &str, style: ScalarStyle, tag: Option<&Tag>, line: usize) -> Node {
         let is_text = tag.is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
-        if let Some(tag) = tag.filter(|_| !is_text) {
-            let (at, path) = (self.origin.at(line), self.path());
-            let message = format!("has the tag {}{}", tag.handle, tag.suffix);
-            self.reading.report(at, &path, message, "leave the tag out");
-        }
+        self.report_tag(tag.filter(|_| !is_text), line);
         let is_plain = style == ScalarStyle::Plain && !is_text;
         let value = |text: &str| {
             if is_plain { resolve(text) } else { Value::Text(text.into()) }
         };
-        let content = match substitute(text, self.reading.environment) {
-            Ok(None) => Content::Scalar { value: value(text), text: None },
-            Ok(Some(text)) => Content::Scalar { value: value(&text), text: Some(text) },
+        let content = match substitute(text, self.environment) {
+            Ok(None) => Content::Scalar(value(text), None),
+            Ok(Some(text)) => Content::Scalar(value(&text), Some(text)),
             Err((message, hint)) => {
-                let (at, path) = (self.origin.at(line), self.path());
-                self.reading.report(at, &path, message, hint);
+                self.problems.push((line, self.path(), message, hint));
                 Content::Invalid
             }
         };
@@ -204,11 +243,7 @@ impl Tree<'_, '_> {
             let message = format!("is nested more than {DEPTH_MAX} deep");
             return Err((line, message, "no setting stands so deep".to_owned()));
         }
-        if let Some(tag) = tag {
-            let (at, path) = (self.origin.at(line), self.path());
-            let message = format!("has the tag {}{}", tag.handle, tag.suffix);
-            self.reading.report(at, &path, message, "leave the tag out");
-        }
+        self.report_tag(tag, line);
         self.open.push(Open { anchor, line, parts });
         Ok(())
     }
@@ -258,16 +293,15 @@ impl Tree<'_, '_> {
             Some(Parts::List(nodes)) => nodes.push(node),
             Some(Parts::Map(entries, pending)) => {
                 let Some((name, line)) = pending.take() else { return Ok(()) };
-                if let Some(first) = entries.iter().find(|entry| entry.name == name) {
+                if let Some((_, first)) = entries.iter().find(|(known, _)| *known == name) {
                     let message = format!("stands twice, first in line {}", first.line);
                     let path = match self.path() {
                         outer if outer.is_empty() => name,
                         outer => format!("{outer}.{name}"),
                     };
-                    let origin = self.origin.at(line);
-                    self.reading.report(origin, &path, message, "leave one of them out");
+                    self.problems.push((line, path, message, "leave one of them out".to_owned()));
                 } else {
-                    entries.push(Entry { name, line, node });
+                    entries.push((name, Node { line, ..node }));
                 }
             }
         }

@@ -5,7 +5,6 @@
 #![allow(missing_docs)]
 
 mod choreography;
-mod configuration_page;
 mod coverage;
 #[cfg(feature = "zookeeper")]
 mod drop_on_runtime;

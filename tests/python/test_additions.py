@@ -18,6 +18,7 @@ import pytest
 import unanimity
 from unanimity import _engine, stores, sync
 from unanimity._config import builders
+from unanimity._config.keys import KEYS
 from unanimity._events import buses
 from unanimity._locks import managers
 from unanimity._locks.native import NativeLockManager
@@ -77,11 +78,7 @@ def test_each_kind_of_event_bus_in_the_engine_has_a_class() -> None:
 
 
 def test_each_lock_manager_of_the_configuration_can_be_made() -> None:
-    (choices,) = re.findall(
-        r'"lock_manager.backend",\s*Kind::Choice\(&\[([^]]*)\]',
-        (BINDINGS.parents[2] / "src/config/keys.rs").read_text(),
-    )
-    assert set(re.findall(r"\w+", choices)) == {*builders._NATIVE, "raft"}
+    assert set(KEYS["lock_manager.backend"].kind.words) == {*builders._NATIVE, "raft"}
 
 
 def test_an_unknown_kind_is_refused() -> None:

@@ -19,6 +19,7 @@ from unanimity import (
     LocalLockManager,
     RaftConsensusService,
 )
+from unanimity._config.keys import KEYS
 
 # The original design's own file, verbatim.
 DESIGN = """\
@@ -315,7 +316,7 @@ def test_the_schema_has_every_setting_with_its_default() -> None:
             assert found["additionalProperties"] is False
             found = found["properties"][name]
         assert found.get("default") == setting.value
-        assert found["description"]
+        assert found["description"] == KEYS[setting.key].about
 
 
 # ---- the service -----------------------------------------------------------------------------

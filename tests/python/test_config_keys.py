@@ -11,15 +11,14 @@ import config_rows_alerts  # noqa: F401  its rows are put beside those of config
 import config_rows_control  # noqa: F401  so are these
 import config_rows_servers  # and these
 from config_rows import ROWS, World
-from unanimity import _engine
+from unanimity._config.keys import KEYS
 
-_KEYS = {key for key, _ in _engine.config_keys()}
 # One test for the rows that are about several keys.
 _TESTS = {function: ", ".join(k for k in ROWS if ROWS[k] is function) for function in ROWS.values()}
 
 
 def test_every_key_has_a_row() -> None:
-    assert set(ROWS) == _KEYS
+    assert set(ROWS) == set(KEYS)
 
 
 @pytest.mark.parametrize("row", _TESTS, ids=list(_TESTS.values()))

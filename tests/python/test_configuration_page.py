@@ -1,4 +1,7 @@
-"""docs/reference/configuration.md is true: its files are read, its programs print what it says."""
+"""docs/reference/configuration.md is true: its files are read, its programs print what it says.
+
+Its tables are printed from the keys: UPDATE_DOCS=1 writes them, otherwise they are compared.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from unanimity import CoordinationConfig, _engine
+from unanimity import CoordinationConfig
+from unanimity._config.keys import TABLE, Key
+from unanimity._config.values import bounds_of
 
-TEXT = (Path(__file__).parents[2] / "docs" / "reference" / "configuration.md").read_text()
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "configuration.md"
+TEXT = PAGE.read_text()
 FIRST, WRONG = re.findall(r"```yaml\n(.*?)```", TEXT, re.S)
 
 
@@ -25,6 +31,49 @@ def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
         env=environment,
         timeout=120,
     )
+
+
+def takes(key: Key) -> str:
+    kind = key.kind
+    values = (
+        ", ".join(f"`{word}`" for word in kind.words)
+        or {
+            "boolean": "`true`, `false`",
+            "integer": bounds_of(kind),
+            "number": f"number, {bounds_of(kind)}",
+            "string": "text",
+            "array": "list of texts",
+        }[kind.type]
+    )
+    return values + ", `null`" * kind.takes_null + "; or `_file`" * key.takes_file
+
+
+def default_of(key: Key) -> str:
+    if key.default is None:
+        return ""
+    return f"`{str(key.default).lower() if isinstance(key.default, bool) else key.default}`"
+
+
+def tables() -> str:
+    """Print a table for each section at the top, in the order of the keys."""
+    head = "| key | takes | default | what it does |\n| --- | --- | --- | --- |\n"
+    rows: dict[str, str] = {}
+    for key in TABLE:
+        section, _, name = key.path.partition(".")
+        title = f"`{section}`" if name else "Without a section"
+        row = f"| `{name or section}` | {takes(key)} | {default_of(key)} | {key.about} |\n"
+        rows[title] = rows.get(title, head) + row
+    return "\n".join(f"### {title}\n\n{table}" for title, table in rows.items())
+
+
+def test_it_has_the_keys_as_they_are() -> None:
+    before, begin, rest = TEXT.partition("<!-- keys -->\n")
+    _, end, after = rest.partition("<!-- end of keys -->\n")
+    assert begin and end
+    printed = f"{before}{begin}\n{tables()}\n{end}{after}"
+    if os.environ.get("UPDATE_DOCS"):
+        PAGE.write_text(printed)
+    assert PAGE.read_text() == printed, "the page differs from the keys; run `make docs`"
 
 
 def test_its_programs_run_with_its_file_and_print_what_is_shown(tmp_path: Path) -> None:
@@ -47,7 +96,7 @@ def test_what_it_shows_as_wrong_is_told_so(tmp_path: Path) -> None:
 
 def test_its_variables_are_variables_of_keys() -> None:
     named = set(re.findall(r"UNANIMITY_[A-Z_]*[A-Z]", TEXT))
-    variables = {variable for _, variable in _engine.config_keys()}
+    variables = {key.variable for key in TABLE}
     assert named <= variables | {"UNANIMITY_SECRET_FILE"} and len(named) == 2
 
 

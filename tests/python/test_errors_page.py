@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import unanimity
-from unanimity import UnanimityError, _engine
+from unanimity import UnanimityError
+from unanimity._config.keys import KEYS
 
 ROOT = Path(__file__).parents[2]
 _PAGE = next(ROOT.glob("docs/**/errors.md"))
@@ -32,8 +33,7 @@ def _of_the_source() -> set[str]:
     found = {
         code for path in _shipped() for code in _CODE.findall(path.read_text(encoding="utf-8"))
     }
-    settings = {key for key, _ in _engine.config_keys()}
-    return found - _OTHER - settings | _of_the_classes()
+    return found - _OTHER - set(KEYS) | _of_the_classes()
 
 
 def _of_the_classes() -> set[str]:

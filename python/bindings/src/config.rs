@@ -1,55 +1,80 @@
-//! Returns a configuration to Python, or all errors in it.
-//!
-//! Invariant: text for people arrives here with its secrets hidden; only the program gets the
-//! values.
+//! The YAML reader and the secrets, for `unanimity._config`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
-use unanimity::config::{self, Config, Origin, Problem, Setting, Sources};
+use unanimity::config::{self, Content, Node, Problem};
 use unanimity::db::postgres;
 use unanimity::model::value::Value;
 
 use crate::convert::{from_value, to_value};
 use crate::errors;
 
-/// Reads the sources. Returns the settings and the problems; one of the two is empty.
+/// Reads a file. Returns its tree, whose nodes are `make(value, line, text)`, and its problems.
 #[pyfunction]
-fn read_config(
-    py: Python<'_>,
-    file: Option<PathBuf>,
-    mapping: Option<&Bound<'_, PyDict>>,
+fn read_yaml<'py>(
+    path: PathBuf,
     environment: BTreeMap<String, String>,
-    arguments: Option<&Bound<'_, PyDict>>,
-) -> PyResult<(Py<PyList>, Py<PyList>)> {
-    let mapping = mapping.map(|given| value(given, "config")).transpose()?;
-    let arguments = arguments.map(|given| value(given, "arguments")).transpose()?;
-    let read = py.detach(|| {
-        let sources = Sources {
-            file: file.as_deref(),
-            mapping: mapping.as_ref(),
-            environment: Some(&environment),
-            arguments: arguments.as_ref(),
-        };
-        errors::catch_panic(|| Config::read(sources))
-    });
-    let (settings, problems) = (PyList::empty(py), PyList::empty(py));
-    match read.map_err(|panic| errors::exception(py, "InternalError", &panic, &[]))? {
-        Ok(config) => {
-            for setting in config.settings() {
-                settings.append(described(py, setting)?)?;
-            }
+    make: &Bound<'py, PyAny>,
+) -> PyResult<(Option<Bound<'py, PyAny>>, Vec<Problem>)> {
+    let py = make.py();
+    let read = py.detach(|| errors::catch_panic(|| config::read_file(&path, &environment)));
+    let (root, problems) =
+        read.map_err(|panic| errors::exception(py, "InternalError", &panic, &[]))?;
+    Ok((root.map(|root| tree(&root, make)).transpose()?, problems))
+}
+
+fn tree<'py>(node: &Node, make: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    let py = make.py();
+    match &node.content {
+        Content::Scalar(value, text) => make.call1((from_value(py, value)?, node.line, text)),
+        Content::List(nodes) => {
+            let nodes: PyResult<Vec<_>> = nodes.iter().map(|node| tree(node, make)).collect();
+            make.call1((nodes?, node.line))
         }
-        Err(found) => {
-            for problem in &found.0 {
-                problems.append(problem_row(problem))?;
+        Content::Map(entries) => {
+            let section = PyDict::new(py);
+            for (name, node) in entries {
+                section.set_item(name, tree(node, make)?)?;
             }
+            make.call1((section, node.line))
         }
+        Content::Invalid => make.call1((py.Ellipsis(), node.line)),
     }
-    Ok((settings.unbind(), problems.unbind()))
+}
+
+/// The value of a text without quotes in YAML.
+#[pyfunction]
+fn yaml_scalar(py: Python<'_>, text: &str) -> PyResult<Py<PyAny>> {
+    from_value(py, &config::resolve(text))
+}
+
+/// Replaces the references to the environment. A `ValueError` has the problem, and how to fix it.
+#[pyfunction]
+fn substitute(text: &str, environment: BTreeMap<String, String>) -> PyResult<Option<String>> {
+    config::substitute(text, &environment).map_err(PyValueError::new_err)
+}
+
+/// A copy with only the types that a file can have; `what` names it in an error.
+#[pyfunction]
+fn plain_value(given: &Bound<'_, PyAny>, what: &str) -> PyResult<Py<PyAny>> {
+    from_value(given.py(), &value(given, what)?)
+}
+
+/// A text, a number or a truth value for an error message.
+#[pyfunction]
+fn quoted(given: &Bound<'_, PyAny>) -> PyResult<String> {
+    Ok(config::quoted(&value(given, "the value")?))
+}
+
+/// Reads the file of a secret. A `ValueError` has the problem.
+#[pyfunction]
+fn read_secret(py: Python<'_>, name: &str) -> PyResult<String> {
+    py.detach(|| config::read_secret(name)).map_err(PyValueError::new_err)
 }
 
 /// Removes the passwords of addresses from a text.
@@ -81,45 +106,11 @@ fn secrets_in<'py>(py: Python<'py>, text: &[u8]) -> PyResult<Bound<'py, PyList>>
     PyList::new(py, secrets.collect::<Vec<_>>())
 }
 
-fn value(given: &Bound<'_, PyDict>, what: &str) -> PyResult<Value> {
-    to_value(given.as_any()).map(Value::into_plain).map_err(|bad| match bad.raised {
+fn value(given: &Bound<'_, PyAny>, what: &str) -> PyResult<Value> {
+    to_value(given).map(Value::into_plain).map_err(|bad| match bad.raised {
         Some(raised) => raised,
         None => errors::exception(given.py(), "ConfigError", &bad.describe(what), &[]),
     })
-}
-
-/// Key, value, masked value, source, line, and the file that has the value.
-type Row = (&'static str, Py<PyAny>, Py<PyAny>, String, Option<usize>, Option<String>);
-
-fn described(py: Python<'_>, setting: &Setting) -> PyResult<Row> {
-    let (source, line) = place(&setting.origin);
-    let (value, shown) = (from_value(py, &setting.value)?, from_value(py, &setting.shown())?);
-    Ok((setting.key.path, value, shown, source, line, setting.through.clone()))
-}
-
-/// Source, line, key, error, hint, and all of it in one line.
-fn problem_row(problem: &Problem) -> (String, Option<usize>, &str, &str, &str, String) {
-    let (source, line) = place(&problem.origin);
-    (source, line, &problem.key, &problem.message, &problem.hint, problem.to_string())
-}
-
-fn place(origin: &Origin) -> (String, Option<usize>) {
-    match origin {
-        Origin::File { name, line } => (name.clone(), (*line > 0).then_some(*line)),
-        other => (other.to_string(), None),
-    }
-}
-
-/// The name and the environment variable of every key.
-#[pyfunction]
-fn config_keys() -> Vec<(&'static str, String)> {
-    config::KEYS.iter().map(|key| (key.path, key.variable())).collect()
-}
-
-/// The JSON schema of a file, as text.
-#[pyfunction]
-fn config_schema() -> String {
-    config::json_schema().to_string()
 }
 
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
@@ -127,7 +118,10 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(secrets_in, module)?)?;
     module.add_function(wrap_pyfunction!(is_postgres_address, module)?)?;
     module.add_function(wrap_pyfunction!(libpq_address, module)?)?;
-    module.add_function(wrap_pyfunction!(read_config, module)?)?;
-    module.add_function(wrap_pyfunction!(config_keys, module)?)?;
-    module.add_function(wrap_pyfunction!(config_schema, module)?)
+    module.add_function(wrap_pyfunction!(read_yaml, module)?)?;
+    module.add_function(wrap_pyfunction!(yaml_scalar, module)?)?;
+    module.add_function(wrap_pyfunction!(substitute, module)?)?;
+    module.add_function(wrap_pyfunction!(plain_value, module)?)?;
+    module.add_function(wrap_pyfunction!(quoted, module)?)?;
+    module.add_function(wrap_pyfunction!(read_secret, module)?)
 }

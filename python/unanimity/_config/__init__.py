@@ -1,8 +1,9 @@
 """The configuration: read from YAML or a mapping, and checked.
 
-The engine defines the keys and their values, and finds the errors (`config` in Rust); `builders`
-makes the parts of a service from the result. Invariants: all errors are reported at once; a secret
-is in no repr and no error, and in `to_mapping()` only on request.
+`keys` is the table of settings, `reading` takes them from their sources, `values` and `rules` check
+them, and `builders` makes the parts of a service from the result. The engine parses YAML, and finds
+the secrets in texts. Invariants: all errors are reported at once; a secret is in no repr and no
+error, and in `to_mapping()` only on request.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from .. import _engine
 from .._exceptions import ConfigError
 from .._views.viewed import Viewed
 
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ConfigProblem", "ConfigSection", "ConfigSetting", "CoordinationConfig"]
 
-_ROOT = "coordination_service"
+# The key at the top of a file, which contains all sections.
+ROOT = "coordination_service"
 
 
 @dataclass(frozen=True)
@@ -197,15 +198,14 @@ class CoordinationConfig(ConfigSection, Viewed):
 
         Secrets are hidden unless `masked=False`.
         """
-        return {_ROOT: _copy(self._shown) if masked else _plain(self)}
+        return {ROOT: _copy(self._shown) if masked else _plain(self)}
 
     @staticmethod
     def json_schema() -> dict[str, Any]:
         """Give the JSON schema of a file, for editors and other checkers."""
-        import json
+        from .schema import json_schema
 
-        schema: dict[str, Any] = json.loads(_engine.config_schema())
-        return schema
+        return json_schema()
 
     def settings(self) -> tuple[ConfigSetting, ...]:
         """Give every setting, with the place that it came from."""
@@ -233,20 +233,14 @@ def _read(
     environment: Mapping[str, str] | None,
     arguments: object,
 ) -> tuple[ConfigSetting, ...]:
+    from .reading import read
+
     variables = os.environ if environment is None else environment
     # Undecodable bytes stay recognisable, and are reported as errors if the value is used.
     readable = {
         name: value.encode("utf-8", "replace").decode() for name, value in variables.items()
     }
-    rows, problems = _engine.read_config(
-        path, _as_dict(mapping, "config"), readable, _as_dict(arguments, "arguments")
-    )
-    if problems:
-        found = tuple(ConfigProblem(*problem) for problem in problems)
-        error = ConfigError("\n".join(map(str, found)))
-        error.problems = found
-        raise error
-    return tuple(ConfigSetting(*row) for row in rows)
+    return read(path, _as_dict(mapping, "config"), readable, _as_dict(arguments, "arguments"))
 
 
 def _as_dict(given: object, what: str) -> dict[str, Any] | None:
@@ -297,7 +291,7 @@ def config_of(config: object, arguments: Mapping[str, Any]) -> CoordinationConfi
         if not arguments:
             return config
         # The environment has been applied before.
-        given = _escaped(config.to_mapping(masked=False))
+        given = escaped(config.to_mapping(masked=False))
         return CoordinationConfig.from_mapping(given, environment={}, arguments=arguments)
     if isinstance(config, Mapping):
         return CoordinationConfig.from_mapping(config, arguments=arguments)
@@ -309,11 +303,12 @@ def config_of(config: object, arguments: Mapping[str, Any]) -> CoordinationConfi
     )
 
 
-def _escaped(value: Any) -> Any:
+def escaped(value: Any) -> Any:
+    """Return the same value, in whose texts `${` begins no reference to the environment."""
     if isinstance(value, dict):
-        return {name: _escaped(inner) for name, inner in value.items()}
+        return {name: escaped(inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return [_escaped(inner) for inner in value]
+        return [escaped(inner) for inner in value]
     return value.replace("${", "$${") if isinstance(value, str) else value
 
 

@@ -1,0 +1,226 @@
+"""Reads the sources of a configuration, and finds the key of everything in them.
+
+Later sources take precedence: defaults, then the file or the mapping, then the environment, then
+arguments. Invariants: all problems are reported at once, each with its location; a key whose value
+could not be read is marked, so that no rule judges it by its default.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, NamedTuple
+
+from .. import _engine
+from .._exceptions import ConfigError
+from . import ROOT, ConfigProblem, ConfigSetting
+from .keys import KEYS, PREFIX, Key, Kind
+from .nearest import nearest
+from .rules import Settings, broken_rules
+from .sources import Node, Origin, tree_of
+from .values import WrongValue, masked, value_of
+
+_VARIABLES = {key.variable: key for key in KEYS.values()}
+
+
+def read(
+    path: str | None,
+    mapping: dict[str, Any] | None,
+    environment: dict[str, str],
+    arguments: dict[str, Any] | None,
+) -> tuple[ConfigSetting, ...]:
+    """Return a setting for each key, in their order; raises ConfigError with all problems."""
+    reading = _Reading(environment)
+    if path is not None:
+        reading.read_file(path)
+    if mapping is not None:
+        reading.read_root(tree_of(mapping, "config"), Origin("mapping"))
+    reading.read_environment()
+    if arguments is not None:
+        reading.read_root(tree_of(arguments, "arguments", is_literal=True), Origin("argument"))
+    return reading.finish()
+
+
+class _Given(NamedTuple):
+    value: Any
+    origin: Origin = Origin("default")
+    # The file that contains the value, if the source named a file.
+    through: str | None = None
+
+
+class _Reading:
+    """The state while the sources are read."""
+
+    def __init__(self, environment: dict[str, str]) -> None:
+        self._environment = environment
+        self._given: dict[str, _Given] = {}
+        self._invalid: set[str] = set()
+        self._problems: list[tuple[Origin, ConfigProblem]] = []
+
+    def _report(self, origin: Origin, path: str, message: str, hint: str) -> None:
+        self._problems.append((origin, origin.problem(path, message, hint)))
+
+    def read_file(self, path: str) -> None:
+        origin = Origin("file", os.fsencode(path).decode(errors="replace"))
+        root, problems = _engine.read_yaml(path, self._environment, Node)
+        for line, key, message, hint in problems:
+            self._report(origin.at(line), key, message, hint)
+        if root is not None:
+            self.read_root(root, origin)
+
+    def read_root(self, root: Node, origin: Origin) -> None:
+        """Read a whole tree, with or without `ROOT` at its top."""
+        if not isinstance(root.value, dict):
+            hint = f"begin with {ROOT}: and the sections below it"
+            self._report(origin.at(root.line), "", f"is {root.description}, not a section", hint)
+            return
+        if ROOT not in root.value:
+            self._read_section("", root, origin)
+            return
+        for name, node in root.value.items():
+            # As in other YAML formats, names that begin with `x-` are free, such as for anchors.
+            if name != ROOT and not name.startswith("x-"):
+                message = f"stands beside {ROOT}, where nothing is read"
+                hint = f"move it below {ROOT}, or begin its name with x- to keep it"
+                self._report(origin.at(node.line), name, message, hint)
+        self._read_section("", root.value[ROOT], origin)
+
+    def _read_section(self, section: str, node: Node, origin: Origin) -> None:
+        if isinstance(node.value, dict):
+            for name, inner in node.value.items():
+                self._read_entry(section, name, inner, origin.at(inner.line))
+        elif node.value is not None:
+            message = f"is {node.description}, not a section"
+            hint = f"its keys are {', '.join(_names_in(section))}"
+            self._report(origin.at(node.line), section or ROOT, message, hint)
+
+    def _read_entry(self, section: str, name: str, node: Node, origin: Origin) -> None:
+        path = f"{section}.{name}" if section else name
+        if path in KEYS:
+            self._read_value(KEYS[path], node, origin)
+        elif (key := KEYS.get(path.removesuffix("_file"))) and key.takes_file:
+            self._read_value_file(key, node, origin)
+        elif path and _names_in(path):
+            self._read_section(path, node, origin)
+        else:
+            self._report(origin, path, "is unknown", _suggestion(section, name))
+
+    def read_environment(self) -> None:
+        """Read the variables of keys; an empty one counts as unset.
+
+        A variable whose name is similar to a setting's is reported. Others with the prefix are
+        ignored, because container platforms define such variables for services.
+        """
+        for variable, text in sorted(self._environment.items()):
+            if not (variable.startswith(PREFIX) and text):
+                continue
+            origin, node = Origin("environment", variable), Node(text, text=text)
+            if key := _VARIABLES.get(variable):
+                if key.kind.type == "array":
+                    items = (item.strip() for item in text.split(","))
+                    node = Node([Node(item, text=item) for item in items if item])
+                self._read_value(key, node, origin)
+            elif (key := _VARIABLES.get(variable.removesuffix("_FILE"))) and key.takes_file:
+                self._read_value_file(key, node, origin)
+            elif meant := _similar_variable(variable):
+                self._report(origin, "", "is no setting's variable", f"did you mean {meant}?")
+
+    def _read_value(self, key: Key, node: Node, origin: Origin, through: str | None = None) -> None:
+        if node.value is ...:
+            self._invalid.add(key.path)
+            return
+        try:
+            value = value_of(key, node, self._environment)
+        except WrongValue as wrong:
+            self._report(origin, key.path, *wrong.args)
+            self._invalid.add(key.path)
+            return
+        # An empty value is the same as leaving the key out, unless `null` is a value.
+        if value is not None or key.kind.takes_null:
+            self._given[key.path] = _Given(value, origin, through)
+            self._invalid.discard(key.path)
+
+    def _read_value_file(self, key: Key, node: Node, origin: Origin) -> None:
+        """Read the value of a key from the file that `node` names."""
+        if node.value is ...:
+            self._invalid.add(key.path)
+            return
+        path = f"{key.path}_file"
+        try:
+            name = _file_name(node, self._environment)
+            if name is None:
+                return
+            given = self._given.get(key.path)
+            if given and given.through is None and given.origin.source == origin.source:
+                self._report(origin, path, f"is given, and {key.path} too", "give one of them")
+            text = _secret_in(name)
+        except WrongValue as wrong:
+            self._report(origin, path, *wrong.args)
+            self._invalid.add(key.path)
+            return
+        self._read_value(key, Node(text, text=text), origin, through=name)
+
+    def finish(self) -> tuple[ConfigSetting, ...]:
+        """Add the defaults, and apply the rules."""
+        found = {path: self._given.get(path) or _Given(key.default) for path, key in KEYS.items()}
+        valid = {path: given.value for path, given in found.items() if path not in self._invalid}
+        for path, message, hint in broken_rules(Settings(valid, self._given.keys())):
+            self._report(found[path].origin, path, message, hint)
+        if self._problems:
+            # In the order of the file, followed by the problems of other sources in their order.
+            self._problems.sort(key=lambda it: (it[0].source != "file", it[0].line))
+            problems = tuple(problem for _, problem in self._problems)
+            error = ConfigError("\n".join(map(str, problems)))
+            error.problems = problems
+            raise error
+        return tuple(_setting(KEYS[path], given) for path, given in found.items())
+
+
+def _setting(key: Key, given: _Given) -> ConfigSetting:
+    value, origin, through = given
+    shown = masked(key.kind, value)
+    return ConfigSetting(key.path, value, shown, origin.where, origin.line or None, through)
+
+
+def _file_name(node: Node, environment: dict[str, str]) -> str | None:
+    hint = "give the path of a file"
+    if isinstance(node.value, (dict, list)):
+        raise WrongValue("is no text", hint)
+    try:
+        name: str | None = value_of(Key("", Kind("string"), ""), node, environment)
+    except WrongValue as wrong:
+        raise WrongValue(wrong.args[0], hint) from None
+    return name
+
+
+def _secret_in(name: str) -> str:
+    try:
+        return _engine.read_secret(name)
+    except ValueError as error:
+        hint = "give the path of a small text file that this process may read"
+        raise WrongValue(str(error), hint) from None
+
+
+def _names_in(section: str) -> list[str]:
+    """List the keys and sections right below a section; "" is the top."""
+    prefix = f"{section}." if section else ""
+    inner = (path.removeprefix(prefix) for path in KEYS if path.startswith(prefix))
+    return list(dict.fromkeys(path.partition(".")[0] for path in inner))
+
+
+def _suggestion(section: str, name: str) -> str:
+    known = _names_in(section)
+    if meant := nearest(name, known):
+        return f"did you mean {meant}?"
+    if (plain := name.removesuffix("_file")) in known:
+        return f"only secrets may be in files of their own; give {plain} itself"
+    elsewhere = [path for path in KEYS if path != name and path.rpartition(".")[2] == name]
+    others = elsewhere or [other for other in known if other.startswith(f"{name}_")]
+    return f"did you mean {others[0]}?" if others else f"known are {', '.join(known)}"
+
+
+def _similar_variable(variable: str) -> str | None:
+    """Find the variable that was meant by a typing mistake, or by a name without its section."""
+    name = variable.removeprefix(PREFIX)
+    if near := nearest(name, (known.removeprefix(PREFIX) for known in _VARIABLES)):
+        return PREFIX + near
+    return min((known for known in _VARIABLES if known.endswith(f"_{name}")), default=None)
