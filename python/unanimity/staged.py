@@ -24,7 +24,8 @@ from ._exceptions import ConfigError
 from ._stores.listing import pages_of
 from ._stores.operations import AddOperation, KeyValueOperations
 from ._stores.staged_duties import StagedDuties, in_thread, staging_at
-from ._stores.staging import Change, Refused, TextStaging
+from ._stores.staging import Change, Refused
+from ._stores.staging_sqlite import TextStaging
 
 __all__ = ["StagedStore"]
 

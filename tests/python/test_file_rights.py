@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from unanimity import CoordinationService
-from unanimity._stores.staging import Staging
+from unanimity._stores.staging_sqlite import FileStaging
 from unanimity.cli.archive import Archive
 from unanimity.stores import FileStore
 
@@ -57,7 +57,7 @@ def test_what_the_package_makes_in_python_is_for_its_owner_alone(tmp_path: Path)
     before = os.umask(0)
     try:
         Archive(tmp_path / "archive")
-        Staging(tmp_path / "staging.db")
+        FileStaging(tmp_path / "staging.db")
     finally:
         os.umask(before)
     assert (tmp_path / "archive").stat().st_mode & 0o777 == 0o700

@@ -375,6 +375,46 @@ def test_what_postgres_cannot_hold_is_refused(tmp_path: Path, postgres: Postgres
     asyncio.run(work())
 
 
+def test_a_staging_area_of_version_1_in_postgres_keeps_its_promises(
+    tmp_path: Path, postgres: PostgresCluster
+) -> None:
+    async def work() -> None:
+        sample = (HERE / "samples" / "staging-1.sql").read_text()
+        store = Folder(str(tmp_path), postgres.database_with(sample))
+        assert await store.list_prepared_transactions() == ["open"]
+        assert "a is being changed by open" in await vote(store, "new", put("a", 2))
+        assert "was committed here already" in await vote(store, "done", put("b", 2))
+        stale = {"folder/c": FencingToken(6)}
+        assert "was lost" in await vote(store, "late", put("c", 2), fencing_tokens=stale)
+        await store.commit_transaction("open")
+        assert store.read("a") == {"n": 1}
+        # The step was done, so it is not applied again.
+        await store.execute_operation(OperationRequest("saga", "saga:0", put("s", 1), 2, {}, 5))
+        assert store.read("s") is None
+        await store.close()
+
+    asyncio.run(work())
+
+
+def test_a_new_staging_area_in_postgres_has_its_version_and_a_later_one_is_refused(
+    tmp_path: Path, postgres: PostgresCluster
+) -> None:
+    async def listed() -> list[str]:
+        store = Folder(str(tmp_path), postgres.dsn(database))
+        try:
+            return await store.list_prepared_transactions()
+        finally:
+            await store.close()
+
+    database, table = postgres.create_database(), "unanimity_staging_folder.transactions"
+    assert asyncio.run(listed()) == []
+    comment = postgres.query(database, f"SELECT obj_description('{table}'::regclass)")
+    assert comment == [["unanimity staging area, version 1"]]
+    postgres.query(database, f"COMMENT ON TABLE {table} IS 'unanimity staging area, version 2'")
+    with pytest.raises(ConfigError, match=r"has version 2, .* upgrade unanimity"):
+        asyncio.run(listed())
+
+
 # --- in a service ------------------------------------------------------------------------------
 
 

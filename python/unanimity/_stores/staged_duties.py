@@ -37,6 +37,7 @@ from . import (
 from .refusals import denial_of, refusal_of
 from .staging import Change, Refused, RefusedForNow, StagedDataLost, Staging, holder_of_step
 from .staging_postgres import PostgresStaging
+from .staging_sqlite import FileStaging
 
 __all__ = ["StagedDuties", "in_thread", "staging_at"]
 
@@ -58,7 +59,7 @@ def staging_at(location: str | os.PathLike[str], name: str) -> Staging:
                 f"staging is a {scheme}:// address, which cannot be used; give a path, or "
                 "postgresql://user:password@host:5432/database"
             )
-    return Staging(location)
+    return FileStaging(location)
 
 
 # One thread for each process in which gevent has replaced threads. Clients of servers then have

@@ -1,60 +1,48 @@
-"""The staging area of a `StagedStore`: a SQLite file with the state that the store itself lacks.
+"""The staging area of a `StagedStore`: tables with the state that the store itself lacks.
 
-Each method is one short transaction, which is on disk when it returns; several processes may use
-the file. `staging_postgres` has the same area in PostgreSQL, so the SQL here works in both
-databases. Invariants: a key has one holder; one thread of one process works on a transaction at a
-time; the row of a transaction is kept for some days, for late repetitions; the row of a step is
-kept longer than any saga runs.
+The SQL here works in SQLite (`staging_sqlite`) and in PostgreSQL (`staging_postgres`), which add
+connections and locks. Each method is one short transaction, which is on disk when it returns;
+several processes may use the area. Invariants: a key has one holder; one thread of one process
+works on a transaction at a time; the row of a transaction is kept for some days, for late
+repetitions; the row of a step is kept longer than any saga runs.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import sqlite3
 import threading
-import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from .._batches import batches
-from .._engine import (
-    LockFile,
-    make_private_file,
-    make_private_folder,
-    values_from_json,
-    values_to_json,
-)
+from .._engine import values_from_json, values_to_json
 
 _DAYS_KEPT = 30
 # A saga may wait for an operator for a long time, and needs the rows of its steps afterwards.
 _STEP_DAYS_KEPT = 3650
 _PURGE_EVERY = 256
 _PURGED_MAX = 256
-_BUSY_SECONDS = 30
 _ID_CHARACTERS_MAX = 128
 # Every SQLite accepts 999 parameters, and locking a key needs two.
 _KEYS_AT_ONCE = 400
 _STRIPES = 64
-# The folder beside the file, with the locks of transactions between processes.
-_LOCKS = "-turns"
-_LOCK_SECONDS = 10
-_POLL_SECONDS = 0.005
 
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS held (key TEXT PRIMARY KEY, holder TEXT NOT NULL) WITHOUT ROWID;
+# Each database has its own types for times and large numbers, and its own options of tables.
+TABLES = """
+CREATE TABLE IF NOT EXISTS held (key TEXT PRIMARY KEY, holder TEXT NOT NULL) {options};
 CREATE INDEX IF NOT EXISTS held_by ON held (holder);
 CREATE TABLE IF NOT EXISTS transactions (id TEXT PRIMARY KEY, state TEXT NOT NULL,
-    changes TEXT NOT NULL, changed_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP) WITHOUT ROWID;
+    changes TEXT NOT NULL, changed_at {time} NOT NULL DEFAULT CURRENT_TIMESTAMP) {options};
 CREATE TABLE IF NOT EXISTS steps (transaction_id TEXT, operation_id TEXT, work TEXT,
     is_done INTEGER NOT NULL, changes TEXT NOT NULL, result TEXT,
-    changed_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP,
-    PRIMARY KEY (transaction_id, operation_id, work)) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS fences (resource TEXT, mode TEXT, token INTEGER NOT NULL,
-    PRIMARY KEY (resource, mode)) WITHOUT ROWID;
+    changed_at {time} NOT NULL DEFAULT CURRENT_TIMESTAMP,
+    PRIMARY KEY (transaction_id, operation_id, work)) {options};
+CREATE TABLE IF NOT EXISTS fences (resource TEXT, mode TEXT, token {large} NOT NULL,
+    PRIMARY KEY (resource, mode)) {options};
 """
 
 # Gray's compatibility matrix of lock modes.
@@ -95,45 +83,35 @@ class Change:
     value: Any
 
 
-class Staging:
-    """The staging area in a file, with one connection."""
+class Staging(ABC):
+    """The staging area, in any database."""
 
-    _LONG_AGO = "changed_at < datetime('now', '-{} days')"
+    # The condition that a row was changed more than `{}` days ago.
+    _LONG_AGO: ClassVar[str]
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Open the file; it is created if it is missing."""
-        # Absolute, because the working directory may change.
-        self._path = os.path.abspath(os.fspath(path))  # noqa: PTH100
-        # It protects the connection, and is never held during calls to the store.
-        self._lock = threading.Lock()
-        self._connection: sqlite3.Connection | None = self._open()
-        self._begin_counting()
-
-    def _begin_counting(self) -> None:
+    def __init__(self) -> None:
         self._ended = 0
         self._stripes = [threading.Lock() for _ in range(_STRIPES)]
 
-    @contextmanager
-    def locked(self, transaction_id: str) -> Iterator[None]:
+    @abstractmethod
+    def locked(self, transaction_id: str) -> AbstractContextManager[object]:
         """Lock a transaction, so that concurrent calls for it run one after the other.
 
         This includes other processes: if a coordinator dies while its store still commits, another
         coordinator requests the same commit.
         """
-        with self._locked_in_process(transaction_id) as stripe:
-            # Opened each time: a lock belongs to an open file, and descriptors are scarce.
-            lock = LockFile(f"{self._path}{_LOCKS}/{stripe:02}")
-            by = time.monotonic() + _LOCK_SECONDS
-            while not lock.try_lock():
-                if time.monotonic() > by:
-                    raise TimeoutError(
-                        f"another process has worked on {transaction_id} for {_LOCK_SECONDS} s"
-                    )
-                time.sleep(_POLL_SECONDS)
-            try:
-                yield
-            finally:
-                lock.unlock()
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connections, until the next use."""
+
+    @abstractmethod
+    def _transaction(self) -> AbstractContextManager[Any]:
+        """Run a transaction; yields a connection that takes `?` for parameters."""
+
+    @abstractmethod
+    def _all(self, statement: str, *parameters: Any) -> list[tuple[Any, ...]]:
+        """Return the rows of a query."""
 
     @contextmanager
     def _locked_in_process(self, transaction_id: str) -> Iterator[int]:
@@ -141,41 +119,6 @@ class Staging:
         stripe = zlib.crc32(transaction_id.encode()) % _STRIPES
         with self._stripes[stripe]:
             yield stripe
-
-    def _open(self) -> sqlite3.Connection:
-        make_private_file(self._path)
-        connection = _connect(self._path)
-        make_private_folder(f"{self._path}{_LOCKS}", self._path)
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = FULL")
-        connection.executescript(_SCHEMA)
-        return connection
-
-    def _opened(self) -> sqlite3.Connection:
-        """Return the connection, which is reopened after `close`; call it with the lock held."""
-        if self._connection is None:
-            self._connection = self._open()
-        return self._connection
-
-    def _persist(self) -> None:
-        """Called before each commit to the staging area; an exception rolls it back."""
-
-    @contextmanager
-    def _transaction(self) -> Iterator[Any]:
-        with self._lock:
-            connection = self._opened()
-            connection.execute("BEGIN IMMEDIATE")
-            try:
-                yield connection
-                self._persist()
-            except BaseException:
-                connection.execute("ROLLBACK")
-                raise
-            connection.execute("COMMIT")
-
-    def _all(self, statement: str, *parameters: Any) -> list[tuple[Any, ...]]:
-        with self._lock:
-            return self._opened().execute(statement, parameters).fetchall()
 
     # ---- transactions -------------------------------------------------------------------------
 
@@ -436,48 +379,6 @@ class Staging:
         with self._transaction() as connection:
             row = (*step, work, is_done, _text_of(changes), json.dumps(result))
             connection.execute(insert, row)
-
-    def close(self) -> None:
-        """Close the file, until the next use."""
-        with self._lock:
-            if self._connection is not None:
-                self._connection.close()
-                self._connection = None
-
-
-class TextStaging(Staging):
-    """The staging area as one text, which the store itself keeps: for one process at a time.
-
-    If `save` raises after it has saved, the saved text is newer than the state here; the next
-    change overwrites it, as after a crash.
-    """
-
-    def __init__(self, load: Callable[[], str | None], save: Callable[[str], None]) -> None:
-        """Load the saved text."""
-        self._lock = threading.Lock()
-        self._load, self._save = load, save
-        self._connection = self._open()
-        self._begin_counting()
-
-    @contextmanager
-    def locked(self, transaction_id: str) -> Iterator[None]:
-        """Lock a transaction against other threads; there is no other process."""
-        with self._locked_in_process(transaction_id):
-            yield
-
-    def _open(self) -> sqlite3.Connection:
-        connection = _connect(":memory:")
-        connection.executescript(self._load() or _SCHEMA)
-        return connection
-
-    def _persist(self) -> None:
-        self._save("\n".join(self._opened().iterdump()))
-
-
-def _connect(path: str) -> sqlite3.Connection:
-    return sqlite3.connect(
-        path, timeout=_BUSY_SECONDS, check_same_thread=False, isolation_level=None
-    )
 
 
 def holder_of_step(step: tuple[str, str], work: str) -> Holder:

@@ -1,6 +1,6 @@
 """The staging area of a `StagedStore` in PostgreSQL, for processes on several machines.
 
-Each store has a schema with the same tables as the file. Invariants: every statement is in a
+Each store has a schema with the tables of `staging`. Invariants: every statement is in a
 transaction, and no thread needs two at once, so that a pooler may have few connections and change
 them; changes are applied under an advisory lock, which the server releases when the process dies.
 """
@@ -16,7 +16,7 @@ from typing import Any
 
 from .._exceptions import ConfigError
 from .._extras import needed
-from .staging import Refused, Staging
+from .staging import TABLES, Refused, Staging
 
 __all__ = ["PostgresStaging"]
 
@@ -39,17 +39,16 @@ SELECT set_config('synchronous_commit', 'on', true)
 """
 _LOCK = "SELECT pg_advisory_xact_lock({})"
 
-_SCHEMA = """
-CREATE SCHEMA IF NOT EXISTS {schema};
-CREATE TABLE held (key text PRIMARY KEY, holder text NOT NULL);
-CREATE INDEX held_by ON held (holder);
-CREATE TABLE transactions (id text PRIMARY KEY, state text NOT NULL, changes text NOT NULL,
-    changed_at timestamptz NOT NULL DEFAULT now());
-CREATE TABLE steps (transaction_id text, operation_id text, work text, is_done integer NOT NULL,
-    changes text NOT NULL, result text, changed_at timestamptz NOT NULL DEFAULT now(),
-    PRIMARY KEY (transaction_id, operation_id, work));
-CREATE TABLE fences (resource text, mode text, token bigint NOT NULL,
-    PRIMARY KEY (resource, mode));
+# The version is in a comment, which every role may read. Tables without one have version 1.
+_VERSION = 1
+_SCHEMA = f"""
+CREATE SCHEMA IF NOT EXISTS {{schema}};
+{TABLES.format(time="timestamptz", large="bigint", options="")}
+COMMENT ON TABLE transactions IS 'unanimity staging area, version {_VERSION}'
+"""
+_SELECT_VERSION = """
+SELECT substring(obj_description('transactions'::regclass, 'pg_class')
+    FROM '^unanimity staging area, version ([0-9]+)')
 """
 
 
@@ -60,6 +59,7 @@ class PostgresStaging(Staging):
 
     def __init__(self, dsn: str, name: str) -> None:
         """Connect when first used; stores with the same name share the area."""
+        super().__init__()
         self._driver = needed("psycopg", "a staging area in PostgreSQL")
         self._schema = '"{}"'.format(_schema_of(name).replace('"', '""'))
         self._begin = _BEGIN.format(schema=self._schema)
@@ -67,7 +67,6 @@ class PostgresStaging(Staging):
         self._thread = threading.local()
         self._lock = threading.Lock()
         self._has_tables = False
-        self._begin_counting()
 
     @contextmanager
     def locked(self, transaction_id: str) -> Iterator[None]:
@@ -118,7 +117,7 @@ class PostgresStaging(Staging):
                 raise
 
     def _create_tables(self) -> None:
-        """Create the tables, unless they exist."""
+        """Create the tables, unless they exist; those of a later release are refused."""
         with self._lock:
             if self._has_tables:
                 return
@@ -138,8 +137,17 @@ class PostgresStaging(Staging):
                     # Another process may have done it meanwhile.
                     if not connection.execute(is_there).fetchone()[0]:
                         connection.execute(_SCHEMA.format(schema=self._schema))
+                self._check_version(connection)
                 session.end("COMMIT")
             self._has_tables = True
+
+    def _check_version(self, connection: Any) -> None:
+        version = int(connection.execute(_SELECT_VERSION).fetchone()[0] or 1)
+        if version > _VERSION:
+            raise ConfigError(
+                f"the staging area {self._schema} has version {version}, and this release of "
+                f"unanimity knows version {_VERSION}; upgrade unanimity"
+            )
 
     def close(self) -> None:
         """Close the connections, until the next use."""

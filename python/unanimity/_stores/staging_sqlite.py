@@ -1,0 +1,139 @@
+"""The staging area of a `StagedStore` in SQLite: in a file, or as a text that the store keeps."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from .._engine import LockFile, make_private_file, make_private_folder
+from .staging import TABLES, Staging
+
+_TABLES = TABLES.format(time="TEXT", large="INTEGER", options="WITHOUT ROWID")
+_BUSY_SECONDS = 30
+# The folder beside the file, with the locks of transactions between processes.
+_LOCKS = "-turns"
+_LOCK_SECONDS = 10
+_POLL_SECONDS = 0.005
+
+
+class _SqliteStaging(Staging):
+    """The staging area with one connection."""
+
+    _LONG_AGO = "changed_at < datetime('now', '-{} days')"
+
+    def __init__(self) -> None:
+        super().__init__()
+        # It protects the connection, and is never held during calls to the store.
+        self._lock = threading.Lock()
+        self._connection: sqlite3.Connection | None = self._open()
+
+    @abstractmethod
+    def _open(self) -> sqlite3.Connection:
+        """Connect, and create the tables if they are missing."""
+
+    def _opened(self) -> sqlite3.Connection:
+        """Return the connection, which is reopened after `close`; call it with the lock held."""
+        if self._connection is None:
+            self._connection = self._open()
+        return self._connection
+
+    def _persist(self) -> None:
+        """Called before each commit to the staging area; an exception rolls it back."""
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        with self._lock:
+            connection = self._opened()
+            connection.execute("BEGIN IMMEDIATE")
+            try:
+                yield connection
+                self._persist()
+            except BaseException:
+                connection.execute("ROLLBACK")
+                raise
+            connection.execute("COMMIT")
+
+    def _all(self, statement: str, *parameters: Any) -> list[tuple[Any, ...]]:
+        with self._lock:
+            return self._opened().execute(statement, parameters).fetchall()
+
+    def close(self) -> None:
+        """Close the connection, until the next use."""
+        with self._lock:
+            if self._connection is not None:
+                self._connection.close()
+                self._connection = None
+
+
+class FileStaging(_SqliteStaging):
+    """The staging area in a file, for the processes of one machine."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        """Open the file; it is created if it is missing."""
+        # Absolute, because the working directory may change.
+        self._path = os.path.abspath(os.fspath(path))  # noqa: PTH100
+        super().__init__()
+
+    @contextmanager
+    def locked(self, transaction_id: str) -> Iterator[None]:
+        """Lock a transaction, in all processes."""
+        with self._locked_in_process(transaction_id) as stripe:
+            # Opened each time: a lock belongs to an open file, and descriptors are scarce.
+            lock = LockFile(f"{self._path}{_LOCKS}/{stripe:02}")
+            by = time.monotonic() + _LOCK_SECONDS
+            while not lock.try_lock():
+                if time.monotonic() > by:
+                    raise TimeoutError(
+                        f"another process has worked on {transaction_id} for {_LOCK_SECONDS} s"
+                    )
+                time.sleep(_POLL_SECONDS)
+            try:
+                yield
+            finally:
+                lock.unlock()
+
+    def _open(self) -> sqlite3.Connection:
+        make_private_file(self._path)
+        connection = _connect(self._path)
+        make_private_folder(f"{self._path}{_LOCKS}", self._path)
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.executescript(_TABLES)
+        return connection
+
+
+class TextStaging(_SqliteStaging):
+    """The staging area as one text, which the store itself keeps: for one process at a time.
+
+    If `save` raises after it has saved, the saved text is newer than the state here; the next
+    change overwrites it, as after a crash.
+    """
+
+    def __init__(self, load: Callable[[], str | None], save: Callable[[str], None]) -> None:
+        """Load the saved text."""
+        self._load, self._save = load, save
+        super().__init__()
+
+    def locked(self, transaction_id: str) -> AbstractContextManager[object]:
+        """Lock a transaction against other threads; there is no other process."""
+        return self._locked_in_process(transaction_id)
+
+    def _open(self) -> sqlite3.Connection:
+        connection = _connect(":memory:")
+        connection.executescript(self._load() or _TABLES)
+        return connection
+
+    def _persist(self) -> None:
+        self._save("\n".join(self._opened().iterdump()))
+
+
+def _connect(path: str) -> sqlite3.Connection:
+    return sqlite3.connect(
+        path, timeout=_BUSY_SECONDS, check_same_thread=False, isolation_level=None
+    )
