@@ -57,6 +57,19 @@ pub(crate) fn make(
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Arc<dyn Participant>> {
     let refused = |error: ParticipantError| config_error(py, &error.message);
+    // The stores have constructors of the same form, and no trait for them.
+    macro_rules! sql_server {
+        ($store:ty) => {{
+            let given: SqlServer = settings.extract()?;
+            let (least, most) = (given.min_connections, given.max_connections);
+            let store = <$store>::new(&given.dsn, name, least, most, runtime::handle(None)?);
+            let mut store = store.map_err(refused)?;
+            if let Some(name) = &given.last_resource {
+                store = store.with_last_resource(usage(py, name)?);
+            }
+            Arc::new(if given.serves_outbox { store.with_outbox() } else { store })
+        }};
+    }
     Ok(match kind {
         "memory" => Arc::new(MemoryStore::new(name)),
         "files" => Arc::new(FileStore::new(settings.extract::<Files>()?.root, name)),
@@ -71,26 +84,8 @@ pub(crate) fn make(
                 Arc::new(store)
             }
         }
-        "postgres" => {
-            let given: SqlServer = settings.extract()?;
-            let (least, most) = (given.min_connections, given.max_connections);
-            let store = PostgresStore::new(&given.dsn, name, least, most, runtime::handle(None)?);
-            let mut store = store.map_err(refused)?;
-            if let Some(name) = &given.last_resource {
-                store = store.with_last_resource(usage(py, name)?);
-            }
-            Arc::new(if given.serves_outbox { store.with_outbox() } else { store })
-        }
-        "mysql" => {
-            let given: SqlServer = settings.extract()?;
-            let (least, most) = (given.min_connections, given.max_connections);
-            let store = MySqlStore::new(&given.dsn, name, least, most, runtime::handle(None)?);
-            let mut store = store.map_err(refused)?;
-            if let Some(name) = &given.last_resource {
-                store = store.with_last_resource(usage(py, name)?);
-            }
-            Arc::new(if given.serves_outbox { store.with_outbox() } else { store })
-        }
+        "postgres" => sql_server!(PostgresStore),
+        "mysql" => sql_server!(MySqlStore),
         "redis" => {
             let given: Redis = settings.extract()?;
             let (prefix, waits) = (&given.prefix, given.waits_for_disk);

@@ -7,6 +7,8 @@
 #[path = "../../../src/journal/test_kit.rs"]
 mod test_kit;
 
+#[macro_use]
+mod claim_list;
 mod claims;
 mod postgres;
 mod postgres_lost;

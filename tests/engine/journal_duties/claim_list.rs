@@ -1,0 +1,58 @@
+//! The list of the claims that every journal keeps.
+
+/// Makes a test of each claim, on the backend that the expression makes. `alone` leaves out the
+/// claims that need a second process or a file.
+macro_rules! claims {
+    (alone $backend:expr) => {
+        claims! { $backend => claims:
+            answers_come_in_the_order_of_the_appends,
+            the_first_begin_stands_and_a_later_one_is_told_it,
+            the_first_decision_stands_also_within_one_batch,
+            a_decision_on_a_finished_coordination_is_told_the_standing_one,
+            a_record_without_a_begin_is_refused,
+            a_deposed_owner_is_told_so,
+            everything_comes_back_from_the_tables_as_it_was_in_memory,
+            history_filters_and_lists_the_latest_first,
+            unknown_ids_are_those_that_never_began,
+            a_reader_is_told_what_was_delivered_meanwhile,
+            retention_removes_what_ended_long_ago_and_never_what_is_open
+        }
+        claims! { $backend => stream_claims:
+            versions_and_positions_have_no_gap_whether_or_not_the_tables_know_them,
+            an_expected_version_that_is_not_met_says_both_and_nothing_of_the_request_stands,
+            only_the_first_event_of_a_stream_in_a_request_is_held_against_the_streams_version,
+            one_batch_is_judged_in_its_order,
+            a_begin_with_events_is_decided_and_told_again_as_it_stands,
+            events_outlive_the_coordination_that_appended_them,
+            the_latest_snapshot_is_kept_and_none_of_what_has_not_happened,
+            a_restarted_projection_is_noticed_by_its_generation,
+            questions_to_a_closed_journal_are_answered_so,
+            the_data_of_events_is_removed_and_the_events_stay
+        }
+    };
+    (all $backend:expr) => {
+        claims!(alone $backend);
+        claims! { $backend => claims:
+            two_processes_agree_on_the_first_begin_and_the_first_decision,
+            what_an_owner_left_open_is_adopted_when_it_is_gone_and_not_before,
+            only_one_of_two_heirs_adopts,
+            lazy_and_accepted_records_reach_the_file,
+            a_lazy_record_is_written_without_company,
+            a_reader_is_told_what_another_process_delivers,
+            a_closed_journal_refuses_and_its_file_opens_again
+        }
+        claims! { $backend => stream_claims:
+            two_processes_count_as_one_whoever_brings_the_tables_up,
+            a_projection_has_one_living_owner_and_its_place_outlives_it,
+            a_follower_misses_no_event_whoever_commits_late
+        }
+    };
+    ($backend:expr => $module:ident: $($claim:ident),+) => {
+        $(
+            #[test]
+            fn $claim() {
+                $module::$claim(&$backend);
+            }
+        )+
+    };
+}
