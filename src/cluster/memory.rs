@@ -21,7 +21,7 @@ use crate::protocol::replica::{
 pub(crate) const LEASE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-struct State {
+struct ClusterState {
     replica: Replica,
     index: u64,
     proposals: u64,
@@ -33,20 +33,24 @@ struct State {
     elapsed: Duration,
 }
 
-struct Shared {
+struct SharedCluster {
     cluster: ClusterId,
-    state: Mutex<State>,
+    state: Mutex<ClusterState>,
     listeners: Mutex<Vec<(InstanceId, Arc<dyn ReplicaListener>)>>,
 }
 
 /// The cluster.
 #[derive(Clone)]
-pub(crate) struct MemoryCluster(Arc<Shared>);
+pub(crate) struct MemoryCluster(Arc<SharedCluster>);
 
 impl MemoryCluster {
     pub(crate) fn new() -> Self {
         let cluster = ClusterId::new("memory").expect("the name is valid");
-        Self(Arc::new(Shared { cluster, state: Mutex::default(), listeners: Mutex::default() }))
+        Self(Arc::new(SharedCluster {
+            cluster,
+            state: Mutex::default(),
+            listeners: Mutex::default(),
+        }))
     }
 
     /// A process with a session.

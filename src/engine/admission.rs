@@ -21,7 +21,7 @@ use crate::protocol::Input;
 
 use super::Waiter;
 use super::core::{Core, Message, Submission};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::followers::Follower;
 use super::queries::{found_result, stored_result};
@@ -133,7 +133,7 @@ impl Core {
     }
 }
 
-impl State {
+impl EngineState {
     pub(super) fn submit(&mut self, core: &Core, mut submission: Submission) {
         if self.closing.is_some() {
             return submission.waiter.send(Err(EngineError::Closed));

@@ -20,7 +20,7 @@ use crate::participants::{DeliveryCall, ExecuteCall, PrepareCall};
 use crate::protocol::{DecisionStatus, Effect, Input, TwoPhaseCall};
 
 use super::core::Core;
-use super::drive::State;
+use super::drive::EngineState;
 use super::last_resource::RowDelivery;
 use super::observing::ObservedCall;
 use super::table::{Entry, SlotKey};
@@ -28,7 +28,7 @@ use super::table::{Entry, SlotKey};
 /// The journal stores this many results of the greatest size beside the request.
 const RESULTS_MIN: usize = 4;
 
-impl State {
+impl EngineState {
     pub(super) fn call_store(
         &mut self,
         core: &Core,

@@ -36,7 +36,7 @@ use crate::protocol::{Input, RouteEnd};
 
 use super::choreography::Subscriptions;
 use super::clock::Clock;
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::followers::Follower;
 use super::journal_health::JournalHealth;
@@ -203,7 +203,7 @@ impl Message {
 /// The state that all parts of the engine share.
 pub(super) struct Core {
     inbox: Mutex<Vec<Message>>,
-    state: Mutex<State>,
+    state: Mutex<EngineState>,
     /// The error of a panic, after which the engine handles nothing.
     broken: OnceLock<EngineError>,
     /// When the timer task wakes; `i64::MAX` for never.
@@ -234,7 +234,7 @@ impl Core {
     pub(super) fn new(ports: Ports, late_stores: LateStores) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             inbox: Mutex::new(Vec::new()),
-            state: Mutex::new(State::new(ports.locks.is_none())),
+            state: Mutex::new(EngineState::new(ports.locks.is_none())),
             broken: OnceLock::new(),
             timer_at: AtomicI64::new(i64::MAX),
             timer: Notify::new(),
@@ -328,7 +328,7 @@ impl Core {
         }
     }
 
-    fn drain(&self, state: &mut State) {
+    fn drain(&self, state: &mut EngineState) {
         loop {
             // The two buffers are swapped, so that neither is allocated again for every message.
             let mut batch = std::mem::take(&mut state.batch_buffer);
@@ -361,7 +361,7 @@ impl Core {
 
     /// After a panic the engine stops, and every caller gets the error. Recovery finishes what is
     /// recorded.
-    fn stop_after_panic(&self, state: &mut State, panic: &(dyn std::any::Any + Send)) {
+    fn stop_after_panic(&self, state: &mut EngineState, panic: &(dyn std::any::Any + Send)) {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let message = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
         tracing::error!(panic = message, "the engine broke down and stops deciding");

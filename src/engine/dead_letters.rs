@@ -13,7 +13,7 @@ use crate::protocol::Input;
 
 use super::Coordinator;
 use super::core::Core;
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::operator::redrive_reason;
 use super::projections::with_projections;
@@ -143,7 +143,7 @@ fn ambiguous(operation_id: &str, ids: &[CoordinationId]) -> EngineError {
     EngineError::CannotRedrive { operation: operation_id.to_owned(), reason }
 }
 
-impl State {
+impl EngineState {
     fn parked_step(
         &mut self,
         operation_id: &str,

@@ -32,7 +32,7 @@ use super::whole_reads::EndedHere;
 
 /// The state under the core's lock.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct EngineState {
     pub(super) table: Table,
     pub(super) permits: Permits,
     pub(super) first_starts: FirstStarts,
@@ -66,7 +66,7 @@ pub(super) struct State {
     pub(super) is_idle: bool,
 }
 
-impl State {
+impl EngineState {
     pub(super) fn new(admits: bool) -> Self {
         Self { permits: Permits::new(admits), ..Self::default() }
     }
@@ -108,7 +108,7 @@ impl State {
                 self.open_admission(core);
             }
             Message::PreparedListed { store, ids } => {
-                self.orphans.listed(core, &self.table, store, ids)
+                self.orphans.listed(core, &self.table, store, ids);
             }
             Message::RouteEnded { id, end } => self.route_ended(core, &id, end),
             Message::EndOrphan { store, id, decision } => {
@@ -283,7 +283,7 @@ impl State {
             }
             Effect::Cancel { step } => self.cancel_step(core, key, step),
             Effect::EnterTurns { turns } => {
-                self.key_order.enter(core, &mut self.table, key, &turns)
+                self.key_order.enter(core, &mut self.table, key, &turns);
             }
             Effect::AwaitProjections => self.await_projections(core, key),
             Effect::LeaveTurn { turn } => self.key_order.leave_one(core, &self.table, key, turn),

@@ -15,7 +15,7 @@ use crate::observe::metrics::{self, Sample};
 
 use super::Coordinator;
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::Entry;
 
@@ -108,7 +108,7 @@ impl Gauges {
     }
 }
 
-impl State {
+impl EngineState {
     pub(super) fn gauges(&self, core: &Core) -> Vec<Sample> {
         let mut gauges = Gauges::default();
         self.table.entries().for_each(|entry| gauges.count(entry));

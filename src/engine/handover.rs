@@ -15,7 +15,7 @@ use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
 
 use super::core::Core;
-use super::drive::State;
+use super::drive::EngineState;
 use super::table::SlotKey;
 
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ pub(super) fn nobody() -> InstanceId {
     InstanceId::new("nobody").expect("a short word is an id")
 }
 
-impl State {
+impl EngineState {
     /// Gives up coordinations that other processes may be able to continue.
     pub(super) fn offer_held(&mut self, core: &Core) {
         if self.handover.offers.is_empty() {

@@ -19,7 +19,7 @@ use crate::protocol::{DecisionStatus, Effect, Input, TwoPhaseCall};
 use super::admission::refuse;
 use super::calls::failpoint_subject;
 use super::core::{Core, Message, Submission};
-use super::drive::State;
+use super::drive::EngineState;
 use super::observing::Stopwatch;
 use super::plan::Refusal;
 use super::table::SlotKey;
@@ -219,7 +219,7 @@ fn last_resource_with_consensus(store: &StoreName) -> Refusal {
     Refusal { code: "request.last_resource_with_consensus", message }
 }
 
-impl State {
+impl EngineState {
     /// Calls the last resource, to decide or to read its decision.
     pub(super) fn call_last_resource(
         &mut self,

@@ -17,7 +17,7 @@ use crate::model::request::CoordinationRequest;
 
 use super::Found;
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::reports::Collector;
 
@@ -34,7 +34,7 @@ pub(super) struct LeftBehind {
     next: usize,
 }
 
-impl State {
+impl EngineState {
     /// Handles a lock manager's list of left locks.
     pub(super) fn locks_left(&mut self, core: &Core, left: &[RequesterId]) {
         let ids: Vec<CoordinationId> =

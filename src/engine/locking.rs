@@ -29,7 +29,7 @@ use crate::protocol::lock_plan::{PlannedLock, locks_of};
 
 use super::admission::{answer_stored, refuse};
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::followers::Follower;
 use super::permits::Permit;
 use super::table::{Entry, SlotKey};
@@ -145,7 +145,7 @@ impl Core {
     }
 }
 
-impl State {
+impl EngineState {
     /// Requests the locks of a coordination. Runs under the core's lock, so the manager must not
     /// block.
     pub(super) fn acquire(

@@ -13,7 +13,7 @@ use crate::model::time::Timestamp;
 
 use super::Coordinator;
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::Entry;
 
@@ -92,7 +92,7 @@ fn backlog(mut open: Vec<(Timestamp, &CoordinationId)>, now: Timestamp) -> Backl
     }
 }
 
-impl State {
+impl EngineState {
     /// Lists the parked coordinations, and others that were accepted longer than `age` ago.
     pub(super) fn open_work(&self, core: &Core, age: Duration) -> OpenWork {
         let now = core.clock.now();

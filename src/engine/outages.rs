@@ -22,7 +22,7 @@ use crate::protocol::Input;
 
 use super::Coordinator;
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::SlotKey;
 
@@ -148,7 +148,7 @@ impl Outages {
     }
 }
 
-impl State {
+impl EngineState {
     /// Passes an input to a state machine. A store's answer also shows whether the store can be
     /// reached.
     pub(super) fn machine_input(&mut self, core: &Core, key: SlotKey, input: Input) {

@@ -25,7 +25,7 @@ use crate::model::step::StepState;
 use crate::protocol::Input;
 
 use super::core::Core;
-use super::drive::State;
+use super::drive::EngineState;
 use super::table::{Entry, SlotKey};
 
 /// How long a store may keep a coordination waiting before its permit is lent.
@@ -189,7 +189,7 @@ fn indexes<'a>(core: &'a Core, request: &'a CoordinationRequest) -> impl Iterato
     request.stores.iter().filter_map(|name| core.ports.index_of(name))
 }
 
-impl State {
+impl EngineState {
     /// Whether a request would get a permit now, without waiting in the queue.
     pub(super) fn has_permit_for(&self, core: &Core, request: &CoordinationRequest) -> bool {
         let permits = core.ports.options.concurrent_max;

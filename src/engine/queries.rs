@@ -14,7 +14,7 @@ use crate::model::time::Timestamp;
 use crate::protocol::{Effect, Input};
 
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::followers::Follower;
 use super::operator::describe;
@@ -150,7 +150,7 @@ impl Entry {
     }
 }
 
-impl State {
+impl EngineState {
     pub(super) fn find(
         &mut self,
         core: &Core,

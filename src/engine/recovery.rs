@@ -9,12 +9,12 @@ use crate::model::record::Record;
 use crate::protocol::Input;
 
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::reports::Collector;
 use super::table::{Entry, SlotKey};
 
-impl State {
+impl EngineState {
     /// Resumes coordinations that the journal has assigned to this process.
     pub(super) fn adopt(&mut self, core: &Core, open: Vec<OpenCoordination>, report: Collector) {
         let keys: Vec<SlotKey> =

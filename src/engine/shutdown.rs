@@ -12,10 +12,10 @@ use crate::model::request::CoordinationType;
 
 use super::Coordinator;
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 
-impl State {
+impl EngineState {
     pub(super) fn close(&mut self, core: &Core, reply: Reply<Result<(), EngineError>>) {
         for key in self.queued_keys() {
             let message = "the service was closed before its turn came".to_owned();

@@ -20,7 +20,7 @@ use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
 
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::elsewhere::NO_TOKEN;
 use super::error::EngineError;
 use super::followers::Follower;
@@ -49,7 +49,7 @@ impl Entry {
     }
 }
 
-impl State {
+impl EngineState {
     /// Begins the sleep of a run until then, or until there is a message.
     pub(super) fn rest(
         &mut self,

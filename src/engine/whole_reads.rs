@@ -16,7 +16,7 @@ use crate::protocol::whole_reads::{Conflict, OwnDelivery, ReadSet};
 
 use super::Coordinator;
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 
 /// How many ended coordinations are remembered. A reader waits a little longer for an older one.
@@ -74,7 +74,7 @@ impl WholeRead {
     }
 }
 
-impl State {
+impl EngineState {
     /// Notes the end of a coordination, whose stores have all acknowledged.
     pub(super) fn note_end(&mut self, core: &Core, id: &CoordinationId) {
         if !core.read_marks.has_readers.load(Ordering::Relaxed) {

@@ -17,32 +17,32 @@ use crate::base::sync::lock;
 type Opened = Result<Arc<dyn EventBus>, EventBusError>;
 type Open = dyn Fn() -> Opened + Send + Sync;
 
-enum State {
+enum BusState {
     Unused,
     Open(Arc<dyn EventBus>),
     Closed,
 }
 
-struct Inner {
+struct SharedBus {
     open: Box<Open>,
     // Held briefly; `opening` is held while the bus is being opened.
-    state: Mutex<State>,
+    state: Mutex<BusState>,
     opening: Mutex<()>,
 }
 
 /// A bus that is opened by its first use.
 pub struct OnDemandEventBus {
-    inner: Arc<Inner>,
+    inner: Arc<SharedBus>,
     runtime: Handle,
 }
 
-impl Inner {
+impl SharedBus {
     /// `None` before the first use.
     fn state_now(&self) -> Option<Opened> {
         match &*lock(&self.state) {
-            State::Unused => None,
-            State::Open(bus) => Some(Ok(Arc::clone(bus))),
-            State::Closed => Some(Err(EventBusError::Closed)),
+            BusState::Unused => None,
+            BusState::Open(bus) => Some(Ok(Arc::clone(bus))),
+            BusState::Closed => Some(Err(EventBusError::Closed)),
         }
     }
 
@@ -53,7 +53,7 @@ impl Inner {
             return state_now;
         }
         let bus = (self.open)()?;
-        *lock(&self.state) = State::Open(Arc::clone(&bus));
+        *lock(&self.state) = BusState::Open(Arc::clone(&bus));
         Ok(bus)
     }
 }
@@ -61,8 +61,8 @@ impl Inner {
 impl OnDemandEventBus {
     /// `open` runs on a thread that may block.
     pub fn new(open: impl Fn() -> Opened + Send + Sync + 'static, runtime: Handle) -> Self {
-        let (state, opening) = (Mutex::new(State::Unused), Mutex::default());
-        Self { inner: Arc::new(Inner { open: Box::new(open), state, opening }), runtime }
+        let (state, opening) = (Mutex::new(BusState::Unused), Mutex::default());
+        Self { inner: Arc::new(SharedBus { open: Box::new(open), state, opening }), runtime }
     }
 
     /// A bus in a file beside a journal's.
@@ -138,8 +138,8 @@ impl EventBus for OnDemandEventBus {
 
     fn close(&self) {
         let _guard = lock(&self.inner.opening);
-        let previous = std::mem::replace(&mut *lock(&self.inner.state), State::Closed);
-        if let State::Open(bus) = previous {
+        let previous = std::mem::replace(&mut *lock(&self.inner.state), BusState::Closed);
+        if let BusState::Open(bus) = previous {
             bus.close();
         }
     }

@@ -45,11 +45,11 @@ pub(super) struct AtOnce {
 #[derive(Default)]
 pub struct AcquireMany {
     last_id: AtomicU64,
-    shared: Arc<Shared>,
+    shared: Arc<SharedAcquisitions>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct SharedAcquisitions {
     /// `None` where the manager has already tried them all at once.
     at_once: Option<AtOnce>,
     skips_left: AtomicU32,
@@ -62,7 +62,7 @@ impl AcquireMany {
 
     /// Requests all locks at once first.
     pub(super) fn at_once(at_once: AtOnce) -> Self {
-        let shared = Shared { at_once: Some(at_once), ..Shared::default() };
+        let shared = SharedAcquisitions { at_once: Some(at_once), ..SharedAcquisitions::default() };
         Self { last_id: AtomicU64::new(0), shared: Arc::new(shared) }
     }
 
@@ -77,7 +77,7 @@ impl AcquireMany {
         let mut order: Vec<usize> = (0..requests.len()).collect();
         order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
         let is_sequential = requests.is_empty() || self.shared.skips_attempt();
-        let state = State {
+        let state = AcquisitionState {
             grants: Vec::with_capacity(requests.len()),
             missing: requests.len(),
             is_sequential,
@@ -108,7 +108,7 @@ impl AcquireMany {
     }
 }
 
-impl Shared {
+impl SharedAcquisitions {
     fn skips_attempt(&self) -> bool {
         let less = |left: u32| left.checked_sub(1);
         self.at_once.is_none()
@@ -119,15 +119,15 @@ impl Shared {
 struct Acquisition {
     wait: WaitId,
     manager: Arc<dyn SingleLocks>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedAcquisitions>,
     started: Instant,
     requests: Vec<LockRequest>,
     /// Indexes of `requests`, in the order in which the locks are taken one by one.
     order: Vec<usize>,
-    state: Mutex<State>,
+    state: Mutex<AcquisitionState>,
 }
 
-struct State {
+struct AcquisitionState {
     /// The acquired locks, each with the index of its request.
     grants: Vec<(usize, Grant)>,
     /// How many answers are missing: of an attempt at all locks, or of their release.
@@ -253,7 +253,7 @@ impl Acquisition {
     }
 
     /// Releases all acquired locks, the last one first.
-    fn release(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+    fn release(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>) {
         let grants = std::mem::take(&mut state.grants);
         state.missing = grants.len();
         if grants.is_empty() {
@@ -274,7 +274,7 @@ impl Acquisition {
     }
 
     /// Takes the locks one by one after a failed attempt at all of them, else reports the failure.
-    fn released(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+    fn released(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>) {
         if state.is_cancelled {
             state.failure = Some(LockError::Cancelled);
         }
@@ -299,7 +299,7 @@ impl Acquisition {
             && self.requests.iter().all(|request| request.timeout.is_none_or(has_time))
     }
 
-    fn finish(&self, mut state: MutexGuard<'_, State>) {
+    fn finish(&self, mut state: MutexGuard<'_, AcquisitionState>) {
         let reply = state.reply.take();
         let answer = match state.failure.take() {
             Some(error) => Err(error),

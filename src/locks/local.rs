@@ -31,17 +31,17 @@ const DEADLOCKS_MAX: usize = 100;
 
 /// The lock manager of one process.
 pub struct LocalLockManager {
-    shared: Arc<Shared>,
+    shared: Arc<SharedManager>,
     many: AcquireMany,
 }
 
-struct Shared {
+struct SharedManager {
     /// For the timer thread, which starts late.
     itself: Weak<Self>,
     /// The wall clock at the start. The monotonic clock moves it on.
     wall: Timestamp,
     started: Instant,
-    state: Mutex<State>,
+    state: Mutex<ManagerState>,
     /// Wakes the timer thread for an earlier deadline, or for its end.
     alarm: Condvar,
     /// Simulates a system that cannot start another thread.
@@ -49,7 +49,7 @@ struct Shared {
     has_no_threads: std::sync::atomic::AtomicBool,
 }
 
-struct State {
+struct ManagerState {
     table: LockTable,
     replies: HashMap<WaitId, LockReply<Grant>>,
     listeners: Vec<Arc<dyn LockListener>>,
@@ -82,7 +82,7 @@ impl LocalLockManager {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let wall = Timestamp(0) + since_epoch;
         let first_token = u64::try_from(wall.0).unwrap_or(0).max(1);
-        let state = State {
+        let state = ManagerState {
             table: table(first_token),
             replies: HashMap::new(),
             listeners: Vec::new(),
@@ -92,7 +92,7 @@ impl LocalLockManager {
             sleeps_until: None,
             is_closed: false,
         };
-        let shared = Arc::new_cyclic(|itself| Shared {
+        let shared = Arc::new_cyclic(|itself| SharedManager {
             itself: itself.clone(),
             wall,
             started: Instant::now(),
@@ -163,13 +163,13 @@ fn table_ask(request: &LockRequest, now: Timestamp) -> AcquireRequest<'_> {
     }
 }
 
-impl Shared {
+impl SharedManager {
     fn now(&self) -> Timestamp {
         self.wall + self.started.elapsed()
     }
 
     /// Runs one step of the table under the mutex, then delivers its effects without it.
-    fn step<T>(&self, step: impl FnOnce(&mut State, Timestamp, &mut Vec<Effect>) -> T) -> T {
+    fn step<T>(&self, step: impl FnOnce(&mut ManagerState, Timestamp, &mut Vec<Effect>) -> T) -> T {
         let mut effects = Vec::new();
         let mut state = self.lock();
         // Read under the mutex, so that the table's time never goes back.
@@ -182,7 +182,7 @@ impl Shared {
         answer
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ManagerState> {
         lock(&self.state)
     }
 
@@ -197,7 +197,7 @@ impl Shared {
         })
     }
 
-    fn schedule(&self, state: &mut State) {
+    fn schedule(&self, state: &mut ManagerState) {
         let Some(deadline) = state.table.deadline().filter(|_| !state.is_closed) else { return };
         if state.timer.is_none() {
             // Without the thread, a lease ends with the next step: late, but not lost.
@@ -211,7 +211,11 @@ impl Shared {
     }
 
     /// Makes sure that a thread exists to end this wait; without one, the wait must not begin.
-    fn require_timer(&self, state: &mut State, request: &LockRequest) -> Result<(), LockError> {
+    fn require_timer(
+        &self,
+        state: &mut ManagerState,
+        request: &LockRequest,
+    ) -> Result<(), LockError> {
         if request.timeout.is_none() {
             return Ok(());
         }
@@ -224,7 +228,7 @@ impl Shared {
         })
     }
 
-    fn start_timer(&self, state: &mut State) -> std::io::Result<()> {
+    fn start_timer(&self, state: &mut ManagerState) -> std::io::Result<()> {
         if state.timer.is_some() {
             return Ok(());
         }
@@ -273,7 +277,7 @@ impl Shared {
     }
 }
 
-impl State {
+impl ManagerState {
     /// Turns effects into notifications. Allocates nothing where there are none.
     fn notifications(&mut self, effects: Vec<Effect>) -> Vec<Notification> {
         effects.into_iter().filter_map(|effect| self.notification(effect)).collect()
@@ -299,7 +303,7 @@ impl State {
     }
 }
 
-impl SingleLocks for Shared {
+impl SingleLocks for SharedManager {
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
         let (wait, at_once) = self.step(|state, now, effects| {
             state.last_wait += 1;

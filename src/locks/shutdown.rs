@@ -10,12 +10,12 @@ use std::time::Duration;
 use crate::base::sync::lock;
 
 #[derive(Debug, Default)]
-struct State {
+struct ShutdownState {
     is_complete: Mutex<bool>,
     completed: Condvar,
 }
 
-impl State {
+impl ShutdownState {
     fn is_complete(&self) -> MutexGuard<'_, bool> {
         lock(&self.is_complete)
     }
@@ -23,7 +23,7 @@ impl State {
 
 /// Waits for the end of a manager's shutdown.
 #[derive(Clone, Debug)]
-pub struct ShutdownSignal(Arc<State>);
+pub struct ShutdownSignal(Arc<ShutdownState>);
 
 impl ShutdownSignal {
     /// Whether the shutdown is complete.
@@ -48,7 +48,7 @@ pub(super) struct Shutdown {
 
 impl Shutdown {
     pub(super) fn new() -> Self {
-        let state = Arc::new(State::default());
+        let state = Arc::new(ShutdownState::default());
         Self {
             guard: Mutex::new(Some(ShutdownGuard(state.clone()))),
             signal: ShutdownSignal(state),
@@ -66,7 +66,7 @@ impl Shutdown {
 }
 
 /// A shutdown in progress. Dropping the guard completes it.
-pub(super) struct ShutdownGuard(Arc<State>);
+pub(super) struct ShutdownGuard(Arc<ShutdownState>);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {

@@ -31,7 +31,7 @@ use crate::protocol::choreography::Route;
 pub(super) use self::hop::operation_with_compensation;
 use self::slip::{ENDED, RoutingSlip};
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::table::SlotKey;
 
 /// How many slips of one store are handled at once.
@@ -194,7 +194,7 @@ async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, event: BusEvent) {
     }
 }
 
-impl State {
+impl EngineState {
     /// Sends the first slip of a saga. The result arrives as [`Message::RouteEnded`].
     pub(super) fn send_slip(&mut self, core: &Core, key: SlotKey, attempt: u32) {
         let (Some(entry), Some(bus)) = (self.table.get_mut(key), &core.ports.event_bus) else {

@@ -31,7 +31,7 @@ use crate::model::request::CoordinationType;
 use crate::protocol::Input;
 
 use super::core::{Core, Message};
-use super::drive::State;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::SlotKey;
 
@@ -129,7 +129,7 @@ struct StoreWaits {
     waiting: BTreeMap<(u64, SlotKey), usize>,
 }
 
-impl State {
+impl EngineState {
     pub(super) fn projection_event(&mut self, core: &Core, event: ProjectionEvent) {
         match event {
             ProjectionEvent::LastPosition(through) => {

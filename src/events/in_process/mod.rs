@@ -33,14 +33,14 @@ pub const QUEUE_MAX: usize = 10_000;
 
 /// Carries events between the subscribers of one process.
 pub struct InProcessEventBus {
-    state: Mutex<State>,
+    state: Mutex<BusState>,
     parked: Arc<Parked>,
     queue_max: usize,
     runtime: Handle,
 }
 
 #[derive(Default)]
-struct State {
+struct BusState {
     groups: BTreeMap<String, Group>,
     subscriptions: BTreeMap<SubscriptionId, (String, ConsumerId)>,
     ids: u64,
@@ -84,11 +84,11 @@ impl InProcessEventBus {
         Self { state: Mutex::default(), parked, queue_max: queue_max.max(1), runtime }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, BusState> {
         lock(&self.state)
     }
 
-    fn open(&self) -> Result<MutexGuard<'_, State>, EventBusError> {
+    fn open(&self) -> Result<MutexGuard<'_, BusState>, EventBusError> {
         let state = self.state();
         if state.is_closed { Err(EventBusError::Closed) } else { Ok(state) }
     }

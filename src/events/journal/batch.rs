@@ -28,12 +28,12 @@ pub(super) struct Batch {
 
 pub(super) struct Written {
     /// In the order of the requests.
-    pub(super) answers: Vec<Answer>,
+    pub(super) answers: Vec<RequestAnswer>,
     pub(super) claims: Vec<(Arc<Member>, Vec<StreamBatch>)>,
     pub(super) published: i64,
 }
 
-pub(super) enum Answer {
+pub(super) enum RequestAnswer {
     Joined(i64),
     Left,
     Parked(Vec<ParkedEvent>),
@@ -180,7 +180,7 @@ impl Batch {
         owner: &str,
         index: usize,
         request: &Request,
-    ) -> rusqlite::Result<Answer> {
+    ) -> rusqlite::Result<RequestAnswer> {
         Ok(match request {
             Request::Subscribe(request, _) => {
                 let (kind, at) = (request.kind.as_deref(), self.at);
@@ -192,17 +192,17 @@ impl Batch {
                     }
                     None => JoinGroup { name: &own, owner: Some(owner), kind, earlier_max: 0, at },
                 };
-                Answer::Joined(store::join_group(connection, &join)?)
+                RequestAnswer::Joined(store::join_group(connection, &join)?)
             }
             Request::Leave(member, _) => {
                 if member.is_own() {
                     store::drop_group(connection, member.group())?;
                 }
-                Answer::Left
+                RequestAnswer::Left
             }
-            Request::Parked(limit, _) => Answer::Parked(store::parked(connection, *limit)?),
+            Request::Parked(limit, _) => RequestAnswer::Parked(store::parked(connection, *limit)?),
             Request::Redrive { event_id, group, .. } => {
-                Answer::Redriven(store::redrive(connection, event_id, group)?)
+                RequestAnswer::Redriven(store::redrive(connection, event_id, group)?)
             }
         })
     }

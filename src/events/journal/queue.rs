@@ -27,7 +27,7 @@ pub(super) struct Work {
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     publishes: VecDeque<(BusEvent, BusReply<()>)>,
     requests: VecDeque<Request>,
     members: HashMap<SubscriptionId, Arc<Member>>,
@@ -42,7 +42,7 @@ impl Work {
     }
 }
 
-impl State {
+impl QueueState {
     fn has_work(&self) -> bool {
         !self.publishes.is_empty() || !self.requests.is_empty() || self.is_woken || self.is_finished
     }
@@ -51,12 +51,12 @@ impl State {
 #[derive(Default)]
 pub(super) struct Queue {
     // Never held across a commit.
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     changed: Condvar,
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         lock(&self.state)
     }
 

@@ -13,7 +13,7 @@ use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 use tokio::runtime::Handle;
 
 use super::JournalBusOptions;
-use super::batch::{Answer, Batch, Written};
+use super::batch::{Batch, RequestAnswer, Written};
 use super::queue::{Queue, Work};
 use super::store::{self, Retention};
 use crate::base::clock;
@@ -230,9 +230,9 @@ impl Writer {
         }
     }
 
-    fn answer(&mut self, request: Request, answer: Answer) {
+    fn answer(&mut self, request: Request, answer: RequestAnswer) {
         match (request, answer) {
-            (Request::Subscribe(request, reply), Answer::Joined(group)) => {
+            (Request::Subscribe(request, reply), RequestAnswer::Joined(group)) => {
                 self.last_id += 1;
                 let id = SubscriptionId(self.last_id);
                 let queue = self.queue.clone();
@@ -250,8 +250,10 @@ impl Writer {
                 self.queue.remove_member(member.id);
                 reply.send(Ok(true));
             }
-            (Request::Parked(_, reply), Answer::Parked(found)) => reply.send(Ok(found)),
-            (Request::Redrive { reply, .. }, Answer::Redriven(found)) => reply.send(Ok(found)),
+            (Request::Parked(_, reply), RequestAnswer::Parked(found)) => reply.send(Ok(found)),
+            (Request::Redrive { reply, .. }, RequestAnswer::Redriven(found)) => {
+                reply.send(Ok(found));
+            }
             // A dropped reply answers that the result was lost.
             _ => {}
         }

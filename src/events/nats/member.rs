@@ -25,7 +25,7 @@ use super::names::Source;
 use super::parked::{self, Record};
 use super::progress::{Position, Progress, SAVE_INTERVAL};
 use super::server::{ANSWER_WAIT, Server};
-use super::{Inner, consumer};
+use super::{SharedBus, consumer};
 use crate::base::sync::lock;
 
 const PAUSE: Duration = Duration::from_millis(200);
@@ -63,7 +63,7 @@ pub(super) struct Subscriber {
 pub(super) struct Member {
     pub(super) subscriber: Arc<Subscriber>,
     pub(super) server: Arc<Server>,
-    inner: Arc<Inner>,
+    inner: Arc<SharedBus>,
     attempts_max: u32,
     /// Set from the start until the end. The relay refers to the member too.
     relay: Mutex<Option<Relay<Ticket>>>,
@@ -103,7 +103,7 @@ impl Settle<Ticket> for Member {
 
 impl Member {
     pub(super) fn new(
-        inner: &Arc<Inner>,
+        inner: &Arc<SharedBus>,
         server: &Arc<Server>,
         subscriber: Arc<Subscriber>,
         attempts_max: u32,

@@ -78,12 +78,12 @@ pub struct NatsOptions {
 
 /// An event bus on a NATS server. It connects when it is first used.
 pub struct NatsEventBus {
-    inner: Arc<Inner>,
+    inner: Arc<SharedBus>,
     publications: Mutex<Option<mpsc::Sender<Publication>>>,
     publisher: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Inner {
+struct SharedBus {
     options: NatsOptions,
     names: Names,
     runtime: Handle,
@@ -128,7 +128,7 @@ impl NatsEventBus {
         options.check()?;
         let (sender, queue) = mpsc::channel(publish::QUEUE_MAX);
         let names = Names { stream: options.stream.clone(), partitions: options.partitions };
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(SharedBus {
             options,
             names,
             runtime: runtime.clone(),
@@ -159,7 +159,7 @@ impl NatsEventBus {
     }
 }
 
-impl Inner {
+impl SharedBus {
     /// Returns the connection, and opens it if necessary.
     async fn server(&self) -> Result<Arc<Server>, EventBusError> {
         let mut server = self.server.lock().await;

@@ -30,7 +30,7 @@ pub(super) struct Position {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ProgressState {
     last: Option<Position>,
     saved: Option<Position>,
     is_loaded: bool,
@@ -41,7 +41,7 @@ struct State {
 pub(super) struct Progress {
     /// Where it is saved; `None` for a subscription without a group.
     subject: Option<String>,
-    state: Mutex<State>,
+    state: Mutex<ProgressState>,
 }
 
 /// The progress of the consumers that this process uses, by name.
@@ -61,7 +61,7 @@ impl AllProgress {
 }
 
 impl Progress {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ProgressState> {
         lock(&self.state)
     }
 

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::super::{BusEvent, BusReply, EventBusError};
-use super::Inner;
+use super::SharedBus;
 use super::names::{encode, message_id};
 use super::server::Server;
 
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) type Publication = (BusEvent, BusReply<()>);
 
 /// Publishes until the queue is closed, then waits for the last acknowledgements.
-pub(super) async fn run(inner: Arc<Inner>, mut queue: mpsc::Receiver<Publication>) {
+pub(super) async fn run(inner: Arc<SharedBus>, mut queue: mpsc::Receiver<Publication>) {
     let mut waiting = JoinSet::new();
     while let Some((event, reply)) = queue.recv().await {
         while waiting.try_join_next().is_some() {}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::shared::Inner;
+use super::shared::SharedBus;
 use crate::db::DbError;
 use crate::db::postgres::migration::{BUS, migrate_schema};
 use crate::db::postgres::{self, ConnectionOptions, ServerError, SynchronousCommit};
@@ -49,7 +49,7 @@ impl From<ServerError> for QueryError {
 pub(super) type Connection = postgres::Connection<QueryError>;
 
 /// Opens a connection and creates missing tables. Notifications of the server wake the members.
-pub(super) async fn connect(inner: &Arc<Inner>) -> Result<Connection, QueryError> {
+pub(super) async fn connect(inner: &Arc<SharedBus>) -> Result<Connection, QueryError> {
     let notified = Arc::clone(inner);
     let connection =
         Connection::open_to_listen(&inner.server, &OPTIONS, move |_| notified.notified()).await?;

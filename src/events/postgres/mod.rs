@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use self::shared::Inner;
+use self::shared::SharedBus;
 use super::check::{check_event, check_subscription};
 use super::member::Member;
 use super::request::Request;
@@ -63,7 +63,7 @@ impl Default for PostgresBusOptions {
 
 /// A bus in a PostgreSQL database.
 pub struct PostgresEventBus {
-    inner: Arc<Inner>,
+    inner: Arc<SharedBus>,
     running: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -79,7 +79,7 @@ impl PostgresEventBus {
             bus: "in PostgreSQL".to_owned(),
             reason: error.to_string(),
         })?;
-        let inner = Arc::new(Inner::new(server, options, runtime.clone()));
+        let inner = Arc::new(SharedBus::new(server, options, runtime.clone()));
         let running = vec![
             runtime.spawn(publisher::run(inner.clone())),
             runtime.spawn(session::run(inner.clone())),
@@ -92,7 +92,7 @@ impl PostgresEventBus {
     }
 
     /// Ends the tasks. Does nothing if they have ended.
-    fn end(inner: &Arc<Inner>, running: Vec<JoinHandle<()>>) {
+    fn end(inner: &Arc<SharedBus>, running: Vec<JoinHandle<()>>) {
         if running.is_empty() {
             return;
         }
@@ -130,7 +130,7 @@ impl PostgresEventBus {
         inner.fail(true, &EventBusError::Closed);
     }
 
-    fn leave(inner: &Arc<Inner>, member: &Arc<Member>, reply: BusReply<bool>) {
+    fn leave(inner: &Arc<SharedBus>, member: &Arc<Member>, reply: BusReply<bool>) {
         let (inner, leaving) = (inner.clone(), member.clone());
         member.end(move || inner.request(Request::Leave(leaving, reply)));
     }

@@ -10,7 +10,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
 
 use super::connection::{Connection, QueryError};
-use super::shared::Inner;
+use super::shared::SharedBus;
 use crate::events::BusEvent;
 use crate::events::claims::{ClaimedEvent, Report, StreamBatch};
 use crate::events::member::Member;
@@ -94,7 +94,7 @@ impl<'a> Claims<'a> {
 
 /// Polls for all members.
 pub(super) async fn take(
-    inner: &Arc<Inner>,
+    inner: &Arc<SharedBus>,
     connection: &Connection,
     statement: &Statement,
     session: i64,

@@ -10,7 +10,7 @@ use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, QueryError, connect};
-use super::shared::{Inner, Publish};
+use super::shared::{Publish, SharedBus};
 use crate::events::EventBusError;
 
 const BATCH_MAX: usize = 1_000;
@@ -22,7 +22,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const PUBLISH: &str = "SELECT unanimity_bus_publish($1, $2, $3, $4)";
 
 /// Publishes until the bus is closed and the queue is empty.
-pub(super) async fn run(inner: Arc<Inner>) {
+pub(super) async fn run(inner: Arc<SharedBus>) {
     let mut connection: Option<(Connection, Statement)> = None;
     let mut backoff = BACKOFF_MIN;
     loop {
@@ -53,7 +53,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
     }
 }
 
-async fn open(inner: &Arc<Inner>) -> Result<(Connection, Statement), QueryError> {
+async fn open(inner: &Arc<SharedBus>) -> Result<(Connection, Statement), QueryError> {
     let connection = connect(inner).await?;
     let statement = connection.prepare(PUBLISH).await?;
     inner.connection_works();
@@ -63,7 +63,7 @@ async fn open(inner: &Arc<Inner>) -> Result<(Connection, Statement), QueryError>
 /// Sends what waits. If the server refuses a value in a batch, each half is sent alone, so that
 /// only the event with this value fails.
 async fn send(
-    inner: &Arc<Inner>,
+    inner: &Arc<SharedBus>,
     connection: &Connection,
     statement: &Statement,
 ) -> Result<(), QueryError> {

@@ -9,7 +9,7 @@ use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, QueryError};
 use super::poll;
-use super::shared::{Inner, PendingRequest};
+use super::shared::{PendingRequest, SharedBus};
 use crate::events::check::OWN_GROUP;
 use crate::events::member::{Member, Wake};
 use crate::events::request::Request;
@@ -44,21 +44,21 @@ const PARKED: &str = "SELECT p.event_id, p.stream, p.kind, p.body, g.name, p.att
 
 /// Runs a request, or puts it back if the connection broke.
 pub(super) async fn answer(
-    inner: &Arc<Inner>,
+    inner: &Arc<SharedBus>,
     connection: &Connection,
     session: i64,
     pending: PendingRequest,
 ) -> Result<(), QueryError> {
     let answer = match Operation::of(&pending.request) {
         Operation::Subscribe(request) => {
-            subscribe(inner, connection, session, &request).await.map(Answer::Joined)
+            subscribe(inner, connection, session, &request).await.map(RequestAnswer::Joined)
         }
         Operation::Leave(member) => {
-            leave(connection, session, &member).await.map(|()| Answer::Left)
+            leave(connection, session, &member).await.map(|()| RequestAnswer::Left)
         }
-        Operation::Parked(limit) => parked(connection, limit).await.map(Answer::Parked),
+        Operation::Parked(limit) => parked(connection, limit).await.map(RequestAnswer::Parked),
         Operation::Redrive(id, group) => {
-            redrive(connection, &id, &group).await.map(Answer::Redriven)
+            redrive(connection, &id, &group).await.map(RequestAnswer::Redriven)
         }
     };
     match answer {
@@ -98,16 +98,16 @@ impl Operation {
     }
 }
 
-enum Answer {
+enum RequestAnswer {
     Joined(Arc<Member>),
     Left,
     Parked(Vec<ParkedEvent>),
     Redriven(bool),
 }
 
-fn send_answer(inner: &Arc<Inner>, request: Request, answer: Answer) {
+fn send_answer(inner: &Arc<SharedBus>, request: Request, answer: RequestAnswer) {
     match (request, answer) {
-        (Request::Subscribe(_, reply), Answer::Joined(member)) => {
+        (Request::Subscribe(_, reply), RequestAnswer::Joined(member)) => {
             let id: SubscriptionId = member.id;
             if inner.add_member(member.clone()) {
                 // Claims the events that wait for its group.
@@ -117,12 +117,12 @@ fn send_answer(inner: &Arc<Inner>, request: Request, answer: Answer) {
             member.end(|| ());
             reply.send(Err(EventBusError::Closed));
         }
-        (Request::Leave(member, reply), Answer::Left) => {
+        (Request::Leave(member, reply), RequestAnswer::Left) => {
             inner.remove_member(member.id);
             reply.send(Ok(true));
         }
-        (Request::Parked(_, reply), Answer::Parked(found)) => reply.send(Ok(found)),
-        (Request::Redrive { reply, .. }, Answer::Redriven(found)) => reply.send(Ok(found)),
+        (Request::Parked(_, reply), RequestAnswer::Parked(found)) => reply.send(Ok(found)),
+        (Request::Redrive { reply, .. }, RequestAnswer::Redriven(found)) => reply.send(Ok(found)),
         // A dropped reply answers that the result was lost.
         _ => {}
     }
@@ -141,7 +141,7 @@ pub(super) async fn ack_floors(
 /// Creates a group and its subscription if they are missing. A group without a name belongs to the
 /// session and begins now; others begin behind `behind`, or with all kept events.
 pub(super) async fn join(
-    inner: &Inner,
+    inner: &SharedBus,
     connection: &Connection,
     session: i64,
     (name, kind): (Option<&str>, Option<&str>),
@@ -171,7 +171,7 @@ fn random_id() -> Result<String, QueryError> {
 }
 
 async fn subscribe(
-    inner: &Arc<Inner>,
+    inner: &Arc<SharedBus>,
     connection: &Connection,
     session: i64,
     request: &SubscribeRequest,

@@ -16,7 +16,7 @@ use tokio_postgres::Statement;
 use super::connection::{Connection, QueryError, connect};
 use super::poll;
 use super::request;
-use super::shared::Inner;
+use super::shared::SharedBus;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
 use crate::events::member::Member;
 
@@ -52,7 +52,7 @@ const RETAIN: &str = "SELECT unanimity_bus_retain($1, $2, $3, $4)";
 
 /// The session, which may outlast a connection.
 struct Session {
-    inner: Arc<Inner>,
+    inner: Arc<SharedBus>,
     id: Option<i64>,
     last_contact: Instant,
     has_released: bool,
@@ -72,7 +72,7 @@ struct Heartbeat {
 }
 
 /// Runs until the bus is closed.
-pub(super) async fn run(inner: Arc<Inner>) {
+pub(super) async fn run(inner: Arc<SharedBus>) {
     let mut session = Session {
         inner: inner.clone(),
         id: None,

@@ -32,7 +32,7 @@ pub(super) struct PendingRequest {
 }
 
 #[derive(Default)]
-struct State {
+struct BusState {
     publishes: VecDeque<Publish>,
     requests: VecDeque<PendingRequest>,
     members: HashMap<SubscriptionId, Arc<Member>>,
@@ -40,11 +40,11 @@ struct State {
     last_failure: Option<QueryError>,
 }
 
-pub(super) struct Inner {
+pub(super) struct SharedBus {
     pub(super) server: Server,
     pub(super) options: PostgresBusOptions,
     pub(super) runtime: Handle,
-    state: Mutex<State>,
+    state: Mutex<BusState>,
     pub(super) to_publish: Notify,
     pub(super) work_ready: Notify,
     /// Whether a member has reports, or there may be something to claim.
@@ -53,7 +53,7 @@ pub(super) struct Inner {
     pub(super) is_closing: watch::Sender<bool>,
 }
 
-impl Inner {
+impl SharedBus {
     pub(super) fn new(server: Server, options: PostgresBusOptions, runtime: Handle) -> Self {
         Self {
             server,
@@ -68,7 +68,7 @@ impl Inner {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, BusState> {
         lock(&self.state)
     }
 
@@ -205,7 +205,7 @@ impl Inner {
         }
     }
 
-    /// Whether [`Inner::wake`] was called since the last call.
+    /// Whether [`SharedBus::wake`] was called since the last call.
     pub(super) fn take_woken(&self) -> bool {
         self.is_woken.swap(false, Ordering::AcqRel)
     }

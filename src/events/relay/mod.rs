@@ -94,7 +94,7 @@ pub trait Settle<T: Send + 'static>: Send + Sync {
 
 /// Continues a stream when it is dropped. Its event counts as in flight until then.
 pub struct ResumeGuard<T: Send + 'static> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<SharedRelay<T>>,
     stream: Arc<str>,
 }
 
@@ -107,7 +107,7 @@ impl<T: Send + 'static> Drop for ResumeGuard<T> {
 
 /// Passes events to handlers. Clones are the same relay.
 pub struct Relay<T: Send + 'static> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<SharedRelay<T>>,
 }
 
 impl<T: Send + 'static> Clone for Relay<T> {
@@ -119,7 +119,7 @@ impl<T: Send + 'static> Clone for Relay<T> {
 type OnStopped<T> = Box<dyn FnOnce(Vec<Offer<T>>) + Send>;
 type OnLeft = Box<dyn FnOnce() + Send>;
 
-struct State<T> {
+struct RelayState<T> {
     streams: Streams<T>,
     /// Whether a thread dispatches. It checks for new work before it ends.
     is_dispatching: bool,
@@ -138,8 +138,8 @@ enum Timer {
     Stopped,
 }
 
-struct Shared<T> {
-    state: Mutex<State<T>>,
+struct SharedRelay<T> {
+    state: Mutex<RelayState<T>>,
     settle: Arc<dyn Settle<T>>,
     /// Wakes the timer.
     changed: Arc<Notify>,
@@ -167,7 +167,7 @@ impl<T: Send + 'static> Relay<T> {
         settle: Arc<dyn Settle<T>>,
         runtime: &Handle,
     ) -> Self {
-        let state = State {
+        let state = RelayState {
             streams: Streams::new(held_max, backoff),
             is_dispatching: false,
             timer_at: None,
@@ -175,7 +175,7 @@ impl<T: Send + 'static> Relay<T> {
             leaving: Vec::new(),
         };
         let changed = Arc::new(Notify::new());
-        let shared = Arc::new(Shared { state: Mutex::new(state), settle, changed });
+        let shared = Arc::new(SharedRelay { state: Mutex::new(state), settle, changed });
         runtime.spawn(run_timer(Arc::downgrade(&shared), Arc::clone(&shared.changed)));
         Self { shared }
     }
@@ -239,13 +239,13 @@ impl<T: Send + 'static> Relay<T> {
     }
 }
 
-impl<T> Shared<T> {
-    fn state(&self) -> MutexGuard<'_, State<T>> {
+impl<T> SharedRelay<T> {
+    fn state(&self) -> MutexGuard<'_, RelayState<T>> {
         lock(&self.state)
     }
 }
 
-impl<T: Send + 'static> Shared<T> {
+impl<T: Send + 'static> SharedRelay<T> {
     /// Calls handlers, unless another thread does so already, and completes pending stops.
     fn dispatch(self: &Arc<Self>) {
         loop {
@@ -310,7 +310,7 @@ impl<T: Send + 'static> Shared<T> {
     }
 
     /// Wakes the timer if something is due earlier than it expects.
-    fn set_timer(&self, state: &mut State<T>) {
+    fn set_timer(&self, state: &mut RelayState<T>) {
         let Some(deadline) = state.streams.deadline() else { return };
         if state.timer_at.is_none_or(|timer_at| deadline < timer_at) {
             state.timer_at = Some(deadline);
@@ -319,8 +319,8 @@ impl<T: Send + 'static> Shared<T> {
     }
 
     /// Calls the callbacks of consumers and relays that have ended.
-    fn finish_stops(&self, mut state: MutexGuard<'_, State<T>>) {
-        let State { streams, leaving, .. } = &mut *state;
+    fn finish_stops(&self, mut state: MutexGuard<'_, RelayState<T>>) {
+        let RelayState { streams, leaving, .. } = &mut *state;
         let left: Vec<_> =
             leaving.extract_if(.., |(id, _)| streams.consumers.is_gone(*id)).collect();
         // A sealed relay keeps its events until it is stopped.
@@ -355,13 +355,13 @@ impl<T: Send + 'static> Shared<T> {
     }
 }
 
-impl<T> Drop for Shared<T> {
+impl<T> Drop for SharedRelay<T> {
     fn drop(&mut self) {
         self.changed.notify_one();
     }
 }
 
-async fn run_timer<T: Send + 'static>(shared: Weak<Shared<T>>, changed: Arc<Notify>) {
+async fn run_timer<T: Send + 'static>(shared: Weak<SharedRelay<T>>, changed: Arc<Notify>) {
     loop {
         let Some(timer) = shared.upgrade().map(|shared| shared.tick()) else { return };
         match timer {

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 
 use super::error::{Result, StorageError};
 use super::log;
-use super::projector::Tables;
+use super::table_writer::Tables;
 use super::view::View;
 use super::writer::Writer;
 use crate::db::instance::Instances;
@@ -63,7 +63,7 @@ impl Writer {
     }
 
     fn read_new_records(&mut self) -> Result<()> {
-        match (&mut self.log, self.projector.reading()) {
+        match (&mut self.log, self.tables.reading()) {
             (Some(log), Some(tables)) => read_new_records(log, &mut self.view, tables),
             _ => Ok(()),
         }
@@ -83,7 +83,7 @@ impl Writer {
     }
 
     fn reload_once(&mut self) -> Result<()> {
-        let (Some(log), Some(tables)) = (&mut self.log, self.projector.reading()) else {
+        let (Some(log), Some(tables)) = (&mut self.log, self.tables.reading()) else {
             return Ok(());
         };
         self.view = View::load(tables)?;

@@ -17,7 +17,7 @@ use std::sync::mpsc;
 use rusqlite::{Connection, TransactionBehavior, params};
 
 use super::error::{LOG_FOLDER, Result, StorageError};
-use super::projection::Portion;
+use super::portion::Portion;
 use super::view::View;
 use super::writer::Writer;
 use super::{

@@ -13,7 +13,7 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use super::ahead::Ahead;
 use super::error::{LOG_FOLDER, Result, StorageError};
-use super::projection::Portion;
+use super::portion::Portion;
 use super::view::View;
 use super::{JournalOptions, ResolvedLocation, catch_up, log, query, table, tag_of};
 use crate::base::clock::now;

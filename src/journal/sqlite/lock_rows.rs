@@ -1,7 +1,7 @@
 //! Rows of `distributed_locks`, which show the locks of open coordinations to people.
 //!
-//! The lock manager does not read them. The projection writes them, so a coordination that ends
-//! before its projection has no rows. Invariants: the rows of a coordination are deleted when its
+//! The lock manager does not read them. The table writer writes them, so a coordination that
+//! ends sooner has no rows. Invariants: the rows of a coordination are deleted when its
 //! end is projected; a row has the token of the begin, also when recovery has taken the lock again.
 
 use rusqlite::{Connection, params};

@@ -8,7 +8,7 @@
 //! refuses copies. `backup` copies everything into one file, and `departure` moves it to another
 //! journal.
 //!
-//! Tables: `projector` and `projection` write them, `table`, `lock_rows` and `event_table` are
+//! Tables: `table_writer` and `portion` write them, `table`, `lock_rows` and `event_table` are
 //! their rows. `streams` assigns versions to events. `serve`, `serve_streams` and `query` answer
 //! requests, `ahead` has what the tables lack, and `full_disk` reads a journal whose disk is full.
 //! `deliveries` tells readers of the stores what is being delivered, from the `outline` of records.
@@ -34,8 +34,7 @@ mod options;
 mod origin;
 mod outline;
 mod packed;
-mod projection;
-mod projector;
+mod portion;
 mod query;
 mod queue;
 mod reader;
@@ -44,6 +43,7 @@ mod serve_streams;
 mod spin;
 mod streams;
 mod table;
+mod table_writer;
 mod validation;
 mod view;
 mod writer;
@@ -68,9 +68,9 @@ use self::committer::Committer;
 use self::deliveries::Deliveries;
 use self::error::{LOG_FOLDER, Result, StorageError};
 use self::long_records::LongRecords;
-use self::projector::{Projector, Tables};
 use self::queue::Queue;
 use self::reader::Reader;
+use self::table_writer::{TableWriter, Tables};
 use self::view::View;
 use self::writer::{Parts, Writer};
 use super::streams::Streams;
@@ -268,9 +268,9 @@ impl Opening<'_> {
             }
         };
         let tables = Tables::new(self.connection, self.location, &self.options);
-        let projector = match self.location {
-            Location::Memory => Projector::Inline(Box::new(tables)),
-            Location::File(file) => Projector::spawn(tables, file, queue)?,
+        let tables = match self.location {
+            Location::Memory => TableWriter::Inline(Box::new(tables)),
+            Location::File(file) => TableWriter::spawn(tables, file, queue)?,
         };
         Ok(Writer::new(Parts {
             view,
@@ -281,7 +281,7 @@ impl Opening<'_> {
             instances: instances.clone(),
             deliveries: Arc::clone(self.deliveries),
             reader,
-            projector,
+            tables,
             partial_copy,
         }))
     }

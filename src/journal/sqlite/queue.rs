@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::error::Result;
-use super::projection::Projected;
+use super::portion::Projected;
 use super::spin::AdaptiveSpin;
 use super::writer::Writer;
 use crate::journal::queue::{self, Listener, Pending, QueuedWork};
@@ -43,7 +43,7 @@ pub(super) fn request<T: 'static>(
     })
 }
 
-/// The result of a task on the tables (`projector`).
+/// The result of a task on the tables (`table_writer`).
 pub(super) enum TableResult {
     /// What a portion has written, and whether that is on the disk.
     Projected { done: Result<Projected>, is_durable: bool },
@@ -69,7 +69,7 @@ pub(super) struct Wait {
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     waiting: QueuedWork<Request>,
     results: Vec<TableResult>,
     /// The value of [`Queue::arrivals`], for the holder of the lock.
@@ -86,7 +86,7 @@ struct State {
 #[derive(Default)]
 pub(super) struct Queue {
     // A plain mutex: it is held for moves of a few pointers, never across a commit.
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     changed: Condvar,
     /// How often records came that a caller waits for. Read without the lock.
     arrivals: AtomicU64,
@@ -96,7 +96,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         // No code that can panic runs while it is held, and its contents are whole at every step.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -123,7 +123,7 @@ impl Queue {
 
     fn push_and_wake(
         &self,
-        mut state: MutexGuard<'_, State>,
+        mut state: MutexGuard<'_, QueueState>,
         add: impl FnOnce(&mut QueuedWork<Request>),
     ) {
         let must_wake = self.push(&mut state, add);
@@ -152,7 +152,7 @@ impl Queue {
 
     /// Queues records. Returns whether the writer has to be woken: for the first record that a
     /// caller waits for, or to start the clock of the others.
-    fn push(&self, state: &mut State, add: impl FnOnce(&mut QueuedWork<Request>)) -> bool {
+    fn push(&self, state: &mut QueueState, add: impl FnOnce(&mut QueuedWork<Request>)) -> bool {
         let was_awake = state.waiting.awaited > 0;
         add(&mut state.waiting);
         let is_awaited = state.waiting.awaited > 0;
@@ -264,7 +264,7 @@ impl Queue {
     }
 
     /// Spins for a moment, in case a record comes that a caller waits for.
-    fn spin<'a>(&'a self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+    fn spin<'a>(&'a self, state: MutexGuard<'a, QueueState>) -> MutexGuard<'a, QueueState> {
         let before = state.arrivals;
         drop(state);
         self.spin.until(|| self.arrivals.load(Ordering::Relaxed) != before);
@@ -274,9 +274,9 @@ impl Queue {
     /// Sleeps until something changes, at most for `wait`.
     fn sleep<'a>(
         &'a self,
-        mut state: MutexGuard<'a, State>,
+        mut state: MutexGuard<'a, QueueState>,
         wait: Option<Duration>,
-    ) -> MutexGuard<'a, State> {
+    ) -> MutexGuard<'a, QueueState> {
         state.is_asleep = true;
         state.wakes_at = wait.map(|wait| Instant::now() + wait);
         let mut state = match wait {
@@ -293,7 +293,8 @@ impl Queue {
     /// Takes at most `room` records, after waiting up to `wait` for one that a caller waits for.
     pub(super) fn take_records(&self, wait: Duration, room: usize) -> Vec<Pending> {
         let until = Instant::now() + wait;
-        let is_idle = |state: &State| state.waiting.awaited == 0 && state.waiting.shut.is_none();
+        let is_idle =
+            |state: &QueueState| state.waiting.awaited == 0 && state.waiting.shut.is_none();
         let mut state = self.lock();
         if is_idle(&state) && !wait.is_zero() {
             state = self.spin(state);
@@ -324,7 +325,7 @@ impl Queue {
     }
 }
 
-impl State {
+impl QueueState {
     /// Whether there are no requests and no results, and the queue is open.
     fn has_only_records(&self) -> bool {
         self.waiting.has_only_records() && self.results.is_empty()

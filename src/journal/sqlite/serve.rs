@@ -1,4 +1,4 @@
-//! The writer's other work: requests, adoption, projection into the tables, retention.
+//! The writer's other work: requests, adoption, writing the tables, retention.
 //!
 //! Invariants: an answer covers every record that was queued before its request; long work is done
 //! in portions, with commits in between.
@@ -11,9 +11,9 @@ use rusqlite::Connection;
 
 use super::ahead::Ahead;
 use super::error::Result;
-use super::projection::Portion;
-use super::projector::{self, Tables, Task};
+use super::portion::Portion;
 use super::queue::{self, TableResult};
+use super::table_writer::{self, Tables, Task};
 use super::writer::Writer;
 use super::{log, query, table};
 use crate::base::clock::now;
@@ -89,7 +89,7 @@ impl Writer {
         reply: JournalReply<T>,
         answer: impl FnOnce(&Connection, &Ahead) -> Result<T> + Send + 'static,
     ) {
-        let checked = self.projector.reading().map_or(Ok(()), projector::check_file);
+        let checked = self.tables.reading().map_or(Ok(()), table_writer::check_file);
         if let Err(error) = checked.and_then(|()| self.catch_up()) {
             return reply.send(Err(error.at(&self.path)));
         }
@@ -103,7 +103,7 @@ impl Writer {
         reply: JournalReply<T>,
         answer: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) {
-        let Some(tables) = self.projector.reading() else { return };
+        let Some(tables) = self.tables.reading() else { return };
         let path = self.path.clone();
         let job = move |connection: &Connection| {
             reply.send(answer(connection).map_err(|error| error.at(&path)));
@@ -167,10 +167,10 @@ impl Writer {
         let shrink = move |tables: &mut Tables| {
             reply.send(tables.shrink().map_err(|error| error.at(&path)));
         };
-        self.projector.submit(Task::Change(Box::new(shrink)), &self.queue);
+        self.tables.submit(Task::Change(Box::new(shrink)), &self.queue);
     }
 
-    /// Starts the next portion of projection and removal, and the queries that are due.
+    /// Starts the next portion of writing and removal, and the queries that are due.
     pub(super) fn advance(&mut self, is_projection_due: bool) {
         let watermark = self.view.watermark();
         let is_awaited = self.reads.front().is_some_and(|(until, _)| *until > watermark);
@@ -191,11 +191,11 @@ impl Writer {
             let portion = self.options.retention_portion.max(1).min(left);
             let (cutoff, removable) = (removal.cutoff, removal.removable.clone());
             self.maintenance.removing = Some(removal);
-            self.projector.submit(Task::Remove { cutoff, removable, portion }, &self.queue);
+            self.tables.submit(Task::Remove { cutoff, removable, portion }, &self.queue);
         }
     }
 
-    /// Starts the projection of the next records, unless one is under way.
+    /// Has the next records written to the tables, unless some are being written.
     fn project_portion(&mut self) {
         if self.maintenance.is_projecting {
             return;
@@ -205,7 +205,7 @@ impl Writer {
         self.behind_since = Instant::now();
         self.maintenance.is_projecting = true;
         let is_durable = self.log.as_ref().is_some_and(|log| log.has_before(portion.watermark()));
-        self.projector.submit(Task::Project { portion, is_durable }, &self.queue);
+        self.tables.submit(Task::Project { portion, is_durable }, &self.queue);
     }
 
     /// Handles the result of a task on the tables.
@@ -243,7 +243,7 @@ impl Writer {
     fn remove_segments(&mut self, through: i64) {
         let Some(log) = &mut self.log else { return };
         if log.lock(Duration::ZERO).is_err() {
-            // The next projection tries again.
+            // The next portion tries again.
             return;
         }
         if let Err(error) = log.remove_through(through) {
@@ -259,7 +259,7 @@ impl Writer {
                 // The answer comes when the files have no trace of the removed rows.
                 self.maintenance.removing = Some(removal);
                 let through = self.view.watermark();
-                self.projector.submit(Task::Erase { through }, &self.queue);
+                self.tables.submit(Task::Erase { through }, &self.queue);
             }
             Ok(0) => removal.reply.send(Ok(removal.removed)),
             Ok(removed) => {
@@ -397,7 +397,7 @@ impl Writer {
 
     /// Brings runs back into the view whose time has come. The caller adopts them.
     fn load_due_sleepers(&mut self, stores: &[StoreName], at: Timestamp) -> Result<()> {
-        let Some(tables) = self.projector.reading() else { return Ok(()) };
+        let Some(tables) = self.tables.reading() else { return Ok(()) };
         for stored in table::due_sleepers(tables, stores, at, WOKEN_MAX)? {
             // What the view has is newer.
             if self.view.get(&stored.request.id).is_none() {

@@ -8,7 +8,7 @@ use rusqlite::{Transaction, TransactionBehavior};
 
 use super::error::Result;
 use super::instance::{Instances, Liveness};
-use super::projector::Task;
+use super::table_writer::Task;
 use super::writer::Writer;
 use super::{SqliteJournal, event_table};
 use crate::base::clock::now;
@@ -109,7 +109,7 @@ impl Streams for SqliteJournal {
 }
 
 impl Writer {
-    /// Changes rows that do not follow from the log, on the projector's thread.
+    /// Changes rows that do not follow from the log, on the table writer's thread.
     fn change<T: 'static>(
         &mut self,
         reply: JournalReply<T>,
@@ -127,11 +127,11 @@ impl Writer {
             });
             reply.send(done.map_err(|error| error.at(&path)));
         }));
-        self.projector.submit(task, &self.queue);
+        self.tables.submit(task, &self.queue);
     }
 
     fn stream_version(&self, stream: &StreamId) -> Result<u64> {
-        match self.projector.reading() {
+        match self.tables.reading() {
             None => Ok(0),
             Some(tables) => {
                 let next = self.view.tail() + 1;

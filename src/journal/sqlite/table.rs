@@ -1,6 +1,6 @@
 //! Reads coordinations from the rows of `coordination_transactions`.
 //!
-//! Invariant: what `projection` wrote comes back equal.
+//! Invariant: what `portion` wrote comes back equal.
 
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde::de::DeserializeOwned;

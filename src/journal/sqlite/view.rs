@@ -16,7 +16,7 @@ use super::ahead::Ahead;
 use super::error::{Result, StorageError};
 use super::log::LogEntry;
 use super::packed::{PackBuffer, Packed};
-use super::projection::Projected;
+use super::portion::Projected;
 use super::streams::{self, UnprojectedEvents, VersionAssignment};
 use super::{log, table};
 use crate::journal::{Answer, Append, StoredCoordination, fold};
@@ -36,12 +36,12 @@ pub(super) struct OpenRecord {
     pub(super) record: Record,
 }
 
-/// The current content of a coordination. Shared with the projection.
+/// The current content of a coordination. Shared with the table writer.
 #[derive(Clone)]
 pub(super) enum Summary {
     /// While it is open, or when it is large.
     Whole(Arc<StoredCoordination>),
-    /// When it has ended, because only the projection is likely to read it.
+    /// When it has ended, because only the table writer is likely to read it.
     Packed(Packed),
 }
 

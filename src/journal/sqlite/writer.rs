@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use super::deliveries::Deliveries;
 use super::error::{Result, StorageError};
 use super::options::JournalOptions;
-use super::projector::{Projector, Tables, Task};
 use super::queue::{Queue, Request, Work};
 use super::reader::Reader;
 use super::serve::{Maintenance, Removal};
+use super::table_writer::{TableWriter, Tables, Task};
 use super::validation::{self, Verdict};
 use super::view::View;
 use super::{catch_up, log};
@@ -53,7 +53,7 @@ pub(super) struct Writer {
     pub(super) instances: Arc<Instances>,
     pub(super) deliveries: Arc<Deliveries>,
     pub(super) reader: Reader,
-    pub(super) projector: Projector,
+    pub(super) tables: TableWriter,
     pub(super) maintenance: Maintenance,
     /// Requests that wait until the tables are complete up to a position.
     pub(super) reads: VecDeque<(i64, Request)>,
@@ -67,7 +67,7 @@ pub(super) struct Writer {
     frames: Batch,
     pub(super) backoff: Option<Backoff>,
     pub(super) worked_at: Instant,
-    /// Since when the tables lack records, or when the last projection of records began.
+    /// Since when the tables lack records, or when the last portion of records began.
     pub(super) behind_since: Instant,
     /// The folder of a temporary log, for a copy of a journal without its log.
     pub(super) partial_copy: Option<PathBuf>,
@@ -87,7 +87,7 @@ pub(super) struct Parts {
     pub(super) instances: Arc<Instances>,
     pub(super) deliveries: Arc<Deliveries>,
     pub(super) reader: Reader,
-    pub(super) projector: Projector,
+    pub(super) tables: TableWriter,
     pub(super) partial_copy: Option<PathBuf>,
 }
 
@@ -104,7 +104,7 @@ impl Writer {
             instances: parts.instances,
             deliveries: parts.deliveries,
             reader: parts.reader,
-            projector: parts.projector,
+            tables: parts.tables,
             partial_copy: parts.partial_copy,
             maintenance: Maintenance::default(),
             reads: VecDeque::new(),
@@ -213,7 +213,7 @@ impl Writer {
             Err(error) => self.postpone(&error),
         }
         if let Some(job) = self.log.as_mut().and_then(SegmentLog::spare_job) {
-            self.projector.submit(Task::Spare(job), &self.queue);
+            self.tables.submit(Task::Spare(job), &self.queue);
         }
     }
 
@@ -352,7 +352,7 @@ impl Writer {
         let settle = move |tables: &mut Tables| {
             let _ = done.send(catch_up::finish_without_log(tables, &instances));
         };
-        self.projector.submit(Task::Change(Box::new(settle)), &self.queue);
+        self.tables.submit(Task::Change(Box::new(settle)), &self.queue);
         let is_saved = is_complete && result.recv().is_ok_and(|settled| settled.is_ok());
         let error = if is_saved {
             StorageError::Log(LogError::Removed(folder))
@@ -381,7 +381,7 @@ impl Writer {
     ) -> Result<Answers> {
         let mut early = Vec::new();
         let is_far_behind = self.is_far_behind();
-        let Some(tables) = self.projector.reading() else { return Ok(early) };
+        let Some(tables) = self.tables.reading() else { return Ok(early) };
         let overload = self.maintenance.error.as_ref().filter(|_| is_far_behind);
         let own = self.instances.own();
         let context = validation::Context { path: &self.path, own, overload };
@@ -469,7 +469,7 @@ impl Writer {
         }
         self.reader.close();
         let is_complete = self.is_view_valid && self.view.backlog() == 0 && self.backoff.is_none();
-        let tables = self.projector.end();
+        let tables = self.tables.end();
         if let Some(folder) = &self.partial_copy {
             // A folder that stays is never used again.
             let _ = std::fs::remove_dir_all(folder);

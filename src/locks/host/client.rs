@@ -68,7 +68,7 @@ struct HeldLock {
     until: Option<Instant>,
 }
 
-struct State {
+struct ClientState {
     role: Role,
     pending: BTreeMap<u64, PendingOperation>,
     held: BTreeMap<LockId, HeldLock>,
@@ -76,7 +76,7 @@ struct State {
     deadlocks: VecDeque<Deadlock>,
 }
 
-pub(super) struct Shared {
+pub(super) struct SharedClient {
     itself: Weak<Self>,
     file: PathBuf,
     process: Process,
@@ -85,12 +85,12 @@ pub(super) struct Shared {
     /// The requests of this process at its own table.
     own_requests: Arc<PendingRequests>,
     last_number: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<ClientState>,
     listeners: Mutex<Vec<Arc<dyn LockListener>>>,
     closing: watch::Sender<bool>,
 }
 
-impl Shared {
+impl SharedClient {
     pub(super) fn new(file: &Path, detects: bool, handle: Handle) -> Arc<Self> {
         let (pending, held, deadlocks) = (BTreeMap::new(), BTreeMap::new(), VecDeque::new());
         Arc::new_cyclic(|itself| Self {
@@ -101,13 +101,13 @@ impl Shared {
             handle,
             own_requests: Arc::default(),
             last_number: AtomicU64::new(0),
-            state: Mutex::new(State { role: Role::New, pending, held, deadlocks }),
+            state: Mutex::new(ClientState { role: Role::New, pending, held, deadlocks }),
             listeners: Mutex::default(),
             closing: watch::Sender::new(false),
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ClientState> {
         lock(&self.state)
     }
 
@@ -230,7 +230,7 @@ impl Shared {
     }
 
     /// Makes this process the server, or a client if another process is the server.
-    fn begin(&self, state: &mut State) -> Result<(), LockError> {
+    fn begin(&self, state: &mut ClientState) -> Result<(), LockError> {
         let wrong = |error: std::io::Error| self.unavailable(error.to_string());
         let directory = LockDirectory::of(&self.file).map_err(wrong)?;
         match directory.try_lock().map_err(wrong)? {
@@ -245,7 +245,7 @@ impl Shared {
 
     /// Makes this process the server, with the locks that it holds. The caller then calls
     /// [`LockServer::member_joined`] without the mutex, because that may answer others.
-    fn become_server(&self, state: &mut State, directory: LockDirectory, lock: LockFile) {
+    fn become_server(&self, state: &mut ClientState, directory: LockDirectory, lock: LockFile) {
         let _runtime = self.handle.enter();
         let listener: Weak<dyn LockListener> = self.itself.clone();
         let server = LockServer::start(directory, lock, self.detects, &self.process, listener);
@@ -374,7 +374,7 @@ impl HeldLock {
     }
 }
 
-impl State {
+impl ClientState {
     /// The operation with the server's lock ids.
     fn with_server_ids(&self, mut operation: Operation) -> Operation {
         if let Operation::Release { lock_id, .. }
@@ -442,7 +442,7 @@ impl State {
 }
 
 /// Receives the events of this process's locks, from its own table or from the server.
-impl LockListener for Shared {
+impl LockListener for SharedClient {
     fn lost(&self, server_id: &LockId, requester: &RequesterId, reason: &str) {
         let mut state = self.lock();
         let lock_id = state.local_id(server_id).unwrap_or_else(|| server_id.clone());
@@ -467,7 +467,11 @@ impl LockListener for Shared {
 
 /// Runs a client: connects to the server, finds the next one when it is gone, or becomes the
 /// server.
-async fn run(shared: Weak<Shared>, directory: LockDirectory, mut closing: watch::Receiver<bool>) {
+async fn run(
+    shared: Weak<SharedClient>,
+    directory: LockDirectory,
+    mut closing: watch::Receiver<bool>,
+) {
     let mut pause = PAUSE_FIRST;
     loop {
         // A lock file that cannot be opened now may be readable later. The socket shows whether
@@ -499,7 +503,7 @@ async fn run(shared: Weak<Shared>, directory: LockDirectory, mut closing: watch:
 
 /// Serves one connection until it ends. Returns whether the server accepted this process.
 async fn run_connection(
-    shared: &Weak<Shared>,
+    shared: &Weak<SharedClient>,
     directory: &LockDirectory,
     mut stream: LocalStream,
 ) -> bool {
@@ -557,7 +561,7 @@ async fn run_connection(
     was_accepted
 }
 
-impl Shared {
+impl SharedClient {
     /// Sends the first message. Returns the ids of the locks in it, in order.
     fn send_hello(&self, out: &mpsc::UnboundedSender<ClientMessage>) -> Vec<LockId> {
         let state = self.lock();

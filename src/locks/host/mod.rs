@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use self::client::Shared;
+use self::client::SharedClient;
 use self::messages::{Answer, Operation, Output};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
@@ -42,7 +42,7 @@ const TABLE: u64 = 0b11 << 62;
 
 /// The lock manager of one process among those of a journal.
 pub struct HostLockManager {
-    shared: Arc<Shared>,
+    shared: Arc<SharedClient>,
     shutdown: Shutdown,
 }
 
@@ -50,7 +50,7 @@ impl HostLockManager {
     /// Creates a manager for the journal in `file`, which must exist at the first use. Its tasks
     /// run on `handle`.
     pub fn new(file: &Path, detects: bool, handle: Handle) -> Self {
-        Self { shared: Shared::new(file, detects, handle), shutdown: Shutdown::new() }
+        Self { shared: SharedClient::new(file, detects, handle), shutdown: Shutdown::new() }
     }
 
     /// Completes when this process has released all locks.

@@ -19,7 +19,7 @@ use super::grant::Granted;
 use super::lock_node::{AttemptError, LockNode};
 use super::node_data::{Details, whole_ms};
 use super::session::{Session, describe};
-use super::shared::Shared;
+use super::shared::SharedManager;
 use super::table::HeldLock;
 
 /// The server has at least this long for its first answer, even if the request's timeout is
@@ -36,7 +36,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const NAME_BLOCKERS_MAX: Duration = Duration::from_millis(200);
 
 pub(super) struct Acquisition {
-    shared: Arc<Shared>,
+    shared: Arc<SharedManager>,
     wait: WaitId,
     request: LockRequest,
     details: Details,
@@ -52,7 +52,7 @@ enum Outcome {
 }
 
 impl Acquisition {
-    pub(super) fn new(shared: Arc<Shared>, wait: WaitId, request: LockRequest) -> Self {
+    pub(super) fn new(shared: Arc<SharedManager>, wait: WaitId, request: LockRequest) -> Self {
         let details = Details::of(&request, clock::now());
         Self { shared, wait, request, details, started: Instant::now() }
     }

@@ -21,7 +21,7 @@ use crate::base::clock;
 use crate::model::lock::{Deadlock, LockError};
 
 use super::session::Session;
-use super::shared::Shared;
+use super::shared::SharedManager;
 use super::snapshot::{self, Edge, QueueSnapshot};
 
 /// Collects waits that begin together into one search.
@@ -30,7 +30,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 const PAUSE_FACTOR: u32 = 10;
 
 /// Runs until the manager is dropped.
-pub(super) async fn run(weak: Weak<Shared>, interval: Duration) {
+pub(super) async fn run(weak: Weak<SharedManager>, interval: Duration) {
     loop {
         let Some(began) = weak.upgrade().map(|shared| shared.wait_began.clone()) else { return };
         if timeout(interval, began.notified()).await.is_ok() {
@@ -59,7 +59,7 @@ pub(super) async fn run(weak: Weak<Shared>, interval: Duration) {
     }
 }
 
-async fn detect(shared: &Arc<Shared>, session: &Session) -> Result<(), Error> {
+async fn detect(shared: &Arc<SharedManager>, session: &Session) -> Result<(), Error> {
     let server = &shared.sessions.server;
     let snapshots = snapshot::read_deadlock_candidates(session, server).await?;
     if victims(shared, &snapshots, None).is_empty() {
@@ -75,7 +75,7 @@ async fn detect(shared: &Arc<Shared>, session: &Session) -> Result<(), Error> {
 
 /// The deadlocks whose victim waits in this process.
 fn victims(
-    shared: &Shared,
+    shared: &SharedManager,
     snapshots: &[QueueSnapshot],
     confirmed: Option<&BTreeSet<Edge>>,
 ) -> Vec<Deadlock> {
@@ -87,7 +87,7 @@ fn victims(
     cycles.filter_map(|cycle| cycle.deadlock(now)).filter(is_here).collect()
 }
 
-fn refuse(shared: &Shared, snapshots: &[QueueSnapshot], deadlock: Deadlock) {
+fn refuse(shared: &SharedManager, snapshots: &[QueueSnapshot], deadlock: Deadlock) {
     let waits = shared.table.waits_of(&deadlock.victim, &deadlock.resource);
     let mut is_refused = false;
     for (wait, tag) in waits {

@@ -46,7 +46,7 @@ use self::node_data::whole_ms;
 use self::options::Server;
 pub use self::options::{ZooKeeperCredentials, ZooKeeperOptions, ZooKeeperTlsFiles};
 use self::session::{ErrorKind, describe};
-use self::shared::Shared;
+use self::shared::SharedManager;
 use self::snapshot::QueueSnapshot;
 use super::acquire_many::{AcquireMany, AtOnce, SingleLocks};
 use super::downgrade;
@@ -64,7 +64,7 @@ const AT_ONCE: AtOnce = AtOnce { waits_for_server: true, skips_after_failure: 15
 
 /// A lock manager over `ZooKeeper`.
 pub struct ZooKeeperLockManager {
-    shared: Arc<Shared>,
+    shared: Arc<SharedManager>,
     single: Arc<SingleLockClient>,
     acquire_many: AcquireMany,
     shutdown: Shutdown,
@@ -74,7 +74,7 @@ impl ZooKeeperLockManager {
     /// Creates a manager whose tasks run on `handle`. It connects when it is first used.
     pub fn new(options: ZooKeeperOptions, handle: Handle) -> Result<Self, LockError> {
         let server = Arc::new(Server::parse(options)?);
-        let shared = Shared::new(server, handle)?;
+        let shared = SharedManager::new(server, handle)?;
         let acquire_many = AcquireMany::at_once(AT_ONCE);
         let single = Arc::new(SingleLockClient(shared.clone()));
         Ok(Self { single, shared, acquire_many, shutdown: Shutdown::new() })
@@ -127,7 +127,7 @@ impl ZooKeeperLockManager {
     }
 }
 
-impl Shared {
+impl SharedManager {
     /// Closes the session; the guard is dropped when the server has acknowledged that.
     fn close_session(&self, guard: ShutdownGuard) {
         let Some(session) = self.sessions.close() else { return };
@@ -181,7 +181,7 @@ impl Shared {
 }
 
 /// Takes and releases single locks.
-struct SingleLockClient(Arc<Shared>);
+struct SingleLockClient(Arc<SharedManager>);
 
 impl SingleLocks for SingleLockClient {
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {

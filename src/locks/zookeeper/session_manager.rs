@@ -54,7 +54,7 @@ pub(super) trait SessionListener: Send + Sync + 'static {
 }
 
 #[derive(Clone)]
-enum State {
+enum ConnectionState {
     Idle,
     Connecting {
         last_error: String,
@@ -69,7 +69,7 @@ enum State {
 pub(super) struct SessionManager<O> {
     pub(super) server: Arc<Server>,
     handle: Handle,
-    state: watch::Sender<State>,
+    state: watch::Sender<ConnectionState>,
     numbers: AtomicUsize,
     waiters: AtomicUsize,
     listener: Weak<O>,
@@ -81,7 +81,7 @@ pub(super) struct SessionManager<O> {
 
 impl<O: SessionListener> SessionManager<O> {
     pub(super) fn new(server: Arc<Server>, handle: Handle, listener: Weak<O>) -> Self {
-        let state = watch::Sender::new(State::Idle);
+        let state = watch::Sender::new(ConnectionState::Idle);
         Self {
             server,
             handle,
@@ -105,7 +105,7 @@ impl<O: SessionListener> SessionManager<O> {
         self: &Arc<Self>,
         until: Instant,
     ) -> Result<Arc<Session>, LockError> {
-        if let State::Live(session) = &*self.state.borrow() {
+        if let ConnectionState::Live(session) = &*self.state.borrow() {
             return Ok(session.clone());
         }
         self.waiters.fetch_add(1, Ordering::AcqRel);
@@ -116,24 +116,26 @@ impl<O: SessionListener> SessionManager<O> {
 
     pub(super) fn live(&self) -> Option<Arc<Session>> {
         match &*self.state.borrow() {
-            State::Live(session) => Some(session.clone()),
+            ConnectionState::Live(session) => Some(session.clone()),
             _ => None,
         }
     }
 
     async fn wait_for_session(self: &Arc<Self>, until: Instant) -> Result<Arc<Session>, LockError> {
         let mut states = self.state.subscribe();
-        self.connect_if(|state| matches!(state, State::Idle | State::Refused(_)));
+        self.connect_if(|state| {
+            matches!(state, ConnectionState::Idle | ConnectionState::Refused(_))
+        });
         loop {
             let state = states.borrow_and_update().clone();
             let last_error = match state {
-                State::Live(session) => return Ok(session),
-                State::Closed => return Err(LockError::Closed),
-                State::Refused(reason) => return Err(self.server.unavailable(&reason)),
-                State::Idle => String::new(),
-                State::Connecting { last_error } => last_error,
+                ConnectionState::Live(session) => return Ok(session),
+                ConnectionState::Closed => return Err(LockError::Closed),
+                ConnectionState::Refused(reason) => return Err(self.server.unavailable(&reason)),
+                ConnectionState::Idle => String::new(),
+                ConnectionState::Connecting { last_error } => last_error,
             };
-            self.connect_if(|state| matches!(state, State::Idle));
+            self.connect_if(|state| matches!(state, ConnectionState::Idle));
             if timeout_at(until.into(), states.changed()).await.is_err() {
                 let reason = if last_error.is_empty() { "no answer in time" } else { &last_error };
                 let failure = self.tunnel.get().and_then(Tunnel::last_failure);
@@ -143,11 +145,11 @@ impl<O: SessionListener> SessionManager<O> {
     }
 
     /// Begins to open a session if the state fulfils `condition`.
-    fn connect_if(self: &Arc<Self>, condition: impl FnOnce(&State) -> bool) {
+    fn connect_if(self: &Arc<Self>, condition: impl FnOnce(&ConnectionState) -> bool) {
         let begins = self.state.send_if_modified(|state| {
             let begins = condition(state);
             if begins {
-                *state = State::Connecting { last_error: String::new() };
+                *state = ConnectionState::Connecting { last_error: String::new() };
             }
             begins
         });
@@ -163,11 +165,11 @@ impl<O: SessionListener> SessionManager<O> {
         loop {
             match self.open().await {
                 Ok(session) => return self.start_session(session),
-                Err(refused @ State::Refused(_)) => return self.set_state(refused),
+                Err(refused @ ConnectionState::Refused(_)) => return self.set_state(refused),
                 Err(state) => self.set_state(state),
             }
             if self.waiters.load(Ordering::Acquire) == 0 {
-                self.set_state(State::Idle);
+                self.set_state(ConnectionState::Idle);
                 return;
             }
             sleep(pause).await;
@@ -176,24 +178,27 @@ impl<O: SessionListener> SessionManager<O> {
     }
 
     /// Opens a session, or returns the state that follows from the failure.
-    async fn open(&self) -> Result<Session, State> {
+    async fn open(&self) -> Result<Session, ConnectionState> {
         let connect_max = CONNECT_MAX.min(self.server.options.session_timeout * 2 / 5);
         let Some(servers) = &self.server.secure else {
             let opened = self.open_session(None, connect_max).await;
-            return opened.map_err(|error| State::Connecting { last_error: describe(&error) });
+            return opened
+                .map_err(|error| ConnectionState::Connecting { last_error: describe(&error) });
         };
         // The tunnel has to report its error before the driver gives up.
         let start = || Tunnel::start(servers.clone(), connect_max * 3 / 4);
         let tunnel = self.tunnel.get_or_try_init(start).await.map_err(|error| {
-            State::Connecting { last_error: format!("cannot listen on loopback: {error}") }
+            ConnectionState::Connecting {
+                last_error: format!("cannot listen on loopback: {error}"),
+            }
         })?;
         tunnel.clear_failure();
         tokio::select! {
             opened = self.open_session(Some(tunnel), connect_max) => opened.map_err(|error| {
                 let last_error = tunnel.last_failure().unwrap_or_else(|| describe(&error));
-                State::Connecting { last_error }
+                ConnectionState::Connecting { last_error }
             }),
-            reason = tunnel.refused() => Err(State::Refused(reason)),
+            reason = tunnel.refused() => Err(ConnectionState::Refused(reason)),
         }
     }
 
@@ -236,9 +241,9 @@ impl<O: SessionListener> SessionManager<O> {
     fn start_session(self: Arc<Self>, session: Session) {
         let session = Arc::new(session);
         let is_wanted = self.state.send_if_modified(|state| {
-            let is_wanted = !matches!(state, State::Closed);
+            let is_wanted = !matches!(state, ConnectionState::Closed);
             if is_wanted {
-                *state = State::Live(session.clone());
+                *state = ConnectionState::Live(session.clone());
             }
             is_wanted
         });
@@ -253,9 +258,9 @@ impl<O: SessionListener> SessionManager<O> {
     }
 
     /// Changes the state, unless the manager is closed.
-    fn set_state(&self, next: State) {
+    fn set_state(&self, next: ConnectionState) {
         self.state.send_if_modified(|state| {
-            let is_open = !matches!(state, State::Closed);
+            let is_open = !matches!(state, ConnectionState::Closed);
             if is_open {
                 *state = next;
             }
@@ -269,9 +274,10 @@ impl<O: SessionListener> SessionManager<O> {
         }
         tracing::warn!(server = self.server.hosts, reason, "the ZooKeeper session ended");
         self.state.send_if_modified(|state| {
-            let is_current = matches!(state, State::Live(live) if live.number == session.number);
+            let is_current =
+                matches!(state, ConnectionState::Live(live) if live.number == session.number);
             if is_current {
-                *state = State::Idle;
+                *state = ConnectionState::Idle;
             }
             is_current
         });
@@ -283,8 +289,8 @@ impl<O: SessionListener> SessionManager<O> {
     /// Closes the manager. Returns the session that was in use, so that the caller can wait for its
     /// end at the server.
     pub(super) fn close(&self) -> Option<Arc<Session>> {
-        match self.state.send_replace(State::Closed) {
-            State::Live(session) => {
+        match self.state.send_replace(ConnectionState::Closed) {
+            ConnectionState::Live(session) => {
                 session.end("the manager was closed");
                 Some(session)
             }

@@ -30,8 +30,8 @@ use super::table::{HeldLock, Table};
 
 const DEADLOCKS_MAX: usize = 100;
 
-pub(super) struct Shared {
-    pub(super) sessions: Arc<SessionManager<Shared>>,
+pub(super) struct SharedManager {
+    pub(super) sessions: Arc<SessionManager<SharedManager>>,
     pub(super) table: Table,
     pub(super) handle: Handle,
     pub(super) wait_began: Arc<Notify>,
@@ -51,7 +51,7 @@ pub(super) struct Shared {
 }
 
 /// The release of a lasting node, which the end of the session would not delete.
-pub(super) struct Release(Arc<Shared>);
+pub(super) struct Release(Arc<SharedManager>);
 
 impl Drop for Release {
     fn drop(&mut self) {
@@ -59,7 +59,7 @@ impl Drop for Release {
     }
 }
 
-impl Shared {
+impl SharedManager {
     pub(super) fn new(server: Arc<Server>, handle: Handle) -> Result<Arc<Self>, LockError> {
         let instance = getrandom::u64().map_err(|error| LockError::Unavailable {
             server: server.label(),
@@ -250,7 +250,7 @@ impl Shared {
     }
 }
 
-async fn end_leases(weak: Weak<Shared>, changed: Arc<Notify>) {
+async fn end_leases(weak: Weak<SharedManager>, changed: Arc<Notify>) {
     loop {
         let Some(shared) = weak.upgrade() else { return };
         if shared.table.is_closed() {
@@ -271,7 +271,7 @@ async fn end_leases(weak: Weak<Shared>, changed: Arc<Notify>) {
     }
 }
 
-impl SessionListener for Shared {
+impl SessionListener for SharedManager {
     fn session_ended(&self, session: &Session, reason: &str) {
         let lost = self.table.take_all(|_, held| held.session.number == session.number);
         for (id, held) in lost {

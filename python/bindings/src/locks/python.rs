@@ -32,16 +32,16 @@ const SHORT_WAIT: Duration = Duration::from_secs(30);
 const DEADLOCKS_MAX: usize = 100;
 
 pub(crate) struct PythonLocks {
-    inner: Arc<Inner>,
+    inner: Arc<SharedLocks>,
     many: AcquireMany,
 }
 
-struct Inner {
+struct SharedLocks {
     bridge: Arc<Shared>,
     acquire: Arc<Method>,
     release: Arc<Method>,
     status: Arc<Method>,
-    own: Weak<Inner>,
+    own: Weak<SharedLocks>,
     waits: Mutex<HashMap<u64, Reply<Result<Grant, LockError>>>>,
     next_wait: AtomicU64,
     held: Mutex<BTreeMap<LockId, RequesterId>>,
@@ -64,7 +64,7 @@ impl PythonLocks {
         let acquire = method(object, owner, "acquire_lock")?;
         let release = method(object, owner, "release_lock")?;
         let status = method(object, owner, "check_lock_status")?;
-        let inner = Arc::new_cyclic(|own| Inner {
+        let inner = Arc::new_cyclic(|own| SharedLocks {
             bridge: Arc::clone(bridge),
             acquire,
             release,
@@ -80,7 +80,7 @@ impl PythonLocks {
     }
 }
 
-impl Inner {
+impl SharedLocks {
     fn call(&self, method: &Arc<Method>, argument: Argument, wait: Duration, reply: CallReply) {
         let (method, attachment) = (Arc::clone(method), None);
         let timeout = wait + GRACE;
@@ -163,7 +163,7 @@ impl Inner {
 
 /// A running call of `acquire_lock`; if its answer is lost, the request ends with an error.
 struct PendingAcquire {
-    own: Weak<Inner>,
+    own: Weak<SharedLocks>,
     id: u64,
     request: Option<LockRequest>,
     started_at: Timestamp,
@@ -192,7 +192,7 @@ impl Drop for PendingAcquire {
     }
 }
 
-impl SingleLocks for Inner {
+impl SingleLocks for SharedLocks {
     fn acquire_one(&self, request: LockRequest, reply: Reply<Result<Grant, LockError>>) -> WaitId {
         self.request(request, reply)
     }

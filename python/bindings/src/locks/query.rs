@@ -20,28 +20,28 @@ pub(crate) struct LoopHandle {
 
 type Make<T> = fn(Python<'_>, T) -> PyResult<Py<PyAny>>;
 
-enum State<T> {
+enum QueryState<T> {
     Pending,
     Answered(Result<T, LockError>),
     Waited(Arc<Shared>, Py<PyAny>, Make<T>),
     Done,
 }
 
-struct Slot<T>(Mutex<State<T>>);
+struct Slot<T>(Mutex<QueryState<T>>);
 
 impl<T: Send + 'static> Slot<T> {
-    fn state(&self) -> MutexGuard<'_, State<T>> {
+    fn state(&self) -> MutexGuard<'_, QueryState<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn receive(&self, answer: Result<T, LockError>) {
         let mut state = self.state();
-        match std::mem::replace(&mut *state, State::Done) {
-            State::Waited(bridge, future, make) => {
+        match std::mem::replace(&mut *state, QueryState::Done) {
+            QueryState::Waited(bridge, future, make) => {
                 drop(state);
                 complete(&bridge, future, make, answer);
             }
-            _ => *state = State::Answered(answer),
+            _ => *state = QueryState::Answered(answer),
         }
     }
 }
@@ -72,7 +72,7 @@ where
     T: Send + 'static,
     Result<T, LockError>: Lost,
 {
-    let slot = Arc::new(Slot(Mutex::new(State::Pending)));
+    let slot = Arc::new(Slot(Mutex::new(QueryState::Pending)));
     let receiver = Arc::clone(&slot);
     start(Reply::new(move |answer| receiver.receive(answer)));
     if let Some(answer) = take_answer(&slot) {
@@ -82,23 +82,25 @@ where
     }
     let future = event_loop.create_future.bind(py).call0()?.unbind();
     let mut state = slot.state();
-    match std::mem::replace(&mut *state, State::Done) {
-        State::Answered(answer) => {
+    match std::mem::replace(&mut *state, QueryState::Done) {
+        QueryState::Answered(answer) => {
             drop(state);
             complete(&event_loop.bridge, future.clone_ref(py), make, answer);
         }
-        _ => *state = State::Waited(Arc::clone(&event_loop.bridge), future.clone_ref(py), make),
+        _ => {
+            *state = QueryState::Waited(Arc::clone(&event_loop.bridge), future.clone_ref(py), make);
+        }
     }
     Ok(future)
 }
 
 fn take_answer<T: Send + 'static>(slot: &Slot<T>) -> Option<Result<T, LockError>> {
     let mut state = slot.state();
-    if matches!(*state, State::Pending) {
+    if matches!(*state, QueryState::Pending) {
         return None;
     }
-    match std::mem::replace(&mut *state, State::Done) {
-        State::Answered(answer) => Some(answer),
+    match std::mem::replace(&mut *state, QueryState::Done) {
+        QueryState::Answered(answer) => Some(answer),
         _ => None,
     }
 }

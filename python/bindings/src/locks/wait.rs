@@ -55,7 +55,7 @@ impl Granted {
 
 type Answer = Result<Granted, LockError>;
 
-enum State {
+enum WaitState {
     /// There is no answer yet, and the caller does not wait yet.
     Pending,
     /// The caller waits.
@@ -75,7 +75,7 @@ pub(crate) struct Wait {
     manager: Arc<dyn LockManager>,
     requester: RequesterId,
     shape: Shape,
-    state: Mutex<State>,
+    state: Mutex<WaitState>,
 }
 
 impl Wait {
@@ -85,7 +85,7 @@ impl Wait {
         shape: Shape,
     ) -> Arc<Self> {
         let manager = Arc::clone(manager);
-        Arc::new(Self { manager, requester, shape, state: Mutex::new(State::Pending) })
+        Arc::new(Self { manager, requester, shape, state: Mutex::new(WaitState::Pending) })
     }
 
     pub(crate) fn reply_one(self: &Arc<Self>) -> Reply<Result<Grant, LockError>> {
@@ -100,37 +100,37 @@ impl Wait {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, WaitState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Receives the answer of the manager, on any thread.
     fn receive(self: Arc<Self>, answer: Answer) {
         let mut state = self.state();
-        match std::mem::replace(&mut *state, State::Cancelled) {
-            State::Cancelled => {
+        match std::mem::replace(&mut *state, WaitState::Cancelled) {
+            WaitState::Cancelled => {
                 drop(state);
                 self.release_grants(answer.ok());
             }
-            State::Waited { bridge, future, .. } => {
-                *state = State::Answered(answer);
+            WaitState::Waited { bridge, future, .. } => {
+                *state = WaitState::Answered(answer);
                 drop(state);
                 let wait = Arc::clone(&self);
                 bridge.complete(future, Box::new(move |py| wait.deliver(py)));
             }
             // The other states are impossible, because a reply is used once.
-            _ => *state = State::Answered(answer),
+            _ => *state = WaitState::Answered(answer),
         }
     }
 
     /// Takes the answer, if it has arrived already.
     pub(crate) fn take_now(&self) -> Option<Answer> {
         let mut state = self.state();
-        if matches!(*state, State::Pending) {
+        if matches!(*state, WaitState::Pending) {
             return None;
         }
-        match std::mem::replace(&mut *state, State::Delivered(None)) {
-            State::Answered(answer) => Some(answer),
+        match std::mem::replace(&mut *state, WaitState::Delivered(None)) {
+            WaitState::Answered(answer) => Some(answer),
             _ => None,
         }
     }
@@ -138,8 +138,8 @@ impl Wait {
     /// Has the answer complete `future`.
     pub(crate) fn wait_in(self: &Arc<Self>, bridge: &Arc<Shared>, future: Py<PyAny>, id: WaitId) {
         let mut state = self.state();
-        if matches!(*state, State::Pending) {
-            *state = State::Waited { bridge: Arc::clone(bridge), future, id };
+        if matches!(*state, WaitState::Pending) {
+            *state = WaitState::Waited { bridge: Arc::clone(bridge), future, id };
             return;
         }
         drop(state);
@@ -150,8 +150,8 @@ impl Wait {
     /// Converts the answer for the caller, on the loop's thread.
     fn deliver(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let mut state = self.state();
-        let answer = match std::mem::replace(&mut *state, State::Delivered(None)) {
-            State::Answered(answer) => answer,
+        let answer = match std::mem::replace(&mut *state, WaitState::Delivered(None)) {
+            WaitState::Answered(answer) => answer,
             other => {
                 *state = other;
                 // The future was cancelled.
@@ -162,7 +162,7 @@ impl Wait {
         let made = self.make(py, &answer);
         match (made, answer) {
             (Ok(made), answer) => {
-                *self.state() = State::Delivered(answer.ok());
+                *self.state() = WaitState::Delivered(answer.ok());
                 Ok(made)
             }
             (Err(error), answer) => {
@@ -191,15 +191,15 @@ impl Wait {
     /// The caller has stopped waiting. With `was_delivered`, a delivered answer is kept.
     fn give_up(&self, was_delivered: bool) {
         let mut state = self.state();
-        if was_delivered && matches!(*state, State::Delivered(_)) {
+        if was_delivered && matches!(*state, WaitState::Delivered(_)) {
             return;
         }
-        match std::mem::replace(&mut *state, State::Cancelled) {
-            State::Waited { id, .. } => {
+        match std::mem::replace(&mut *state, WaitState::Cancelled) {
+            WaitState::Waited { id, .. } => {
                 drop(state);
                 self.manager.cancel(id);
             }
-            State::Answered(Ok(granted)) | State::Delivered(Some(granted)) => {
+            WaitState::Answered(Ok(granted)) | WaitState::Delivered(Some(granted)) => {
                 drop(state);
                 self.release_grants(Some(granted));
             }

@@ -5,7 +5,7 @@ use std::sync::mpsc::Receiver;
 
 use super::*;
 use crate::db::segments::SegmentSizes;
-use crate::journal::sqlite::projector::Task;
+use crate::journal::sqlite::table_writer::Task;
 
 fn refused(path: &str) -> JournalError {
     let before = fs::read(path).ok();
@@ -271,7 +271,7 @@ fn block_tables(client: &Client) -> Sender<()> {
     };
     client.journal.queue.submit(Box::new(|writer| {
         let writer = writer.unwrap();
-        writer.projector.submit(Task::Change(Box::new(busy)), &writer.queue);
+        writer.tables.submit(Task::Change(Box::new(busy)), &writer.queue);
     }));
     release
 }

@@ -1,7 +1,7 @@
 //! The thread that writes the tables, so that commits do not wait for them.
 //!
 //! A journal in memory has one connection, and does this work on the writer's thread. Invariants:
-//! tasks are done in their order; the writer gets the result of every projection and removal.
+//! tasks are done in their order; the writer gets the result of every portion and removal.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use super::error::{Result, StorageError};
 use super::options::JournalOptions;
-use super::projection::Portion;
+use super::portion::Portion;
 use super::queue::{Queue, TableResult};
 use super::{log, origin, query};
 use crate::base::failpoint;
@@ -230,16 +230,16 @@ fn overwrite_removed(connection: &Connection) {
 }
 
 /// Does the tasks, on this thread or another.
-pub(super) enum Projector {
+pub(super) enum TableWriter {
     /// On the thread that submits them.
     Inline(Box<Tables>),
     /// On a thread of its own.
     Threaded { tasks: Sender<Task>, thread: JoinHandle<Tables>, reading: Connection },
-    /// After [`Projector::end`].
+    /// After [`TableWriter::end`].
     Ended,
 }
 
-impl Projector {
+impl TableWriter {
     /// Starts a thread that writes the tables of `file`.
     pub(super) fn spawn(mut tables: Tables, file: &Path, queue: &Arc<Queue>) -> Result<Self> {
         let patience = tables.options.busy_timeout;
