@@ -12,23 +12,44 @@ use std::path::Path;
 use super::power_loss_test::{Change, changed, syncs};
 use crate::base::system;
 
-/// Writes and syncs a new file. Its name is durable after a sync of the folder.
-pub(super) fn write_new(path: &Path, content: &[u8]) -> io::Result<()> {
+/// A file that was written and not synced yet.
+#[must_use]
+pub(super) struct Unsynced {
+    file: File,
+    #[cfg(test)]
+    path: std::path::PathBuf,
+}
+
+impl Unsynced {
+    /// Makes the content durable. The name is durable after a sync of the folder.
+    pub(super) fn sync(self) -> io::Result<()> {
+        #[cfg(test)]
+        syncs(&self.path);
+        self.file.sync_data()
+    }
+}
+
+/// Writes a new file.
+pub(super) fn write_new(path: &Path, content: &[u8]) -> io::Result<Unsynced> {
     write(File::create_new(path)?, path, content)
 }
 
 /// Writes and syncs a file that may exist.
 pub(super) fn write_over(path: &Path, content: &[u8]) -> io::Result<()> {
-    write(File::create(path)?, path, content)
+    write(File::create(path)?, path, content)?.sync()
 }
 
-fn write(mut file: File, path: &Path, content: &[u8]) -> io::Result<()> {
-    let written = file.write_all(content).and_then(|()| file.sync_data());
+fn write(mut file: File, path: &Path, content: &[u8]) -> io::Result<Unsynced> {
+    let written = file.write_all(content);
     #[cfg(test)]
     changed(path, || Change::Written(path.to_owned(), content.to_owned()));
     #[cfg(not(test))]
     let _ = path;
-    written
+    written.map(|()| Unsynced {
+        file,
+        #[cfg(test)]
+        path: path.to_owned(),
+    })
 }
 
 /// Gives a content the mode, the owner and the extended attributes of the file that it replaces, as

@@ -6,13 +6,17 @@
 //!
 //! # Which sync covers what
 //!
-//! 1. The thread that staged a content syncs it before the committer gets the request.
+//! 1. The thread that staged a content syncs it; the last one of a transaction while the committer
+//!    has the request.
 //! 2. The log is synced, once, for all votes, decisions and aborts of the batch.
 //! 3. The staging folder is synced, at the same time if the disk is slow, so that contents have
-//!    their names on disk. Votes go out when both are done. A transaction without a vote is
-//!    aborted, and needs no contents.
-//! 4. Files are moved into place only after their decision is on disk. Every folder that changed is
-//!    synced once, and then commits are acknowledged.
+//!    their names on disk. Votes go out when all three are done. A transaction without a vote
+//!    is aborted, and needs no contents.
+//! 4. Several files are moved into place only after their decision is on disk, so that a loss of
+//!    power leaves no half. A single file has no half: it is moved when its decision is in the log,
+//!    which is then synced with the folders. If the decision is lost, the transaction is still
+//!    prepared, and gets its commit again. Every folder that changed is synced once, and then
+//!    commits are acknowledged.
 //! 5. The entry that says "moved into place" is not synced. If a loss of power takes it, the files
 //!    are moved once more, which changes nothing: an entry of a later transaction on the same key
 //!    follows it in the log, and a step on the key syncs the log first.
@@ -23,6 +27,7 @@
 //! answer is sent only when its cause is on disk.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
@@ -77,7 +82,7 @@ pub(super) struct GroupCommitter {
     pub(super) workers: Arc<Workers>,
     /// The one thread that runs batches.
     pub(super) commit_thread: Arc<Workers>,
-    /// The one thread that syncs the staging folder while the batch's own syncs the log.
+    /// The one thread that syncs folders while the batch's own syncs the log.
     pub(super) sync_thread: Arc<Workers>,
     /// Whether the last sync of the log was slow.
     pub(super) is_disk_slow: AtomicBool,
@@ -91,6 +96,21 @@ struct Batch {
     votes: Vec<Reply<Vote>>,
     commits: Vec<(Arc<Manifest>, Reply<Acknowledgement>)>,
     aborts: Vec<(Arc<Manifest>, Reply<Acknowledgement>)>,
+}
+
+impl Batch {
+    /// Whether it has only commits of single files, which need no sync before they are moved.
+    fn has_only_single_files(&self) -> bool {
+        let is_single = |(manifest, _): &(Arc<Manifest>, _)| manifest.effects.len() == 1;
+        self.votes.is_empty() && self.aborts.is_empty() && self.commits.iter().all(is_single)
+    }
+}
+
+/// Where the decisions are of the files that are moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decisions {
+    Appended,
+    Synced,
 }
 
 type DeferredAnswers = Vec<Box<dyn FnOnce()>>;
@@ -128,6 +148,10 @@ fn answer_later<T: Lost + Send + 'static>(
     answer: T,
 ) {
     answers.push(Box::new(move || reply.send(answer)));
+}
+
+fn sync_folders(folders: &[PathBuf]) -> io::Result<()> {
+    folders.iter().try_for_each(|folder| sync_folder(folder))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -228,7 +252,7 @@ impl GroupCommitter {
             // The process that decided may have died before the decision was on disk.
             log.sync()?;
             // A transaction whose files cannot be moved keeps its keys; the next commit says why.
-            self.move_into_place(guard, log, &decided);
+            self.move_into_place(guard, log, &decided, Decisions::Synced);
         }
         Ok(())
     }
@@ -380,8 +404,12 @@ impl GroupCommitter {
         batch: Batch,
         answers: &mut DeferredAnswers,
     ) {
+        let (decisions, synced) = if batch.has_only_single_files() {
+            (Decisions::Appended, log.append())
+        } else {
+            (Decisions::Synced, self.sync_batch(log, batch.votes.len()))
+        };
         let Batch { votes, commits, aborts } = batch;
-        let synced = self.sync_batch(log, &votes, commits.len() + aborts.len() > 0);
         // Another process that has replaced this one has read the log before or after these
         // entries.
         let counted = synced.and_then(|()| guard.check().inspect_err(|_| log.leave()));
@@ -402,7 +430,7 @@ impl GroupCommitter {
         } else {
             vote();
             let (manifests, replies): (Vec<_>, Vec<_>) = commits.into_iter().unzip();
-            let moved = self.move_into_place(guard, log, &manifests);
+            let moved = self.move_into_place(guard, log, &manifests, decisions);
             answers.push(Box::new(move || {
                 replies.into_iter().zip(moved).for_each(|(reply, moved)| reply.send(moved));
             }));
@@ -428,18 +456,19 @@ impl GroupCommitter {
     }
 
     /// Syncs the log, and the staging folder if there are votes.
-    fn sync_batch(&self, log: &mut Log, votes: &[Reply<Vote>], has_others: bool) -> io::Result<()> {
-        if votes.is_empty() {
-            log.append()?;
-            return if has_others { log.sync() } else { Ok(()) };
-        }
-        self.crash_points("store_unmarked", votes.len());
+    fn sync_batch(&self, log: &mut Log, votes: usize) -> io::Result<()> {
+        self.crash_points("store_unmarked", votes);
         log.append()?;
-        let (folder, (sender, synced)) = (self.area.staged(), mpsc::channel());
+        if votes == 0 { log.sync() } else { self.sync_log_and(log, &[self.area.staged()]) }
+    }
+
+    /// Syncs the log and these folders.
+    fn sync_log_and(&self, log: &mut Log, folders: &[PathBuf]) -> io::Result<()> {
+        let (sender, synced) = mpsc::channel();
         if self.is_disk_slow.load(Ordering::Relaxed) {
             // A disk does both at once in the time of one.
-            let folder = folder.clone();
-            self.sync_thread.run(0, move || drop(sender.send(sync_folder(&folder))));
+            let folders = folders.to_vec();
+            self.sync_thread.run(0, move || drop(sender.send(sync_folders(&folders))));
         } else {
             drop(sender);
         }
@@ -447,7 +476,7 @@ impl GroupCommitter {
         let logged = log.sync();
         self.is_disk_slow.store(began.elapsed() > SYNC_SLOW, Ordering::Relaxed);
         // There is no answer if that sync was not started, or no thread could be.
-        let named = synced.recv().unwrap_or_else(|_| sync_folder(&folder));
+        let named = synced.recv().unwrap_or_else(|_| sync_folders(folders));
         logged.and(named)
     }
 
@@ -457,6 +486,7 @@ impl GroupCommitter {
         guard: &RootLock,
         log: &mut Log,
         decided: &[Arc<Manifest>],
+        decisions: Decisions,
     ) -> Vec<Acknowledgement> {
         let mut moved = MovedFiles::default();
         self.crash_points("store_marked", decided.len());
@@ -464,7 +494,11 @@ impl GroupCommitter {
         for manifest in decided {
             placed.push(self.area.move_files(guard, manifest, &mut moved));
         }
-        let synced = moved.touched.iter().try_for_each(|folder| sync_folder(folder));
+        let touched: Vec<PathBuf> = moved.touched.iter().cloned().collect();
+        let synced = match decisions {
+            Decisions::Appended => self.sync_log_and(log, &touched),
+            Decisions::Synced => sync_folders(&touched),
+        };
         self.close_later(moved);
         if let Err(error) = synced {
             return decided.iter().map(|_| self.unknown(&error)).collect();

@@ -19,7 +19,7 @@ use crate::participants::test_kit::{
 };
 use crate::participants::*;
 
-/// One change of names, or of a content that is on the disk as soon as its name is.
+/// One change of names. A new file may be empty until it is synced itself.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Written(PathBuf, Vec<u8>),
@@ -33,7 +33,7 @@ enum Event {
     Changed(Change),
     /// The log's bytes after a write.
     Log(Vec<u8>),
-    /// What was done in this folder, or written to the log in it, is on the disk.
+    /// What was done in this folder, or written to the log in it or to this file, is on the disk.
     Synced(PathBuf),
     /// A transaction or a step is asked for, or told its end.
     Asked(&'static str),
@@ -335,7 +335,11 @@ fn fail_power(
     };
     for index in kept(events, is_left_out, &mut chance) {
         match &events[index] {
-            Event::Changed(Change::Written(path, bytes)) => write(&here(path), bytes),
+            Event::Changed(Change::Written(path, bytes)) => {
+                let is_sync = |event: &Event| matches!(event, Event::Synced(one) if one == path);
+                let is_synced = !is_left_out(path) && events[index..].iter().any(is_sync);
+                write(&here(path), if is_synced || chance() { bytes } else { &[] });
+            }
             Event::Changed(Change::Moved(from, to)) => fs::rename(here(from), here(to)).unwrap(),
             Event::Changed(Change::Removed(path)) => {
                 let path = here(path);
@@ -426,12 +430,25 @@ fn trouble(recording: &Recording, is_left_out: LeftOut<'_>) -> Option<String> {
     None
 }
 
+/// Whether the log is synced between the commit of a transaction and the move of its first file.
+fn is_decision_synced_first(recording: &Recording, name: &str) -> bool {
+    let events = &recording.events;
+    let commit = events.iter().rposition(|event| matches!(event, Event::Asked(it) if *it == name));
+    events[commit.unwrap()..]
+        .iter()
+        .take_while(|event| !matches!(event, Event::Changed(Change::Moved(..))))
+        .any(|event| matches!(event, Event::Synced(one) if one.ends_with("transactions.log")))
+}
+
 #[test]
 fn a_loss_of_power_at_any_moment_takes_nothing_that_was_said_and_leaves_no_half() {
     let recording = play();
     assert_eq!(trouble(&recording, &|_| false), None);
+    assert!(is_decision_synced_first(&recording, "t5"), "a half of two files could stay");
+    assert!(!is_decision_synced_first(&recording, "t9"), "one file waits for two syncs in a row");
     // Each kind of sync is needed: without it something is lost.
-    let kinds: [(&str, LeftOut<'_>); 3] = [
+    let kinds: [(&str, LeftOut<'_>); 4] = [
+        ("the contents", &|path| path.parent().is_some_and(|folder| folder.ends_with("staged"))),
         ("the staging folder", &|folder| folder.ends_with("staged")),
         ("the log", &|folder| folder.ends_with("transactions.log")),
         ("the places", &|folder| !folder.iter().any(|part| part == ".unanimity")),

@@ -2,13 +2,15 @@
 //!
 //! Up to [`SIDE_BY_SIDE`] contents are written and synced at a time, each by a job of its own,
 //! which then queues again for the next. So a transaction of many files delays others by a few
-//! files. Invariants: the committer gets the request when all contents are on disk; if one cannot
-//! be staged, or the deadline has passed, none is kept.
+//! files. The last content is synced while the committer syncs the log. Invariants: a vote to
+//! commit is sent when all contents are on disk; if one cannot be written, or the deadline has
+//! passed, none is kept.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use super::disk::Unsynced;
 use super::group_commit::{GroupCommitter, Request, Staged};
 use super::ledger::TransactionState;
 use super::plan;
@@ -39,6 +41,8 @@ struct Staging {
     puts: Vec<Put>,
     next: AtomicUsize,
     result: Mutex<Result<Staged, String>>,
+    /// The last content, once it is written.
+    last: Mutex<Option<Unsynced>>,
     reply: Mutex<Reply<Vote>>,
     /// Later calls for the transaction wait until this is dropped.
     _turn: Turn,
@@ -66,6 +70,7 @@ pub(super) fn stage(
         puts,
         next: AtomicUsize::new(0),
         result: Mutex::new(Ok(vec![None; effects])),
+        last: Mutex::default(),
         reply: Mutex::new(reply),
         _turn: turn,
     });
@@ -114,17 +119,64 @@ impl Staging {
             ));
         }
         let content = plan::content_of(&self.call.request.operations[put.operation]);
-        let staged = self.committer.area.stage_one(content.unwrap_or_default());
-        staged.map_err(|error| format!("{}: {error}", self.committer.area.root.display()))
+        let (area, content) = (&self.committer.area, content.unwrap_or_default());
+        let explain = |error| format!("{}: {error}", area.root.display());
+        if index + 1 < self.puts.len() {
+            return area.stage_one(content).map_err(explain);
+        }
+        let (name, file) = area.write_one(content).map_err(explain)?;
+        *lock(&self.last) = Some(file);
+        Ok(name)
     }
 
     fn end(self) {
-        let Self { committer, call, result, reply, _turn, .. } = self;
+        let Self { committer, call, result, last, reply, _turn, .. } = self;
         let reply = reply.into_inner().unwrap_or_else(PoisonError::into_inner);
-        match result.into_inner().unwrap_or_else(PoisonError::into_inner) {
-            Ok(staged) => committer.submit(Request::Prepare { call, staged, reply }),
-            Err(reason) => reply.send(committer.refuse(&call, reason)),
-        }
+        let staged = match result.into_inner().unwrap_or_else(PoisonError::into_inner) {
+            Ok(staged) => staged,
+            Err(reason) => return reply.send(committer.refuse(&call, reason)),
+        };
+        let Some(last) = last.into_inner().unwrap_or_else(PoisonError::into_inner) else {
+            return committer.submit(Request::Prepare { call, staged, reply });
+        };
+        let [logged, synced] = JointVote::split(reply);
+        committer.submit(Request::Prepare { call, staged, reply: logged });
+        synced.send(match last.sync() {
+            Ok(()) => Vote::Commit,
+            // The log may have the transaction by now, so it needs an abort.
+            Err(error) => {
+                Vote::Unknown { reason: format!("{}: {error}", committer.area.root.display()) }
+            }
+        });
+    }
+}
+
+/// A vote that waits for two others: the committer's, and that of the last content's sync.
+struct JointVote {
+    votes: [Option<Vote>; 2],
+    reply: Option<Reply<Vote>>,
+}
+
+impl JointVote {
+    /// The replies for the two. The first vote counts, unless it is for the commit.
+    fn split(reply: Reply<Vote>) -> [Reply<Vote>; 2] {
+        let joint = Arc::new(Mutex::new(Self { votes: [None, None], reply: Some(reply) }));
+        [0, 1].map(|index| {
+            let joint = Arc::clone(&joint);
+            Reply::new(move |vote| {
+                let complete = lock(&joint).add(index, vote);
+                if let Some((reply, vote)) = complete {
+                    reply.send(vote);
+                }
+            })
+        })
+    }
+
+    fn add(&mut self, index: usize, vote: Vote) -> Option<(Reply<Vote>, Vote)> {
+        self.votes[index] = Some(vote);
+        let [Some(first), Some(second)] = &self.votes else { return None };
+        let vote = if *first == Vote::Commit { second } else { first };
+        Some((self.reply.take()?, vote.clone()))
     }
 }
 
@@ -159,6 +211,32 @@ impl GroupCommitter {
                 call.prepared_already()
             }
             _ => Vote::Abort { reason },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_vote_waits_for_the_log_and_the_content_and_needs_both() {
+        let unknown = || Vote::Unknown { reason: "no sync".to_owned() };
+        let refused = || Vote::Abort { reason: "held".to_owned() };
+        for (of_log, of_content, expected) in [
+            (Vote::Commit, Vote::Commit, Vote::Commit),
+            (Vote::Commit, unknown(), unknown()),
+            (refused(), unknown(), refused()),
+        ] {
+            let (sender, votes) = mpsc::channel();
+            let [logged, synced] =
+                JointVote::split(Reply::new(move |vote| sender.send(vote).unwrap()));
+            logged.send(of_log);
+            assert!(votes.try_recv().is_err());
+            synced.send(of_content);
+            assert_eq!(votes.try_recv(), Ok(expected));
         }
     }
 }

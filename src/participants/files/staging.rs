@@ -3,9 +3,9 @@
 //! `<root>/.unanimity/<journal>/<store>/staged/` has the contents of prepared transactions and of
 //! those that are about to be prepared, each in a file with a name that is used once.
 //!
-//! Invariants: a content is on disk before its name is written anywhere, and its name is on disk in
-//! the folder before the vote. Only the holder of the root's lock moves a content, so it is moved
-//! once, however many processes commit. Every part of a commit may be repeated.
+//! Invariants: a content and its name in the folder are on disk before the vote. Only the holder of
+//! the root's lock moves a content, so it is moved once, however many processes commit. Every part
+//! of a commit may be repeated.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::disk::{self, make_folder};
+use super::disk::{self, Unsynced, make_folder};
 use super::entry::{Manifest, TransactionName};
 use super::key::{self, OWN_FOLDER};
 use super::root_lock::{self, RootLock};
@@ -122,14 +122,21 @@ impl StagingArea {
 
     /// The same for one content.
     pub(super) fn stage_one(&self, content: &[u8]) -> io::Result<String> {
+        let (name, file) = self.write_one(content)?;
+        file.sync().inspect_err(|_| drop(disk::remove(&self.own_path(&name))))?;
+        Ok(name)
+    }
+
+    /// Writes a content, which the caller syncs. On an error nothing is kept.
+    pub(super) fn write_one(&self, content: &[u8]) -> io::Result<(String, Unsynced)> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         loop {
             let number = COUNT.fetch_add(1, Ordering::Relaxed);
             let name = format!("{}/{STAGED}/{}-{number}", self.folder, std::process::id());
             match disk::write_new(&self.own_path(&name), content) {
-                Ok(()) => {
+                Ok(file) => {
                     failpoint::hit("store_content", self.store.as_str());
-                    return Ok(name);
+                    return Ok((name, file));
                 }
                 // A dead process with the same id has left it.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}

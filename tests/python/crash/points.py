@@ -17,7 +17,7 @@ _STEPS = {
     "store_unmarked": "all staged, the mark not in place",
     "store_staged": "staged, before the vote",
     "store_commit": "before the commit",
-    "store_marked": "decided durably, no file in place",
+    "store_marked": "decided in the log, no file in place",
     "store_torn_apply": "half of the commit's record written",
     "store_rename": "one file in place, the next not",
     "store_renamed": "all files in place, not yet marked",
