@@ -13,7 +13,7 @@ import pytest
 
 from pgbouncer_server import PgBouncer, find_pgbouncer
 from postgres_cluster import PostgresCluster
-from unanimity import CoordinationService, TransactionAborted
+from unanimity import CoordinationService, PrepareRequest, TransactionAborted
 from unanimity.stores import MemoryStore, PostgresStore
 
 Make = Callable[..., CoordinationService]
@@ -62,6 +62,28 @@ def test_a_commit_gets_the_only_connection_while_others_wait_for_its_row(
     with PgBouncer(cluster.port, connections=1) as pooler:
         asyncio.run(asyncio.wait_for(scenario(pooler), 30))
     assert cluster.query(database, "SELECT pieces FROM stock") == [["0"]]
+
+
+def test_a_late_token_is_refused_with_and_without_the_pooler(cluster: PostgresCluster) -> None:
+    database = cluster.create_database()
+    cluster.query(database, "CREATE TABLE stock (pieces int)")
+    insert = {"type": "execute", "statement": "INSERT INTO stock VALUES (1)"}
+
+    async def vote(store: PostgresStore, name: str, token: int) -> str:
+        tokens = {'rows/it\'s "$2", {a}\\': token}
+        answer = await store.prepare_transaction(PrepareRequest(name, [insert], 30, tokens))
+        await store.abort_transaction(name)
+        return answer.vote
+
+    async def scenario(pooler: PgBouncer) -> None:
+        pooled, direct = PostgresStore(pooler.dsn(database)), PostgresStore(cluster.dsn(database))
+        assert [await vote(pooled, "a", 7), await vote(direct, "b", 6)] == ["COMMIT", "ABORT"]
+        assert [await vote(direct, "c", 9), await vote(pooled, "d", 8)] == ["COMMIT", "ABORT"]
+        await pooled.close()
+        await direct.close()
+
+    with PgBouncer(cluster.port, connections=1) as pooler:
+        asyncio.run(scenario(pooler))
 
 
 @pytest.mark.parametrize("last_resource", [False, True])

@@ -158,8 +158,7 @@ pub(super) async fn check(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bo
 
 async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool, String> {
     let begin = BEGIN_READ_ONLY;
-    let transaction =
-        Transaction { begin, fences: &[], flush: Flush::Now, ..Transaction::of(attempt, false) };
+    let transaction = Transaction { begin, fences: &[], ..Transaction::of(attempt, false) };
     let answers = match transaction.run(lease, None, Some(&Closing::new([ROLLBACK.into()]))).await {
         Ok(answers) => answers,
         Err(AttemptError::Refused(reason)) => return Err(reason),

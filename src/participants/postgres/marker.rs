@@ -149,7 +149,8 @@ pub(super) async fn write_abort_marker(
 
 /// Deletes markers under all names that `has_name` accepts, and runs the text `also` in the same
 /// transaction. A crash may restore some, which is harmless, so the commit does not wait for the
-/// disk.
+/// disk. The planner would read the whole table, with all rows that were deleted since the last
+/// vacuum, unless it is told to use the index.
 pub(super) async fn delete(
     client: &Client,
     gids: &[Gid],
@@ -159,7 +160,7 @@ pub(super) async fn delete(
     let names = || gids.iter().flat_map(Gid::names).filter(move |name| has_name(name));
     let all = literal(&text_array(names()));
     let mut text = format!(
-        "BEGIN;SET LOCAL synchronous_commit = off;\
+        "BEGIN;SET LOCAL synchronous_commit = off;SET LOCAL enable_seqscan = off;\
          DELETE FROM unanimity_prepared WHERE gid = ANY ({all}::text[]);"
     );
     let mut hashed = names().filter(|name| Gid::is_hashed(name));

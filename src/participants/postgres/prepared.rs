@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Statement};
 
+use super::decision_row::DURABLY;
 use super::session::{Request, pipeline};
 
 /// How many statements of users are counted or prepared.
@@ -22,18 +23,30 @@ pub(super) const LIMIT_TIMES: &str = "SELECT set_config('lock_timeout', $1, true
 /// Writes the marker of a prepared transaction.
 pub(super) const INSERT_MARKER: &str =
     "INSERT INTO unanimity_prepared (gid, coordination_id) VALUES ($1, $2)";
-/// Undo what a statement may have done to a direct session. Deferred constraints are checked first,
-/// with the settings of the statements.
-pub(super) const RESTORE: [&str; 4] = [
-    "SET CONSTRAINTS ALL IMMEDIATE",
-    "SET SESSION AUTHORIZATION DEFAULT",
-    "SET ROLE 'none'",
-    "RESET ALL",
-];
+/// Checks deferred constraints, while the settings are still those of the statements.
+pub(super) const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
+pub(super) const RESET_USER: &str = "SET SESSION AUTHORIZATION DEFAULT";
+pub(super) const RESET_ROLE: &str = "SET ROLE 'none'";
+pub(super) const RESET_SETTINGS: &str = "RESET ALL";
 pub(super) const BEGIN: &str = "BEGIN";
 pub(super) const BEGIN_READ_ONLY: &str = "BEGIN READ ONLY";
 pub(super) const ROLLBACK: &str = "ROLLBACK";
 pub(super) const COMMIT: &str = "COMMIT";
+
+/// Our own statements that every connection prepares.
+pub(super) const USUAL: [&str; 11] = [
+    LIMIT_TIMES,
+    INSERT_MARKER,
+    CHECK_CONSTRAINTS,
+    RESET_USER,
+    RESET_ROLE,
+    RESET_SETTINGS,
+    BEGIN,
+    BEGIN_READ_ONLY,
+    ROLLBACK,
+    COMMIT,
+    DURABLY,
+];
 
 /// The prepared statements of a connection.
 #[derive(Default)]
@@ -52,19 +65,21 @@ struct Users {
 }
 
 impl Prepared {
-    /// Prepares our own texts, unless that was done.
-    pub(super) async fn prepare_own(&mut self, client: &Client) -> Result<(), Error> {
-        if !self.own.is_empty() {
+    /// Prepares some of our own texts, unless that was done.
+    pub(super) async fn prepare_own(
+        &mut self,
+        client: &Client,
+        texts: &[&'static str],
+    ) -> Result<(), Error> {
+        if texts.first().is_none_or(|text| self.own(text).is_some()) {
             return Ok(());
         }
-        let texts = [LIMIT_TIMES, INSERT_MARKER, BEGIN, BEGIN_READ_ONLY, ROLLBACK, COMMIT];
-        let texts: Vec<&'static str> = texts.into_iter().chain(RESTORE).collect();
         let requests = texts
             .iter()
             .map(|text| -> Request<'_, Statement> { Box::pin(client.prepare_typed(text, &[])) });
         let statements: Vec<Statement> =
             pipeline(requests.collect()).await.into_iter().collect::<Result<_, _>>()?;
-        self.own = texts.into_iter().zip(statements).collect();
+        self.own.extend(texts.iter().copied().zip(statements));
         Ok(())
     }
 

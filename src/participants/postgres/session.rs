@@ -11,16 +11,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Error};
+use tokio_postgres::{Client, Error, Row};
 
 use crate::db::postgres::{Canceller, Server, describe, drive};
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
 use super::marker::last_row;
 use super::places::Places;
-use super::prepared::Prepared;
+use super::prepared::{CHECK_CONSTRAINTS, Prepared, RESET_ROLE, RESET_SETTINGS, RESET_USER};
 
 /// A connection that was idle for longer is pinged before it is used, because firewalls and load
 /// balancers drop idle connections without notice.
@@ -93,6 +94,8 @@ pub(crate) struct Session {
     limits: Limits,
     /// Whether the session has the role with which it was opened.
     pub(super) has_own_role: bool,
+    /// The server's `server_version_num`.
+    version: u32,
     pub(super) prepared: Prepared,
 }
 
@@ -105,12 +108,12 @@ struct Limits {
 }
 
 /// A query for the server's process id, the [`Limits`], whether it is a standby, whether this is
-/// the role of the login, and how many transactions can be prepared.
+/// the role of the login, how many transactions can be prepared, and the server's version.
 const SESSION_FACTS: &str = "SELECT pg_backend_pid(), \
      (SELECT reset_val FROM pg_settings WHERE name = 'lock_timeout'), \
      (SELECT reset_val FROM pg_settings WHERE name = 'statement_timeout'), \
      pg_is_in_recovery(), current_setting('role') = 'none', \
-     current_setting('max_prepared_transactions')";
+     current_setting('max_prepared_transactions'), current_setting('server_version_num')";
 
 const PREPARES: &str = "SELECT current_setting('max_prepared_transactions') <> '0'";
 
@@ -142,6 +145,7 @@ impl Session {
         let mut is_true = || row.next().is_some_and(|value| value == "t");
         let (is_standby, has_own_role) = (is_true(), is_true());
         let capacity = row.next().and_then(|count| count.parse().ok()).unwrap_or_default();
+        let version = row.next().and_then(|number| number.parse().ok()).unwrap_or_default();
         let backend = canceller.process().await.map(|number| number.to_string());
         let is_direct = served_by.is_some() && served_by == backend;
         let session = Self {
@@ -152,6 +156,7 @@ impl Session {
             opened: Instant::now(),
             limits,
             has_own_role,
+            version,
             prepared: Prepared::default(),
         };
         Ok((session, capacity))
@@ -159,6 +164,33 @@ impl Session {
 
     fn is_replaceable(&self) -> bool {
         self.is_standby && self.opened.elapsed() > STANDBY_MAX
+    }
+
+    /// Sends one of our own statements, by its prepared form if it has one.
+    pub(super) fn own_statement<'t>(
+        &'t self,
+        text: &'t str,
+        values: &'t [String],
+    ) -> Request<'t, u64> {
+        match self.prepared.own(text) {
+            Some(statement) => Box::pin(self.client.execute_raw(statement, values)),
+            None => Box::pin(self.client.execute_typed(text, &[])),
+        }
+    }
+
+    /// The rows of one of our own statements, which is prepared.
+    pub(super) async fn own_query(&self, text: &str, values: &[String]) -> Result<Vec<Row>, Error> {
+        let statement = self.prepared.own(text).expect("the caller has prepared it");
+        self.client.query_raw(statement, values).await?.try_collect().await
+    }
+
+    /// The statements that undo what others may have done to a direct session with its own role.
+    pub(super) fn restoring(&self) -> &'static [&'static str] {
+        if resets_role_with_user(self.version) {
+            &[CHECK_CONSTRAINTS, RESET_USER, RESET_SETTINGS]
+        } else {
+            &[CHECK_CONSTRAINTS, RESET_USER, RESET_ROLE, RESET_SETTINGS]
+        }
     }
 
     /// A text that makes waits for locks short behind a pooler. A limit of the database or of the
@@ -195,6 +227,14 @@ impl Session {
     }
 }
 
+/// Whether [`RESET_USER`] also resets the setting `role`, as it does since the fix of
+/// CVE-2024-10978. Before it, the end of a later `SET LOCAL ROLE` could bring the old role back.
+fn resets_role_with_user(version: u32) -> bool {
+    let fixes = [120_021, 130_017, 140_014, 150_009, 160_005, 170_001];
+    let is_fixed = |fix: &u32| fix / 10_000 == version / 10_000 && version >= *fix;
+    version >= 180_000 || fixes.iter().any(is_fixed)
+}
+
 fn smaller(ours: u128, theirs: u128) -> u128 {
     if theirs == 0 { ours } else { ours.min(theirs) }
 }
@@ -206,6 +246,11 @@ pub(super) fn rounded(timeout: Duration) -> Duration {
 
 /// A request that is sent when it is polled for the first time.
 pub(super) type Request<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
+
+/// Sends one of our own texts, whose rows do not count.
+pub(super) fn own_text<'t>(client: &'t Client, text: &'t str) -> Request<'t, u64> {
+    Box::pin(async move { client.batch_execute(text).await.map(|()| 0) })
+}
 
 /// Sends all requests in their order without waiting in between, then takes the answers, which
 /// come in the same order.
@@ -233,4 +278,15 @@ pub(super) async fn pipeline<T>(mut requests: Vec<Request<'_, T>>) -> Vec<Result
     })
     .await;
     answers.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_role_is_reset_by_a_statement_of_its_own_on_servers_without_the_fix() {
+        assert!([130_017, 150_018, 170_001, 180_000].into_iter().all(resets_role_with_user));
+        assert!(![0, 110_022, 130_016, 160_004, 170_000].into_iter().any(resets_role_with_user));
+    }
 }

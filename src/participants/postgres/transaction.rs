@@ -4,10 +4,12 @@
 //! its answers have to be known first, a second pipeline has the statements and the closing text.
 //! On a direct session that has just answered, all of it is one pipeline with one Sync at its end
 //! (`db::postgres::one_sync`): the server skips everything behind an error. So whatever is refused,
-//! nothing runs outside of the transaction. Each statement is sent with its values bound, and
-//! without a name unless the connection has prepared it; the server parses it when those before it
-//! have run. After a statement that failed, all others fail, because the transaction has failed. If
-//! a statement cannot be described before an earlier one has run, such as the one that creates its
+//! nothing runs outside of the transaction. Fencing tokens are checked in another such pipeline
+//! before it. Each statement is sent with its values bound, and without a name unless the
+//! connection has prepared it; the server parses it when those before it have run.
+//!
+//! After a statement that failed, all others fail, because the transaction has failed. If a
+//! statement cannot be described before an earlier one has run, such as the one that creates its
 //! table, each gets a round trip of its own. A statement with many rows of values is prepared
 //! first, so that the server parses and plans it once, and later statements wait for it.
 //!
@@ -42,8 +44,8 @@ use super::descriptions::{Description, DescriptionCache};
 use super::fencing::{self, Flush};
 use super::fetch::values_of;
 use super::gid::Gid;
-use super::prepared::{INSERT_MARKER, LIMIT_TIMES, RESTORE};
-use super::session::{Request, Session, pipeline, rounded};
+use super::prepared::{INSERT_MARKER, LIMIT_TIMES, RESET_SETTINGS, USUAL};
+use super::session::{Request, Session, own_text, pipeline, rounded};
 use super::statement::{literal, may_choose_modes};
 use super::values::{Parameter, UNSPECIFIED, declared, is_array, may_be_declared, takes_list};
 use super::{Attempt, Lease, marker};
@@ -64,7 +66,6 @@ pub(super) struct Transaction<'a> {
     pub(super) call: &'a PrepareCall,
     pub(super) statements: &'a [Statement<'a>],
     pub(super) fences: &'a [Fence],
-    pub(super) flush: Flush,
     pub(super) began: Instant,
     /// Nothing more is sent after it.
     pub(super) deadline: Instant,
@@ -126,7 +127,6 @@ impl<'a> Transaction<'a> {
             call: attempt.call,
             statements: attempt.statements,
             fences: &attempt.call.fences,
-            flush: Flush::WithPrepare,
             began: Instant::now(),
             deadline: attempt.deadline,
             descriptions: &attempt.store.dialect.descriptions,
@@ -147,6 +147,13 @@ impl<'a> Transaction<'a> {
     pub(super) fn too_late(&self) -> Option<String> {
         let is_late = self.left().is_zero();
         is_late.then(|| "the time was over before all statements had run".to_owned())
+    }
+
+    /// Rolls back and refuses after the deadline.
+    async fn check_time(&self, lease: &mut Lease) -> Result<(), AttemptError> {
+        let Some(reason) = self.too_late() else { return Ok(()) };
+        roll_back(lease).await;
+        Err(AttemptError::Refused(reason))
     }
 
     /// Runs a closing text that was not pipelined behind the statements.
@@ -173,14 +180,17 @@ impl<'a> Transaction<'a> {
             && self.fits_in_one(lease, bound)
             && self.are_prepared(lease, bound).await
         {
-            return self.run_in_one(lease, bound, closing).await;
+            let first = if self.fences.is_empty() {
+                self.begin
+            } else {
+                self.open_fenced(lease).await?;
+                RESET_SETTINGS
+            };
+            return self.run_in_one(lease, first, bound, closing).await;
         }
         let before = self.open(lease, first).await?;
         let Some(bound) = bound else { return self.one_by_one(lease, before).await };
-        if let Some(reason) = self.too_late() {
-            roll_back(lease).await;
-            return Err(AttemptError::Refused(reason));
-        }
+        self.check_time(lease).await?;
         let restore =
             before.text(is_locking(self.statements.iter().map(|statement| statement.text)));
         let client = &lease.session().client;
@@ -199,14 +209,13 @@ impl<'a> Transaction<'a> {
         Ok(Answers::of(pipeline(requests).await, bound.len(), before))
     }
 
-    /// Whether nothing has to be known before the statements are sent.
+    /// Whether nothing but fencing tokens has to be known before the statements are sent.
     fn fits_in_one(&self, lease: &mut Lease, bound: &[Executions]) -> bool {
         // The limits are set by a query, and a transaction's modes are chosen before the first one.
         let chooses_modes = |statement: &Statement<'_>| may_choose_modes(statement.text);
         lease.idle() < ANSWERED_MAX
             && lease.session().is_direct
             && lease.session().has_own_role
-            && self.fences.is_empty()
             && !self.left().is_zero()
             && !bound.iter().any(Executions::are_prepared)
             && !self.statements.iter().any(chooses_modes)
@@ -216,7 +225,9 @@ impl<'a> Transaction<'a> {
     async fn are_prepared(&self, lease: &mut Lease, bound: &[Executions]) -> bool {
         lease.mark_dirty();
         let Session { client, prepared, .. } = lease.session();
-        let is_ready = prepared.prepare_own(client).await.is_ok();
+        let is_ready = prepared.prepare_own(client, &USUAL).await.is_ok()
+            && (self.fences.is_empty()
+                || prepared.prepare_own(client, &fencing::statements()).await.is_ok());
         for (statement, executions) in self.statements.iter().zip(bound) {
             if let (true, [values]) = (is_ready, &executions.rows[..]) {
                 prepared.note_use(client, statement.text, &types_of(values)).await;
@@ -225,10 +236,28 @@ impl<'a> Transaction<'a> {
         is_ready
     }
 
-    /// Begins, runs the statements and the closing texts, in one round trip with one Sync.
+    /// Begins a transaction that may write, and checks the fencing tokens, by prepared statements.
+    async fn open_fenced(&self, lease: &mut Lease) -> Result<(), AttemptError> {
+        let checked = match fencing::begin(lease.session(), self.fences, self.left()).await {
+            Ok(rows) => fencing::check_rows(&rows, self.fences),
+            Err(error) if is_lost(&error) || is_about_plan(&error) => {
+                return Err(not_begun(&error));
+            }
+            Err(error) => Err(fencing::describe_failure(&error)),
+        };
+        if let Err(reason) = checked {
+            roll_back(lease).await;
+            return Err(AttemptError::Refused(reason));
+        }
+        self.check_time(lease).await
+    }
+
+    /// Runs `first`, the statements and the closing texts, in one round trip with one Sync. `first`
+    /// begins the transaction, or resets the settings of one that is open.
     async fn run_in_one(
         &self,
         lease: &mut Lease,
+        first: &str,
         bound: &[Executions],
         closing: &Closing,
     ) -> Result<Answers, AttemptError> {
@@ -239,21 +268,21 @@ impl<'a> Transaction<'a> {
         let client = &session.client;
         let mut requests = vec![
             own_text(client, one_sync::BEGIN),
-            own_statement(session, self.begin, &[]),
-            own_statement(session, LIMIT_TIMES, &limits),
+            session.own_statement(first, &[]),
+            session.own_statement(LIMIT_TIMES, &limits),
         ];
         let opening = requests.len();
         for (statement, executions) in self.statements.iter().zip(bound) {
             requests.push(Box::pin(self.execute_prepared(session, statement, executions)));
         }
-        requests.extend(RESTORE.map(|text| own_statement(session, text, &[])));
+        requests.extend(session.restoring().iter().map(|text| session.own_statement(text, &[])));
         if is_locking(self.statements.iter().map(|statement| statement.text)) {
-            requests.push(own_statement(session, UNLOCK, &[]));
+            requests.push(session.own_statement(UNLOCK, &[]));
         }
         if let Some(values) = &closing.marker {
-            requests.push(own_statement(session, INSERT_MARKER, values));
+            requests.push(session.own_statement(INSERT_MARKER, values));
         }
-        requests.extend(closing.texts.iter().map(|text| own_statement(session, text, &[])));
+        requests.extend(closing.texts.iter().map(|text| session.own_statement(text, &[])));
         requests.push(own_text(client, one_sync::END));
         let mut answers = pipeline(requests).await;
         let rows = answers.split_off(opening);
@@ -263,8 +292,7 @@ impl<'a> Transaction<'a> {
         // Without an error from the server, everything may have run. The other answers show it.
         let refused = answers.into_iter().find_map(Result::err).filter(|it| it.code().is_some());
         if let Some(error) = refused {
-            let reason = format!("the transaction could not begin: {}", describe(&error));
-            return Err(AttemptError::Disconnected(reason));
+            return Err(not_begun(&error));
         }
         Ok(Answers::of(rows, bound.len(), before))
     }
@@ -351,7 +379,8 @@ impl<'a> Transaction<'a> {
         let session = lease.session();
         let settings = format!("{};{}{SHOW}", session.timeouts(left), session.short_waits(left));
         let is_fenced = !self.fences.is_empty();
-        let raise = is_fenced.then(|| fencing::raise(self.fences, self.flush, rounded(left)));
+        let raise =
+            is_fenced.then(|| fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));
         let read = is_fenced.then(|| fencing::read(self.fences, true));
         let texts = [first, raise.as_deref(), Some(self.begin), Some(&settings), read.as_deref()];
         let client = &lease.session().client;
@@ -369,10 +398,7 @@ impl<'a> Transaction<'a> {
                     roll_back(lease).await;
                     return Err(AttemptError::Refused(fencing::describe_failure(&error)));
                 }
-                Some(Err(error)) => {
-                    let reason = format!("the transaction could not begin: {}", describe(&error));
-                    return Err(AttemptError::Disconnected(reason));
-                }
+                Some(Err(error)) => return Err(not_begun(&error)),
                 None => return Err(AttemptError::Disconnected("an answer is missing".to_owned())),
             }
         }
@@ -394,10 +420,7 @@ impl<'a> Transaction<'a> {
         let is_direct = lease.session().is_direct;
         let mut rows = Vec::with_capacity(self.statements.len());
         for statement in self.statements {
-            if let Some(reason) = self.too_late() {
-                roll_back(lease).await;
-                return Err(AttemptError::Refused(reason));
-            }
+            self.check_time(lease).await?;
             let description = match self.descriptions.get(statement.text) {
                 Some(description) => Ok(description),
                 None if needs_description(statement) => {
@@ -712,22 +735,9 @@ fn types_of(values: &[Bound]) -> Vec<Type> {
     values.iter().map(|value| value.ty.clone()).collect()
 }
 
-/// Sends one of our own statements, by its prepared form if it has one.
-fn own_statement<'t>(
-    session: &'t Session,
-    text: &'t str,
-    values: &'t [String],
-) -> Request<'t, u64> {
-    let client = &session.client;
-    match session.prepared.own(text) {
-        Some(statement) => Box::pin(client.execute_raw(statement, values)),
-        None => Box::pin(client.execute_typed(text, &[])),
-    }
-}
-
-/// Sends one of our own texts, whose rows do not count.
-fn own_text<'t>(client: &'t Client, text: &'t str) -> Request<'t, u64> {
-    Box::pin(async move { client.batch_execute(text).await.map(|()| 0) })
+/// The error where nothing has run, and another connection may serve.
+fn not_begun(error: &Error) -> AttemptError {
+    AttemptError::Disconnected(format!("the transaction could not begin: {}", describe(error)))
 }
 
 /// Whether the server has to describe the statement. It need not where the text has no parameters.
