@@ -192,7 +192,7 @@ pub const LOCK_FUNCTIONS: Addition = Addition {
     // The number is the functions' revision, which is also in `added_functions.sql`.
     is_there: "EXISTS (SELECT FROM pg_proc \
          WHERE oid = to_regprocedure('unanimity_lock_revision()') \
-         AND substring(prosrc FROM '[0-9]+')::int >= 4)",
+         AND substring(prosrc FROM '[0-9]+')::int >= 5)",
     sql: include_str!("../migrations/postgres/added_functions.sql"),
     without: "long queues for a lock stay slow, and the locks of a dead process are free at once",
 };

@@ -39,16 +39,73 @@ fn decode_deadlock(text: &str) -> Option<Deadlock> {
     Some(Deadlock { victim: cycle.first()?.clone(), cycle, resource, detected_at })
 }
 
+/// What a function has returned.
+pub(super) enum Response {
+    /// A row for each result.
+    Table(Vec<Row>),
+    /// One row with an array, which has the columns of each result as texts.
+    Array(Vec<Row>),
+}
+
+/// One result of a function.
+struct Outcome<'a> {
+    kind: &'a str,
+    id: Option<&'a str>,
+    /// The token and the time of a grant.
+    grant: Option<(u64, Timestamp)>,
+    told: Option<&'a str>,
+}
+
+impl<'a> Outcome<'a> {
+    fn of_row(row: &'a Row) -> Self {
+        let token = row.get::<_, Option<i64>>(2).and_then(|token| u64::try_from(token).ok());
+        let at = row.get::<_, Option<SystemTime>>(3).map(timestamp);
+        Self { kind: row.get(0), id: row.get(1), grant: token.zip(at), told: row.get(4) }
+    }
+
+    fn all_of_array(row: &'a Row) -> Vec<Self> {
+        let texts = row.get::<_, Option<Vec<Option<&str>>>>(0).unwrap_or_default();
+        let of_columns = |&[kind, id, token, at, told]: &[Option<&'a str>; 5]| {
+            let token = token.and_then(|token| token.parse().ok());
+            let at = at.and_then(|at| at.parse().ok()).map(Timestamp);
+            Self { kind: kind.unwrap_or_default(), id, grant: token.zip(at), told }
+        };
+        texts.as_chunks().0.iter().map(of_columns).collect()
+    }
+}
+
 impl Inner {
     /// Applies results. `from` is the session, and when the statement was sent. Returns the
     /// released locks.
     pub(super) fn apply(&self, rows: &[Row], from: (i64, Option<Instant>)) -> HashSet<LockId> {
+        self.apply_outcomes(rows.iter().map(Outcome::of_row), from)
+    }
+
+    /// As [`Self::apply`], for results in either form.
+    pub(super) fn apply_response(
+        &self,
+        response: &Response,
+        from: (i64, Option<Instant>),
+    ) -> HashSet<LockId> {
+        match response {
+            Response::Table(rows) => self.apply(rows, from),
+            Response::Array(rows) => {
+                self.apply_outcomes(rows.iter().flat_map(Outcome::all_of_array), from)
+            }
+        }
+    }
+
+    fn apply_outcomes<'a>(
+        &self,
+        outcomes: impl Iterator<Item = Outcome<'a>>,
+        from: (i64, Option<Instant>),
+    ) -> HashSet<LockId> {
         let mut released = HashSet::new();
         let mut out = Vec::new();
         let mut state = self.state();
-        for row in rows {
+        for Outcome { kind, id, grant, told } in outcomes {
             // Without an id it only says that there is more to remove.
-            let (kind, Some(id)): (&str, Option<&str>) = (row.get(0), row.get(1)) else { continue };
+            let Some(id) = id else { continue };
             if kind == "r" {
                 released.insert(LockId::from_text(id));
                 continue;
@@ -56,21 +113,20 @@ impl Inner {
             let Some(number) = wait_number(&self.instance, id) else { continue };
             match kind {
                 "g" => {
-                    let token = u64::try_from(row.get::<_, i64>(2)).unwrap_or(0);
-                    let at = timestamp(row.get::<_, SystemTime>(3));
+                    let Some(grant) = grant else { continue };
                     // Only the answer to the request itself bounds the time of the grant.
                     let is_own_answer =
                         state.waits.get(&number).is_some_and(|wait| wait.stage == Stage::Sent);
                     let sent = from.1.filter(|_| is_own_answer);
-                    state.granted(number, (token, at), (from.0, sent), &mut out);
+                    state.granted(number, grant, (from.0, sent), &mut out);
                 }
                 "w" => state.waiting(number, from.0, &mut out),
                 "d" => {
-                    let deadlock = row.get::<_, Option<&str>>(4).and_then(decode_deadlock);
+                    let deadlock = told.and_then(decode_deadlock);
                     state.finish(number, deadlock.map(Ok), &mut out);
                 }
                 _ => {
-                    let blockers = row.get::<_, Option<&str>>(4).map(str::to_owned);
+                    let blockers = told.map(str::to_owned);
                     state.finish(number, blockers.map(Err), &mut out);
                 }
             }

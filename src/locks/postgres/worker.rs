@@ -11,20 +11,19 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
 use super::command::{Batch, Columns, Command, Query};
 use super::connection::{Connection, QueryError, connect};
 use super::query;
+use super::response::Response;
 use super::shared::Inner;
 use crate::base::sync::lock;
 
 const BATCH: &str = "SELECT * FROM unanimity_lock_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, \
      $11, $12, $13, $14, $15, $16, $17)";
-const ACQUIRE: &str =
-    "SELECT * FROM unanimity_lock_acquire($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
-const RELEASE: &str = "SELECT * FROM unanimity_lock_release($1, $2, $3, $4)";
+const ACQUIRE: &str = "SELECT unanimity_lock_acquire_one($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+const RELEASE: &str = "SELECT unanimity_lock_release_one($1, $2, $3, $4)";
 /// How many commands a batch has at most. Each may take an entry of the server's lock table, which
 /// has 64 per connection by default.
 const BATCH_MAX: usize = 64;
@@ -172,15 +171,15 @@ async fn send(
     }
     let sent = Instant::now();
     let has_functions = inner.has_functions.load(Ordering::Relaxed);
-    let rows = match call(connection, session, &batch.columns, has_functions).await {
-        Ok(rows) => rows,
+    let response = match call(connection, session, &batch.columns, has_functions).await {
+        Ok(response) => response,
         Err(error) => {
             let commands = batch.into_commands(&mut inner.state());
             queue.push_front(commands);
             return Err(error);
         }
     };
-    let released = inner.apply(&rows, (session, Some(sent)));
+    let released = inner.apply_response(&response, (session, Some(sent)));
     for release in batch.releases {
         let was_held = inner.state().remove_held(&release.lock_id, &release.requester);
         // If the release was sent twice, the first attempt may have succeeded.
@@ -198,11 +197,12 @@ async fn call(
     session: i64,
     c: &Columns,
     has_functions: bool,
-) -> Result<Vec<Row>, QueryError> {
+) -> Result<Response, QueryError> {
     match (&c.releases[..], &c.cancels[..], &c.waits[..]) {
         ([lock_id], [], []) if has_functions => {
             let (resource, holder) = (&c.release_resources[0], &c.release_holders[0]);
-            connection.query_prepared(RELEASE, &[&session, lock_id, resource, holder]).await
+            let parameters: [&(dyn ToSql + Sync); 4] = [&session, lock_id, resource, holder];
+            connection.query_prepared(RELEASE, &parameters).await.map(Response::Array)
         }
         ([], [], [wait]) if has_functions && !c.are_again[0] => {
             let parameters: [&(dyn ToSql + Sync); 10] = [
@@ -217,7 +217,7 @@ async fn call(
                 &c.sinces[0],
                 &c.are_protected[0],
             ];
-            connection.query_prepared(ACQUIRE, &parameters).await
+            connection.query_prepared(ACQUIRE, &parameters).await.map(Response::Array)
         }
         _ => {
             let parameters: [&(dyn ToSql + Sync); 17] = [
@@ -239,7 +239,7 @@ async fn call(
                 &c.are_fast,
                 &c.are_again,
             ];
-            connection.query_prepared(BATCH, &parameters).await
+            connection.query_prepared(BATCH, &parameters).await.map(Response::Table)
         }
     }
 }

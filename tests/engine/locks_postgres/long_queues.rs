@@ -75,12 +75,12 @@ fn costs(waiting: u32) -> Vec<(String, u32)> {
         ("a release that grants the next", batch(&held, "", None)),
         (
             "the same as a single command",
-            format!("SELECT * FROM unanimity_lock_release({session}, '{held}', 'hot', 'holder')"),
+            format!("SELECT unanimity_lock_release_one({session}, '{held}', 'hot', 'holder')"),
         ),
         (
             "a newcomer as a single command",
             format!(
-                "SELECT * FROM unanimity_lock_acquire({session}, 'new', 'hot', 'exclusive', \
+                "SELECT unanimity_lock_acquire_one({session}, 'new', 'hot', 'exclusive', \
                  'newcomer', NULL, NULL, NULL, NULL, false)"
             ),
         ),

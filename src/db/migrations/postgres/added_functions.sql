@@ -4,7 +4,7 @@
 -- so it stands ahead of all others.
 
 CREATE OR REPLACE FUNCTION unanimity_lock_revision() RETURNS integer
-LANGUAGE sql IMMUTABLE AS $$ SELECT 4 $$;
+LANGUAGE sql IMMUTABLE AS $$ SELECT 5 $$;
 
 DROP INDEX IF EXISTS idx_distributed_locks_resource_id;
 CREATE INDEX idx_distributed_locks_resource_id ON distributed_locks(resource_id, lock_type);
@@ -18,6 +18,11 @@ CREATE INDEX IF NOT EXISTS idx_lock_wait_queue_requester_id
 -- Session 0 has what ended sessions left to coordinations.
 CREATE INDEX IF NOT EXISTS idx_distributed_locks_left
     ON distributed_locks(holder_id) WHERE session_id = 0;
+
+-- The server reads a check anew for each statement, and one array faster than a list of values.
+ALTER TABLE distributed_locks DROP CONSTRAINT IF EXISTS valid_lock_type,
+    ADD CONSTRAINT valid_lock_type
+    CHECK (lock_type = ANY ('{exclusive,shared,intent_exclusive,intent_shared}'::text[]));
 
 UPDATE lock_wait_queue q SET position_in_queue = position_in_queue - 4611686018427387904
     WHERE q.position_in_queue > 0 AND EXISTS (
@@ -231,68 +236,81 @@ BEGIN
     RETURN NEXT;
 END $$;
 
--- Requests one lock that was not requested before, as most batches do. For a free lock, the server
--- does a third less than for a batch.
-CREATE OR REPLACE FUNCTION unanimity_lock_acquire(
+-- A result of the functions for single commands, with its time in microseconds. They return their
+-- results one after the other in an array, which costs the server less than a table.
+CREATE OR REPLACE FUNCTION unanimity_lock_result(
+    kind text, id text, token bigint, at timestamptz, told text
+) RETURNS text[]
+LANGUAGE sql STABLE AS $$
+    SELECT ARRAY[kind, id, token::text, (date_part('epoch', at) * 1000000)::bigint::text, told]
+$$;
+
+-- Requests one lock that was not requested before, as most batches do.
+CREATE OR REPLACE FUNCTION unanimity_lock_acquire_one(
     p_session bigint, p_wait text, p_resource text, p_mode text, p_requester text,
     p_coordination text, p_timeout_us bigint, p_lease_us bigint, p_since timestamptz,
     p_protected boolean
-) RETURNS TABLE (kind text, id text, token bigint, at timestamptz, told text)
+) RETURNS text[]
 LANGUAGE plpgsql AS $$
+DECLARE
+    -- An assignment is evaluated without the executor, which PERFORM starts.
+    ignored text := pg_advisory_xact_lock(hashtextextended(p_resource, 4077));
+    token bigint := nextval('lock_fencing_token_seq');
+    at timestamptz := clock_timestamp();
+    results text[];
+    r record;
 BEGIN
-    PERFORM pg_advisory_xact_lock(hashtextextended(p_resource, 4077));
-    IF EXISTS (SELECT FROM lock_sessions s WHERE s.session_id = p_session)
+    INSERT INTO distributed_locks SELECT
+        p_resource || ':' || p_mode || ':' || token, p_resource, p_mode, p_requester,
+        p_coordination, at, coalesce(at + p_lease_us * interval '1 microsecond', 'infinity'),
+        at, NULL, p_session, p_wait, token, coalesce(p_since, at), p_protected
+        WHERE EXISTS (SELECT FROM lock_sessions s WHERE s.session_id = p_session)
         AND NOT EXISTS (SELECT FROM distributed_locks d WHERE d.resource_id = p_resource)
-        AND NOT EXISTS (SELECT FROM lock_wait_queue q WHERE q.resource_id = p_resource)
-    THEN
-        kind := 'g';
-        id := p_wait;
-        token := nextval('lock_fencing_token_seq');
-        at := clock_timestamp();
-        INSERT INTO distributed_locks VALUES (
-            p_resource || ':' || p_mode || ':' || token, p_resource, p_mode, p_requester,
-            p_coordination, at, coalesce(at + p_lease_us * interval '1 microsecond', 'infinity'),
-            at, NULL, p_session, p_wait, token, coalesce(p_since, at), p_protected
-        );
-        RETURN NEXT;
-        RETURN;
+        AND NOT EXISTS (SELECT FROM lock_wait_queue q WHERE q.resource_id = p_resource);
+    IF FOUND THEN
+        RETURN unanimity_lock_result('g', p_wait, token, at, NULL);
     END IF;
     IF NOT EXISTS (SELECT FROM lock_sessions s WHERE s.session_id = p_session) THEN
         RAISE EXCEPTION 'the session % is over', p_session USING ERRCODE = 'UL001';
     END IF;
-    RETURN QUERY SELECT * FROM unanimity_lock_ask_one(
+    FOR r IN SELECT * FROM unanimity_lock_ask_one(
         p_session, p_wait, p_resource, p_mode, p_requester, p_coordination, p_timeout_us,
         p_lease_us, p_since, p_protected, false
-    );
+    ) LOOP
+        results := results || unanimity_lock_result(r.kind, r.id, r.token, r.at, r.told);
+    END LOOP;
+    RETURN results;
 END $$;
 
--- Releases one lock.
-CREATE OR REPLACE FUNCTION unanimity_lock_release(
+-- Releases one lock. Returns NULL if there is no result.
+CREATE OR REPLACE FUNCTION unanimity_lock_release_one(
     p_session bigint, p_lock text, p_resource text, p_holder text
-) RETURNS TABLE (kind text, id text, token bigint, at timestamptz, told text)
+) RETURNS text[]
 LANGUAGE plpgsql AS $$
 DECLARE
+    ignored text := pg_advisory_xact_lock(hashtextextended(p_resource, 4077));
     was_held boolean;
     has_waits boolean;
+    results text[];
+    r record;
 BEGIN
-    PERFORM pg_advisory_xact_lock(hashtextextended(p_resource, 4077));
     -- The primary key finds the lock. Its holder is not looked up by its own index.
     DELETE FROM distributed_locks d WHERE d.lock_id = p_lock AND d.holder_id || '' = p_holder
         RETURNING d.expires_at > clock_timestamp(),
             EXISTS (SELECT FROM lock_wait_queue q WHERE q.resource_id = p_resource)
         INTO was_held, has_waits;
     IF was_held THEN
-        kind := 'r';
-        id := p_lock;
-        RETURN NEXT;
+        results := unanimity_lock_result('r', p_lock, NULL, NULL, NULL);
     END IF;
     IF has_waits THEN
-        RETURN QUERY SELECT 'g', g.wait, g.token, g.at, NULL
-            FROM unanimity_lock_grant(p_resource, p_session) g;
+        FOR r IN SELECT * FROM unanimity_lock_grant(p_resource, p_session) LOOP
+            results := results || unanimity_lock_result('g', r.wait, r.token, r.at, NULL);
+        END LOOP;
     ELSE
         -- The session repeats a release that a crash of the server undoes.
-        PERFORM set_config('synchronous_commit', 'off', true);
+        ignored := set_config('synchronous_commit', 'off', true);
     END IF;
+    RETURN results;
 END $$;
 
 -- Whether one of these waiting requesters may have closed a cycle: it blocks another one elsewhere.
