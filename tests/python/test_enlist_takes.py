@@ -28,6 +28,7 @@ from sqlalchemy.orm import sessionmaker as plain_sessionmaker
 from cancelling import cancelled
 from postgres_cluster import PostgresCluster
 from unanimity import (
+    ConfigError,
     CoordinationService,
     InvalidUse,
     TransactionAborted,
@@ -111,6 +112,37 @@ def test_one_that_has_read_is_taken_and_what_it_wrote_before_goes_with_the_rest(
                     await tx.enlist(one)
                     raise ZeroDivisionError
             assert await here.numbers() == [1]
+
+    asyncio.run(scenario())
+
+
+def test_a_connection_of_psycopg_keeps_its_modes_and_is_checked_at_every_use(
+    make_service: Make, dsn: str, tmp_path: Path
+) -> None:
+    async def order(here: World, connection: Any, number: int, last: str) -> Any:
+        async with here.service.transaction() as tx:
+            await tx.enlist(connection)
+            await connection.execute("INSERT INTO t VALUES (%s)", [number])
+            tx.add("files", "put", key=str(number), value="x")
+            cursor = await connection.execute(last)
+            return await cursor.fetchone()
+
+    async def scenario() -> None:
+        async with (
+            world(make_service, dsn, tmp_path) as here,
+            await psycopg.AsyncConnection.connect(dsn) as connection,
+        ):
+            await connection.set_isolation_level(psycopg.IsolationLevel.SERIALIZABLE)
+            for number in (1, 2):
+                level = await order(here, connection, number, "SHOW transaction_isolation")
+                assert level == ("serializable",) and not connection.autocommit
+            with pytest.raises(TransactionAborted, match="has ended"):
+                await order(here, connection, 3, "SELECT 1; ROLLBACK; BEGIN")
+            await connection.execute("SET search_path = pg_catalog")
+            await connection.commit()
+            with pytest.raises(ConfigError, match="does not see the table"):
+                await order(here, connection, 4, "SELECT 1")
+            assert await here.numbers() == [1, 2] and await here.files.get("3") is None
 
     asyncio.run(scenario())
 

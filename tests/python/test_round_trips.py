@@ -11,6 +11,7 @@ import json
 from collections.abc import Awaitable, Callable
 
 import asyncpg
+import psycopg
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -36,7 +37,8 @@ FEWEST = {
     "mysql": Counts(4, 6, 5),
 }
 OURS = {
-    # More: the time limits, and four statements that undo what the user's did to the session.
+    # More: the time limits, and three statements that undo what the user's did to the session.
+    # Servers from before November 2024 get a fourth.
     "postgres": Counts(2, 10, 2),
     "redis": FEWEST["redis"],
     "mysql": FEWEST["mysql"],
@@ -91,6 +93,30 @@ def test_a_transaction_asks_a_server_for_as_little_as_can_be(
         found = asyncio.run(measure(counter, through(urls[kind](), port, own_port)))
     print(f"{kind}: {found}; the fewest are {FEWEST[kind]}")
     assert all(count <= most for count, most in zip(found, OURS[kind], strict=True))
+
+
+def test_fencing_tokens_in_postgresql_take_one_more_round_trip_and_no_text_to_parse(
+    postgres: PostgresCluster,
+) -> None:
+    url = postgres.database_with(CREATE)
+
+    async def measure(counter: Counter, address: str) -> Counts:
+        store = PostgresStore(address)
+        # A journal in PostgreSQL has its locks there, and these have tokens.
+        async with CoordinationService({"data": store}, journal=url) as service:
+
+            async def change(number: int) -> None:
+                async with service.transaction() as tx:
+                    insert = "INSERT INTO account VALUES ($1, 1)"
+                    key = str(number)
+                    tx.add("data", "execute", statement=insert, parameters=[number], resource=key)
+
+            return await least(counter, change)
+
+    with counted(postgres.port, PostgresReader) as (own_port, counter):
+        found = asyncio.run(measure(counter, through(url, postgres.port, own_port)))
+    print(f"with fencing tokens: {found}")
+    assert (found.round_trips, found.parses) == (3, 2)
 
 
 def test_a_lock_in_postgresql_takes_one_prepared_statement_and_its_release_another(
@@ -164,7 +190,7 @@ def test_an_outbox_in_postgresql_takes_two_round_trips_for_what_was_written(
     assert found == Counts(2, 4, 0)
 
 
-@pytest.mark.parametrize("driver", ["session", "asyncpg"])
+@pytest.mark.parametrize("driver", ["session", "asyncpg", "psycopg"])
 def test_an_enlisted_request_waits_once_more_than_one_without_us(
     driver: str, postgres: PostgresCluster
 ) -> None:
@@ -173,12 +199,16 @@ def test_an_enlisted_request_waits_once_more_than_one_without_us(
     async def measure(counter: Counter, address: str) -> tuple[Counts, Counts]:
         engine = create_async_engine(address.replace("postgresql:", "postgresql+asyncpg:"))
         raw = await asyncpg.connect(address)
+        other = await psycopg.AsyncConnection.connect(address)
         async with CoordinationService({"data": PostgresStore(url)}, journal="memory:") as service:
 
             async def alone(number: int) -> None:
                 if driver == "asyncpg":
                     async with raw.transaction():
                         await raw.execute("INSERT INTO account VALUES ($1, 1)", number)
+                elif driver == "psycopg":
+                    await other.execute("INSERT INTO account VALUES (%s, 1)", [number])
+                    await other.commit()
                 else:
                     async with AsyncSession(engine) as session:
                         await session.execute(insert, {"number": number})
@@ -189,6 +219,10 @@ def test_an_enlisted_request_waits_once_more_than_one_without_us(
                     async with service.transaction() as tx:
                         await tx.enlist(raw)
                         await raw.execute("INSERT INTO account VALUES ($1, 1)", number)
+                elif driver == "psycopg":
+                    async with service.transaction() as tx:
+                        await tx.enlist(other)
+                        await other.execute("INSERT INTO account VALUES (%s, 1)", [number])
                 else:
                     async with AsyncSession(engine) as session, service.transaction() as tx:
                         await tx.enlist(session)
@@ -200,6 +234,7 @@ def test_an_enlisted_request_waits_once_more_than_one_without_us(
                 await least(counter, enlisted, range(10, 20)),
             )
         await raw.close()
+        await other.close()
         await engine.dispose()
         return found
 

@@ -175,4 +175,6 @@ def _copy(source: socket.socket, target: socket.socket, note: Callable[[bytes], 
                 target.shutdown(socket.SHUT_WR)
             return
         note(data)
-        target.sendall(data)
+        # The last message of a client may come when the counting has ended.
+        with suppress(OSError):
+            target.sendall(data)

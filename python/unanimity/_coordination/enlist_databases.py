@@ -73,7 +73,10 @@ _TRANSACTION_KEY = (
     "CAST(pg_backend_pid() AS text) || '/' || "
     "CAST(CAST(extract(epoch FROM now()) * 1000000 AS bigint) AS text)"
 )
-_BEGUN = f"SELECT {_TRANSACTION_KEY}, txid_current_if_assigned() IS NOT NULL, {_TABLE_LOCATION}"
+_TRANSACTION = f"{_TRANSACTION_KEY}, txid_current_if_assigned() IS NOT NULL"
+_BEGUN = f"SELECT {_TRANSACTION}, {_TABLE_LOCATION}"
+# The database and the server of a connection stay the same.
+_BEGUN_AGAIN = f"SELECT {_TRANSACTION}, {_TABLE}"
 # Nothing is written if the transaction or the table is another one.
 _ROW = (
     "WITH durable AS (SELECT CASE WHEN current_setting('synchronous_commit') = 'off' "
@@ -115,13 +118,16 @@ class _Postgres:
         await connection.begin()
         transaction = connection.transaction()
         is_clean = not (connection.was_open and may_repeat)
-        if transaction and is_clean and self._seen.get(_lasting(connection)) == location:
+        is_known = self._seen.get(_lasting(connection)) == location
+        if transaction and is_clean and is_known:
             # Nothing is unknown that the server would have to be asked for.
             return transaction, False
-        found = await connection.row(_BEGUN)
+        found = await connection.opening_row(_BEGUN_AGAIN if is_known else _BEGUN)
         assert found is not None
         check_not_in_autocommit(connection)
         transaction_key, had_written, *connected = found
+        if is_known:
+            connected += location[1:]
         if connected != location:
             location = await self._location_of(store, refresh=True)
         if location[0] is None:

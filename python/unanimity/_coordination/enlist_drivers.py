@@ -7,6 +7,7 @@ user; a call that has begun is awaited to its end, and only `disconnect` ends it
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import os
 import socket
@@ -102,6 +103,10 @@ class OpenConnection:
     async def row(self, text: str, *parameters: object) -> Sequence[Any] | None:
         """Run a statement with `?` for its parameters, and return its first row."""
         raise NotImplementedError
+
+    async def opening_row(self, query: str) -> Sequence[Any] | None:
+        """As `row`, for a query without parameters that may share the round trip of BEGIN."""
+        return await self.row(query)
 
     async def check_in_transaction(self) -> None:
         """Raise if no transaction is open and the first statement begins none."""
@@ -245,6 +250,23 @@ class _Psycopg(OpenConnection):
             found = await cursor.fetchone()
         else:
             found = await self._do(_first_row, cursor, text, parameters or None)
+        return None if found is None else tuple(found)
+
+    async def opening_row(self, query: str) -> Sequence[Any] | None:
+        # psycopg has no public way to send BEGIN with a query, and psycopg2 none at all.
+        begin = getattr(self._connection, "_get_tx_start_command", None)
+        if begin is None or self.was_open or self._connection.pgconn.pipeline_status:
+            return await self.row(query)
+        cursor = self._cursor()
+        # Otherwise the driver sends a BEGIN of its own, and waits for the answer.
+        self._connection._autocommit = True
+        try:
+            text = f"{begin().decode()}; {query}"
+            await self._do(functools.partial(cursor.execute, text, prepare=False))
+        finally:
+            self._connection._autocommit = False
+        cursor.nextset()
+        found = await cursor.fetchone() if self.is_async else cursor.fetchone()
         return None if found is None else tuple(found)
 
 
