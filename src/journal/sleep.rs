@@ -10,9 +10,6 @@ use super::StoredCoordination;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
-/// How many runs one adoption wakes because their time has come.
-pub(super) const WOKEN_MAX: usize = 1_000;
-
 impl StoredCoordination {
     /// Whether it is a run that sleeps, without a process.
     pub fn is_asleep(&self) -> bool {

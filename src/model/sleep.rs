@@ -6,6 +6,9 @@
 use super::ids::{InstanceId, StoreName};
 use super::time::Timestamp;
 
+/// How many runs one adoption wakes because their time has come.
+pub const WOKEN_MAX: usize = 1_000;
+
 const PREFIX: &str = "asleep, ";
 const UNTIL: &str = " until ";
 const MESSAGE: &str = "a message";

@@ -14,12 +14,12 @@ class ClusterService(CoordinationService):
     The node makes a snapshot every few entries, so that most of what has ended is in its archive.
     """
 
-    def __init__(self, stores: dict[str, Any], folder: Path, port: int) -> None:
+    def __init__(self, stores: dict[str, Any], folder: Path, port: int, **more: Any) -> None:
         nodes, place = [f"a=127.0.0.1:{port}"], folder / "node"
         self._node = RaftConsensusService(
             "a", nodes, 300, 60, data_dir=place, log_compaction_threshold=7
         )
-        super().__init__(stores, self._node)
+        super().__init__(stores, self._node, **more)
 
     async def close(self, timeout: float | None = None) -> None:
         """Close the service, then its node."""

@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cluster_service import ClusterService
 from postgres_cluster import PostgresCluster
+from server_places import free_ports
 from test_workflows_processes import journal_of
 from unanimity import CoordinationService, durable
 from unanimity._workflows import driver, runtime
+
+NewService = Callable[[], CoordinationService]
 
 done: list[str] = []
 
@@ -38,18 +43,18 @@ async def order(item: str, days: float) -> str:
     return f"{taken} for {paid}"
 
 
-@pytest.fixture(params=["file", "postgres"])
-def journal(
+@pytest.fixture(params=["file", "postgres", "cluster"])
+def new_service(
     request: Any, tmp_path: Path, postgres: PostgresCluster, monkeypatch: pytest.MonkeyPatch
-) -> str:
+) -> NewService:
+    """Makes services with one journal."""
     done.clear()
     monkeypatch.setattr(driver, "_REST_SECONDS", 0.01)
     monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
-    return journal_of(request.param, tmp_path, postgres)
-
-
-def service_on(journal: str) -> CoordinationService:
-    return CoordinationService({}, journal=journal, workflows=[order])
+    if request.param == "cluster":
+        return partial(ClusterService, {}, tmp_path, free_ports(1)[0], workflows=[order])
+    journal = journal_of(request.param, tmp_path, postgres)
+    return partial(CoordinationService, {}, journal=journal, workflows=[order])
 
 
 async def owner_of(service: CoordinationService, run_id: str) -> str:
@@ -80,9 +85,9 @@ async def sleeps(service: CoordinationService, *runs: str) -> None:
         await until(is_asleep)
 
 
-def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(journal: str) -> None:
+def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(new_service: NewService) -> None:
     async def main() -> None:
-        async with service_on(journal) as service:
+        async with new_service() as service:
             runs = [await service.start_workflow(order, f"{n}", 3, id=f"order-{n}") for n in "abc"]
             await sleeps(service, *(run.id for run in runs))
             assert (await runs[0].status()).outcome.value == "unknown"
@@ -95,7 +100,7 @@ def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(journal
             with pytest.raises(durable.WorkflowCancelled, match="no more"):
                 await runs[1].result()
         # It sleeps on while no process is there, and another one continues it.
-        async with service_on(journal) as service:
+        async with new_service() as service:
             assert (await owner_of(service, "order-c")).startswith("asleep")
             await service.send("order-c", "payment", 80)
             assert await service.get_workflow("order-c").result() == "C for 80"
@@ -105,12 +110,12 @@ def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(journal
 
 
 def test_a_run_is_woken_for_its_timer_and_an_operator_can_end_it(
-    journal: str, monkeypatch: pytest.MonkeyPatch
+    new_service: NewService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime, "_REST_MIN", 0.0)
 
     async def main() -> None:
-        async with service_on(journal) as service:
+        async with new_service() as service:
             # The engine keeps those that go on within some seconds.
             seconds = 20.0
             began = time.monotonic()

@@ -102,19 +102,22 @@ impl ClusterBackup {
 
     /// What it contains.
     pub fn facts(&self) -> BackupFacts {
-        let (mut coordinations, mut latest) = (0, None);
+        let (mut coordinations, mut latest, mut open) = (0, None, Vec::new());
         self.replica.visit_latest(None, &mut |it| {
             coordinations += 1;
             latest = latest.max(it.records.last().map(|(at, _)| *at));
+            if it.ended_at().is_none() {
+                open.push((it.order, it.request.id.to_string()));
+            }
             true
         });
-        let open = self.replica.open_coordinations();
+        open.sort_unstable();
         BackupFacts {
             cluster: self.cluster.clone(),
             members: self.members(),
             last_applied: self.metadata.last.map_or(0, |id| id.index),
             coordinations,
-            open: open.map(|it| it.request.id.to_string()).collect(),
+            open: open.into_iter().map(|(_, id)| id).collect(),
             latest,
         }
     }

@@ -19,11 +19,11 @@ use super::values::Timestamptz;
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::journal::OpenCoordination;
-use crate::journal::sleep::{WOKEN_MAX, since_sleep};
+use crate::journal::sleep::since_sleep;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
-use crate::model::sleep::{ASLEEP, due_owners};
+use crate::model::sleep::{ASLEEP, WOKEN_MAX, due_owners};
 use crate::model::time::Timestamp;
 
 /// The owners of what is open and awake. There may be a million that stand for runs that sleep.

@@ -23,6 +23,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use self::queue::Inner;
+use super::sleep::since_sleep;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, Meter,
@@ -35,7 +36,7 @@ use crate::cluster::{ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Answer, Command, Coordination, Replica};
+use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
 
 /// The version of this journal's state.
 const SCHEMA: u32 = 1;
@@ -142,7 +143,7 @@ fn history(replica: &Replica, filter: &HistoryFilter) -> Vec<StoredCoordination>
         found.extend(stored.map(|it| filter.listed(it)));
         true
     };
-    if filter.open {
+    if filter.is_awake_only() {
         // They are all in memory.
         let mut open: Vec<_> = replica.open_coordinations().collect();
         open.sort_by_key(|it| std::cmp::Reverse((began(it), it.order)));
@@ -169,12 +170,14 @@ fn adopted(
             continue;
         }
         let key = (it.request.id.clone(), it.epoch);
-        if !returned.contains(&key) {
+        if !returned.contains(&key)
+            && let Some(stored) = folded(it)
+        {
             found.push(OpenCoordination {
                 id: it.request.id.clone(),
                 owner: it.owner.clone(),
                 epoch: it.epoch,
-                records: it.records.clone(),
+                records: since_sleep(&stored, it.records.clone()),
             });
         }
         still_open.insert(key);
@@ -215,19 +218,30 @@ impl Journal for ReplicatedJournal {
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
         let (inner, returned) = (Arc::clone(&self.inner), Arc::clone(&self.returned));
         // Without a session another process could adopt the same coordinations at once.
-        let commands = vec![Command::KeepAlive { lease: SESSION }, Command::Adopt { stores }];
-        let answered = move |answers: Result<Vec<Answer>, ClusterError>| match answers {
-            Err(error) => reply.send(Err(inner.journal_error(error))),
-            Ok(_) => {
-                let mut found = Vec::new();
-                inner.log.read_local(&mut |replica| {
-                    let mut returned = lock(&returned);
-                    found = adopted(replica, inner.log.instance(), &mut returned);
-                });
-                reply.send(Ok(found));
+        let adopt = Command::Adopt { stores, at: self.keeps_sleepers().then(now) };
+        let commands = vec![Command::KeepAlive { lease: SESSION }, adopt];
+        // Whoever wakes a run appends its change of the owner first.
+        self.inner.after_appends(Box::new(move |ready| {
+            if let Err(error) = ready {
+                return reply.send(Err(error));
             }
-        };
-        self.inner.log.propose(commands, Reply::new(answered));
+            let log = Arc::clone(&inner.log);
+            let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
+                let found = answers.map(|_| {
+                    let mut found = Vec::new();
+                    inner.log.read_local(&mut |replica| {
+                        found = adopted(replica, inner.log.instance(), &mut lock(&returned));
+                    });
+                    found
+                });
+                reply.send(found.map_err(|error| inner.journal_error(error)));
+            };
+            log.propose(commands, Reply::new(answered));
+        }));
+    }
+
+    fn keeps_sleepers(&self) -> bool {
+        self.inner.follows(Rules::SLEEP)
     }
 
     fn begin_read(&self, reply: JournalReply<Box<dyn WatchedRead>>) {
@@ -245,7 +259,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn lacks_streams(&self) -> Option<&'static str> {
-        (!streams::has_events(&self.inner)).then_some(
+        (!self.inner.follows(Rules::EVENTS)).then_some(
             "the cluster keeps events when all of its nodes are upgraded and have started once",
         )
     }

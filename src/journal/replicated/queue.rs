@@ -15,7 +15,7 @@ use crate::cluster::{ClusterError, QuorumLost, ReplicaListener, ReplicatedLog};
 use crate::journal::queue::Listener;
 use crate::journal::{Answer, Append, Durability, JournalError, Meter, count_within};
 use crate::model::record::Record;
-use crate::protocol::replica::{Answer as ReplicaAnswer, Command, Effect, Replica};
+use crate::protocol::replica::{Answer as ReplicaAnswer, Command, Effect, Replica, Rules};
 
 /// How many records one proposal carries at most.
 const BATCH_MAX: usize = 1_000;
@@ -74,6 +74,13 @@ impl Inner {
     fn lock(&self) -> MutexGuard<'_, State> {
         // Nothing that can panic runs under it, and its contents are whole at every step.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the cluster follows these rules, as far as this node knows.
+    pub(super) fn follows(&self, rules: Rules) -> bool {
+        let mut known = Rules::default();
+        self.log.read_local(&mut |replica| known = replica.rules());
+        known >= rules
     }
 
     /// Converts an error of the cluster.

@@ -17,13 +17,6 @@ use crate::model::ids::{InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::protocol::replica::{Answer, Command, EventsChange, Replica, Rules};
 
-/// Whether the cluster keeps events, as far as this node knows.
-pub(super) fn has_events(inner: &Inner) -> bool {
-    let mut rules = Rules::default();
-    inner.log.read_local(&mut |replica| rules = replica.rules());
-    rules >= Rules::EVENTS
-}
-
 /// Empties the data of events.
 pub(super) fn remove_data(inner: &Arc<Inner>, positions: Vec<u64>, reply: JournalReply<u64>) {
     change(inner, EventsChange::RemoveData { positions }, reply, |answer| match answer {
@@ -44,7 +37,7 @@ fn change<T: Send + 'static>(
         if let Err(error) = ready {
             return reply.send(Err(error));
         }
-        if !has_events(&inner) {
+        if !inner.follows(Rules::EVENTS) {
             let reason = "no events can be kept before all of its nodes are upgraded".to_owned();
             let path = inner.log.location();
             return reply.send(Err(JournalError::Unavailable { path, reason }));

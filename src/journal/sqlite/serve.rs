@@ -21,7 +21,8 @@ use crate::base::failpoint;
 use crate::db::instance::Liveness;
 use crate::db::segments::{Batch, LogError};
 use crate::journal::queue::Request as _;
-use crate::journal::sleep::{WOKEN_MAX, since_sleep};
+use crate::journal::sleep::since_sleep;
+use crate::model::sleep::WOKEN_MAX;
 use crate::journal::{
     Append, Durability, JournalError, JournalReply, OpenCoordination, Removable,
     StoredCoordination, WatchedRead,

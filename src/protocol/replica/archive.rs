@@ -1,10 +1,10 @@
 //! The port of the archive: what a replica does not keep in memory.
 //!
 //! A replica keeps in memory what is open, and what has changed since the last checkpoint. The rest
-//! is in its archive: finished coordinations, decisions, events and their snapshots. A checkpoint
-//! writes [`Changes`] and the state without them ([`super::Replica::open_state`]) together.
-//! [`super::Replica::settle`] then removes them from memory. A replica without an archive keeps
-//! everything in memory.
+//! is in its archive: finished coordinations, runs that sleep, decisions, events and their
+//! snapshots. A checkpoint writes [`Changes`] and the state without them
+//! ([`super::Replica::open_state`]) together. [`super::Replica::settle`] then removes them from
+//! memory. A replica without an archive keeps everything in memory.
 //!
 //! Duties of an adapter:
 //! 1. The archive has exactly the changes up to its last checkpoint, so that the entries behind it
@@ -24,9 +24,16 @@ use crate::model::time::Timestamp;
 /// A finished coordination by the time of its end.
 pub type Ended = (Timestamp, CoordinationId);
 
-/// Finished coordinations, decisions and events, as of the last checkpoint.
+/// A run that sleeps, by its owner.
+pub type Sleeper = (String, CoordinationId);
+
+/// The first and the last of some owners.
+pub type Owners = [String; 2];
+
+/// Coordinations at rest, which have ended or sleep, decisions and events, as of the last
+/// checkpoint.
 pub trait Archive: Debug + Send + Sync {
-    /// A finished coordination.
+    /// A coordination at rest.
     fn coordination(&self, id: &CoordinationId) -> Option<Arc<Coordination>>;
 
     /// A decision.
@@ -35,7 +42,10 @@ pub trait Archive: Debug + Send + Sync {
     /// Coordinations that ended before `before`, in the order of their ends, behind `after`.
     fn ended(&self, after: Option<&Ended>, before: Timestamp, limit: usize) -> Vec<Ended>;
 
-    /// Visits finished coordinations that began until then, the latest first, as long as `visit`
+    /// Runs that sleep with these owners, in their order, behind `after`.
+    fn sleepers(&self, after: Option<&Sleeper>, owners: &Owners, limit: usize) -> Vec<Sleeper>;
+
+    /// Visits coordinations at rest that began until then, the latest first, as long as `visit`
     /// returns true.
     fn visit_latest(
         &self,
@@ -43,10 +53,10 @@ pub trait Archive: Debug + Send + Sync {
         visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
     );
 
-    /// Visits finished coordinations that began after the one with this number.
+    /// Visits coordinations at rest that began after the one with this number.
     fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>));
 
-    /// How many finished coordinations are in each state.
+    /// How many coordinations at rest are in each state.
     fn count_states(&self) -> Vec<(TransactionState, u64)>;
 
     /// Visits all decisions.
@@ -79,8 +89,10 @@ pub trait Archive: Debug + Send + Sync {
 pub struct Changes {
     /// Coordinations that were removed with their decisions.
     pub removed: Vec<CoordinationId>,
-    /// Coordinations that have ended.
-    pub ended: Vec<(Ended, Arc<Coordination>)>,
+    /// Coordinations that have ended, or fallen asleep.
+    pub at_rest: Vec<Arc<Coordination>>,
+    /// All open coordinations that do not sleep. The archive may have some of them as sleepers.
+    pub awake: Vec<CoordinationId>,
     /// Decisions.
     pub decisions: Vec<(CoordinationId, Arc<StandingDecision>)>,
     /// Events.

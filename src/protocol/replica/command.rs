@@ -86,6 +86,10 @@ pub enum Command {
     Adopt {
         /// The stores that the process has.
         stores: Vec<StoreName>,
+        /// The process's wall clock. Runs that sleep until then are taken over too: the cluster's
+        /// time stands still while no leader writes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        at: Option<Timestamp>,
     },
     /// Deletes coordinations that ended before `before`, the oldest first, with their decisions.
     /// Answered with [`Answer::Count`].
@@ -303,12 +307,19 @@ pub struct Coordination {
 }
 
 impl Coordination {
-    /// Its state, once it has ended.
-    pub fn final_state(&self) -> Option<TransactionState> {
-        self.records.iter().rev().find_map(|(_, record)| match record {
+    /// Its state, if it has ended or sleeps. Only a run without a decision falls asleep.
+    pub fn state_at_rest(&self) -> Option<TransactionState> {
+        let last = self.records.iter().rev().find_map(|(_, record)| match record {
             Record::End { outcome, .. } => Some(outcome.state),
             _ => None,
-        })
+        });
+        last.or(self.owner.is_asleep().then_some(TransactionState::Preparing))
+    }
+
+    /// The time of its first end record.
+    pub fn ended_at(&self) -> Option<Timestamp> {
+        let is_end = |(_, record): &&(Timestamp, Record)| matches!(record, Record::End { .. });
+        self.records.iter().find(is_end).map(|(at, _)| *at)
     }
 }
 

@@ -11,6 +11,8 @@
 //!   [`FINISHED_MAX`] finished ones are kept.
 //! - What is in memory, or was removed since the last checkpoint, counts more than the archive.
 
+mod sleepers;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,13 +48,15 @@ pub(super) struct LogPoint {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     decisions: BTreeMap<CoordinationId, Arc<StandingDecision>>,
-    /// The open ones, and those that have ended since the last checkpoint.
+    /// Those that `open`, `ended` and `asleep` list. Each is in one of them.
     coordinations: BTreeMap<CoordinationId, Arc<Coordination>>,
-    /// In the order in which they began.
+    /// The open ones that do not sleep, in the order in which they began.
     open: BTreeSet<(u64, CoordinationId)>,
-    /// Those of `coordinations` that have ended, by that time, with the entry that changed them
-    /// last.
+    /// Those that have ended since the last checkpoint, by that time, with the entry that changed
+    /// them last.
     ended: BTreeMap<Ended, u64>,
+    /// Runs that have fallen asleep since the last checkpoint, by their owners, with the same.
+    asleep: BTreeMap<String, BTreeMap<CoordinationId, u64>>,
     /// Those that were removed since the last checkpoint, each with the entry that did it.
     removed: BTreeMap<CoordinationId, u64>,
     /// Up to here everything in the archive was removed since the last checkpoint, or is newer in
@@ -103,7 +107,7 @@ impl Ledger {
         let mut counts = archive.count_states();
         let removed = self.removed.keys().filter(|id| !self.coordinations.contains_key(*id));
         for id in self.coordinations.keys().chain(removed) {
-            let state = archive.coordination(id).and_then(|old| old.final_state());
+            let state = archive.coordination(id).and_then(|old| old.state_at_rest());
             if let Some((_, count)) = counts.iter_mut().find(|(known, _)| Some(*known) == state) {
                 *count = count.saturating_sub(1);
             }
@@ -219,11 +223,13 @@ impl Ledger {
             Record::Adopted { epoch, .. } => *epoch <= standing.epoch,
             _ => epoch < standing.epoch,
         };
+        // A change of the owner that is repeated has deposed its own writer.
+        let may_be_repeated = !is_deposed || matches!(record, Record::Adopted { .. });
+        if may_be_repeated && has_record(&standing, at, record) {
+            return Answer::Recorded;
+        }
         if is_deposed {
             return Answer::Deposed;
-        }
-        if has_record(&standing, at, record) {
-            return Answer::Recorded;
         }
         if let Record::Decision { decision, .. } = record {
             // A begin that appends events is a decision too.
@@ -234,9 +240,7 @@ impl Ledger {
                 return Answer::Decided(made.decision);
             }
         }
-        // A later record of a coordination that has ended.
-        self.coordinations.entry(id.clone()).or_insert(standing);
-        self.add(point, id, at, record);
+        self.add(point, standing, at, record);
         Answer::Recorded
     }
 
@@ -272,24 +276,58 @@ impl Ledger {
             events_through,
         };
         let answer = begun(&coordination);
-        self.open.insert((self.last_order, request.id.clone()));
-        self.coordinations.insert(request.id.clone(), Arc::new(coordination));
+        self.keep(point.position.index, Arc::new(coordination));
         answer
     }
 
-    fn add(&mut self, point: LogPoint, id: &CoordinationId, at: Timestamp, record: &Record) {
-        let Some(standing) = self.coordinations.get_mut(id) else { return };
-        let coordination = Arc::make_mut(standing);
+    /// Adds a record to a coordination, which may come from the archive.
+    fn add(
+        &mut self,
+        point: LogPoint,
+        mut standing: Arc<Coordination>,
+        at: Timestamp,
+        record: &Record,
+    ) {
+        self.let_go(&standing.request.id);
+        let coordination = Arc::make_mut(&mut standing);
         if let Record::Adopted { owner, epoch } = record {
             coordination.owner = owner.clone();
             coordination.epoch = *epoch;
+            if owner.is_asleep() {
+                sleepers::drop_history(coordination);
+            }
         }
         coordination.records.push((at, record.clone()));
-        let open = (coordination.order, id.clone());
-        let has_ended = matches!(record, Record::End { .. }) || !self.open.contains(&open);
-        if has_ended && let Some(ended_at) = ended_at(coordination) {
-            self.open.remove(&open);
-            self.ended.insert((ended_at, open.1), point.position.index);
+        self.keep(point.position.index, standing);
+    }
+
+    /// Takes a coordination into memory, as the entry `index` has changed it.
+    fn keep(&mut self, index: u64, coordination: Arc<Coordination>) {
+        let (id, owner) = (&coordination.request.id, &coordination.owner);
+        if let Some(at) = coordination.ended_at() {
+            self.ended.insert((at, id.clone()), index);
+        } else if owner.is_asleep() {
+            self.asleep.entry(owner.to_string()).or_default().insert(id.clone(), index);
+        } else {
+            self.open.insert((coordination.order, id.clone()));
+        }
+        self.coordinations.insert(id.clone(), coordination);
+    }
+
+    /// Takes a coordination out of memory, if it is there.
+    fn let_go(&mut self, id: &CoordinationId) {
+        let Some(coordination) = self.coordinations.remove(id) else { return };
+        if self.open.remove(&(coordination.order, id.clone())) {
+            return;
+        }
+        let owner = coordination.owner.as_str();
+        if let Some(at) = coordination.ended_at() {
+            self.ended.remove(&(at, id.clone()));
+        } else if let Some(runs) = self.asleep.get_mut(owner) {
+            runs.remove(id);
+            if runs.is_empty() {
+                self.asleep.remove(owner);
+            }
         }
     }
 
@@ -302,12 +340,13 @@ impl Ledger {
         }
     }
 
-    /// Gives a process the open coordinations whose owner is dead and whose stores it has.
+    /// Gives a process the open coordinations whose owner is dead and whose stores it has, and the
+    /// runs of these stores that sleep until `at`.
     pub(super) fn adopt(
         &mut self,
         point: LogPoint,
         adopter: &InstanceId,
-        stores: &[StoreName],
+        (stores, at): (&[StoreName], Option<Timestamp>),
         is_alive: impl Fn(&InstanceId) -> bool,
     ) -> Vec<Arc<Coordination>> {
         let is_free = |coordination: &&Arc<Coordination>| {
@@ -317,16 +356,14 @@ impl Ledger {
                 && !is_alive(&coordination.owner)
                 && (has_all || !request.needs_stores_here())
         };
-        let free: Vec<(CoordinationId, u32)> =
-            self.open().filter(is_free).map(|it| (it.request.id.clone(), it.epoch)).collect();
+        let mut free: Vec<CoordinationId> =
+            self.open().filter(is_free).map(|it| it.request.id.clone()).collect();
+        free.extend(at.into_iter().flat_map(|at| self.due(stores, at)));
         let mut adopted = Vec::with_capacity(free.len());
-        for (id, epoch) in free {
-            self.add(
-                point,
-                &id,
-                point.now,
-                &Record::Adopted { owner: adopter.clone(), epoch: epoch + 1 },
-            );
+        for id in free {
+            let Some(standing) = self.coordination(&id) else { continue };
+            let record = Record::Adopted { owner: adopter.clone(), epoch: standing.epoch + 1 };
+            self.add(point, standing, point.now, &record);
             adopted.extend(self.coordinations.get(&id).cloned());
         }
         adopted
@@ -337,24 +374,30 @@ impl Ledger {
         let at_most = usize::try_from(at_most).unwrap_or(usize::MAX);
         let recent = self.ended.keys().take_while(|(ended_at, _)| *ended_at < before);
         let mut oldest: Vec<Ended> = recent.take(at_most).cloned().collect();
-        oldest.extend(self.archived_ended(before, at_most));
+        if let Some(archive) = &self.archive {
+            let page = |after: Option<&Ended>| archive.ended(after, before, at_most);
+            oldest.extend(self.first_archived(self.forgotten.clone(), at_most, page));
+        }
         oldest.sort_unstable();
         oldest.truncate(at_most);
         for ended in &oldest {
-            self.ended.remove(ended);
             self.remove(point, &ended.1);
         }
         self.forgotten = oldest.last().cloned().max(self.forgotten.take());
         oldest.len() as u64
     }
 
-    /// The first in the archive that ended before then, and are not newer in memory.
-    fn archived_ended(&self, before: Timestamp, at_most: usize) -> Vec<Ended> {
-        let Some(archive) = &self.archive else { return Vec::new() };
-        let mut found: Vec<Ended> = Vec::new();
-        let mut last = self.forgotten.clone();
+    /// The first of a list in the archive behind `last` that are not newer in memory. `page` reads
+    /// the next `at_most` of that list.
+    fn first_archived<Key: Clone>(
+        &self,
+        mut last: Option<(Key, CoordinationId)>,
+        at_most: usize,
+        page: impl Fn(Option<&(Key, CoordinationId)>) -> Vec<(Key, CoordinationId)>,
+    ) -> Vec<(Key, CoordinationId)> {
+        let mut found = Vec::new();
         while found.len() < at_most {
-            let page = archive.ended(last.as_ref(), before, at_most);
+            let page = page(last.as_ref());
             let is_last = page.len() < at_most;
             last = page.last().cloned();
             found.extend(page.into_iter().filter(|(_, id)| !self.is_newer(id)));
@@ -375,9 +418,8 @@ impl Ledger {
     ) -> u64 {
         let mut count = 0;
         for id in ids {
-            let ended_at = self.coordination(id).and_then(|it| ended_at(&it));
-            if let Some(ended_at) = ended_at.filter(|ended_at| *ended_at < before) {
-                self.ended.remove(&(ended_at, id.clone()));
+            let ended_at = self.coordination(id).and_then(|it| it.ended_at());
+            if ended_at.is_some_and(|ended_at| ended_at < before) {
                 self.remove(point, id);
                 count += 1;
             }
@@ -386,33 +428,35 @@ impl Ledger {
     }
 
     fn remove(&mut self, point: LogPoint, id: &CoordinationId) {
-        self.coordinations.remove(id);
+        self.let_go(id);
         self.decisions.remove(id);
         if self.archive.is_some() {
             self.removed.insert(id.clone(), point.position.index);
         }
     }
 
+    /// Those in memory that have ended or sleep, each with the entry that changed it last.
+    fn at_rest(&self) -> impl Iterator<Item = (&CoordinationId, &u64)> {
+        let ended = self.ended.iter().map(|((_, id), changed)| (id, changed));
+        ended.chain(self.asleep.values().flatten())
+    }
+
     /// Adds what has changed since the last checkpoint.
     pub(super) fn changes(&self, changes: &mut Changes) {
         changes.removed = self.removed.keys().cloned().collect();
-        let found = |ended: &Ended| self.coordinations.get(&ended.1).map(Arc::clone);
-        let ended = self.ended.keys();
-        changes.ended = ended.filter_map(|ended| Some((ended.clone(), found(ended)?))).collect();
+        let found = |(id, _)| self.coordinations.get(id).map(Arc::clone);
+        changes.at_rest = self.at_rest().filter_map(found).collect();
+        changes.awake = self.open.iter().map(|(_, id)| id.clone()).collect();
         changes.decisions =
             self.decisions.iter().map(|(id, made)| (id.clone(), Arc::clone(made))).collect();
     }
 
     /// Removes from memory what a checkpoint has written, which covers the entries up to `index`.
     pub(super) fn settle(&mut self, index: u64) {
-        let coordinations = &mut self.coordinations;
-        self.ended.retain(|(_, id), changed| {
-            let is_written = *changed <= index;
-            if is_written {
-                coordinations.remove(id);
-            }
-            !is_written
-        });
+        let written = self.at_rest().filter(|(_, changed)| **changed <= index);
+        for id in written.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.let_go(&id);
+        }
         self.decisions.retain(|_, made| made.index > index);
         self.removed.retain(|_, removed| *removed > index);
         self.forgotten = None;
@@ -438,7 +482,7 @@ impl Ledger {
         StoredLedger { decisions, coordinations, last_order: self.last_order }
     }
 
-    /// What is open.
+    /// What is open, and does not sleep.
     pub(super) fn to_stored_open(&self) -> StoredLedger {
         let open = self.open().map(|it| (it.request.id.clone(), Arc::clone(it)));
         let (decisions, coordinations) = (BTreeMap::new(), open.collect());
@@ -448,14 +492,11 @@ impl Ledger {
     /// The ledger of a state that has the entries up to `index`.
     pub(super) fn from_stored(stored: StoredLedger, index: u64) -> Self {
         let StoredLedger { decisions, coordinations, last_order } = stored;
-        let (mut open, mut ended) = (BTreeSet::new(), BTreeMap::new());
-        for (id, coordination) in &coordinations {
-            match ended_at(coordination) {
-                Some(at) => drop(ended.insert((at, id.clone()), index)),
-                None => drop(open.insert((coordination.order, id.clone()))),
-            }
+        let mut ledger = Self { decisions, last_order, ..Self::default() };
+        for coordination in coordinations.into_values() {
+            ledger.keep(index, coordination);
         }
-        Self { decisions, coordinations, open, ended, last_order, ..Self::default() }
+        ledger
     }
 }
 
@@ -471,12 +512,6 @@ pub(super) struct StoredLedger {
 fn begun(coordination: &Coordination) -> Answer {
     let appended = |through| Answer::Appended { through };
     coordination.events_through.map_or(Answer::Recorded, appended)
-}
-
-/// The time of the first end record.
-fn ended_at(coordination: &Coordination) -> Option<Timestamp> {
-    let is_end = |(_, record): &&(Timestamp, Record)| matches!(record, Record::End { .. });
-    coordination.records.iter().find(is_end).map(|(at, _)| *at)
 }
 
 fn is_decision(record: &Record) -> bool {

@@ -29,7 +29,7 @@ mod sessions;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use archive::{Archive, Changes, Ended};
+pub use archive::{Archive, Changes, Ended, Owners, Sleeper};
 pub use command::{
     Answer, Command, Coordination, Effect, Entry, EventsChange, Proposal, StandingDecision,
 };
@@ -163,10 +163,10 @@ impl Replica {
             Command::Adopt { .. } | Command::Acquire { .. } if !self.sessions.has(instance) => {
                 Answer::NoSession
             }
-            Command::Adopt { stores } => {
+            Command::Adopt { stores, at } => {
                 let Self { ledger, sessions, .. } = self;
                 let is_alive = |owner: &InstanceId| sessions.has(owner);
-                Answer::Adopted(ledger.adopt(point, instance, stores, is_alive))
+                Answer::Adopted(ledger.adopt(point, instance, (stores, *at), is_alive))
             }
             Command::Forget { before, at_most } => {
                 Answer::Count(self.ledger.forget(point, *before, *at_most))
@@ -286,7 +286,7 @@ impl Replica {
         self.ledger.visit_since(order, visit);
     }
 
-    /// The coordinations in memory: all open ones, and some of the others.
+    /// The coordinations in memory: all open ones that do not sleep, and some of the others.
     pub fn recent_coordinations(&self) -> impl Iterator<Item = &Arc<Coordination>> {
         self.ledger.recent()
     }
@@ -303,7 +303,7 @@ impl Replica {
         self.ledger.lift_timeouts();
     }
 
-    /// The open coordinations, in the order in which they began.
+    /// The open coordinations that do not sleep, in the order in which they began.
     pub fn open_coordinations(&self) -> impl Iterator<Item = &Arc<Coordination>> {
         self.ledger.open()
     }

@@ -18,8 +18,10 @@ impl Rules {
     pub const LEFT_LOCKS: Self = Self(1);
     /// A begin of event sourcing appends its events.
     pub const EVENTS: Self = Self(2);
+    /// Runs of workflows sleep without a process.
+    pub const SLEEP: Self = Self(3);
     /// The latest version that this release knows.
-    pub const LATEST: Self = Self::EVENTS;
+    pub const LATEST: Self = Self::SLEEP;
 
     /// The rules that both a member and this release know, if the member knows them up to `number`.
     pub fn of_member(number: u32) -> Self {

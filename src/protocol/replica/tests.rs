@@ -83,6 +83,12 @@ fn end() -> Record {
     Record::End { outcome, stores: Vec::new(), steps: Vec::new() }
 }
 
+/// A run of the store `left` falls asleep.
+fn asleep(until: Option<i64>, epoch: u32) -> Record {
+    let owner = InstanceId::asleep(&stores()[0], until.map(Timestamp)).unwrap();
+    Record::Adopted { owner, epoch }
+}
+
 fn append(text: &str, epoch: u32, at: i64, record: Record) -> Command {
     Command::Append { id: id(text), epoch, at: Timestamp(at), record }
 }
@@ -194,14 +200,14 @@ fn coordinations_of_a_dead_owner_are_adopted_in_order_and_the_old_owner_cannot_w
         feed.put("a", append(text, 1, 1, begin("a", text)));
     }
     feed.put("a", append("done", 1, 2, end()));
-    let adopt = || Command::Adopt { stores: stores() };
+    let adopt = || Command::Adopt { stores: stores(), at: None };
     assert_eq!(feed.put("b", adopt()), Answer::Adopted(Vec::new()), "its owner lives");
     assert_eq!(feed.put("c", adopt()), Answer::NoSession);
     for _ in 0..7 {
         feed.pass(STEP_MAX);
         feed.put("b", Command::KeepAlive { lease: LEASE });
     }
-    let few = Command::Adopt { stores: stores()[..1].to_vec() };
+    let few = Command::Adopt { stores: stores()[..1].to_vec(), at: None };
     assert_eq!(feed.put("b", few), Answer::Adopted(Vec::new()), "it lacks a store");
     let Answer::Adopted(adopted) = feed.put("b", adopt()) else { panic!() };
     let names: Vec<&str> = adopted.iter().map(|it| it.request.id.as_str()).collect();
@@ -422,6 +428,29 @@ fn events_of_an_id_that_was_decided_to_abort_are_not_appended() {
     assert_eq!((feed.replica.last_event(), feed.replica.open_coordinations().count()), (0, 0));
 }
 
+#[test]
+fn a_run_that_sleeps_is_adopted_when_its_time_has_come_and_does_not_grow() {
+    let mut feed = Feed::of(&["a", "b"]);
+    let adopt = |feed: &mut Feed, stores: &[StoreName], at| {
+        let adopt = Command::Adopt { stores: stores.to_vec(), at: Some(Timestamp(at)) };
+        let Answer::Adopted(found) = feed.put("b", adopt) else { panic!("it has a session") };
+        found.iter().map(|it| (it.request.id.to_string(), it.records.len())).collect::<Vec<_>>()
+    };
+    feed.put("a", append("waits", 1, 1, begin("a", "waits")));
+    feed.put("a", append("waits", 2, 2, asleep(None, 2)));
+    feed.put("a", append("timer", 1, 1, begin("a", "timer")));
+    for (epoch, until) in [(2, 100), (4, 200), (6, 300)] {
+        let sleep = || append("timer", epoch, until - 50, asleep(Some(until), epoch));
+        assert_eq!(feed.put("a", sleep()), Answer::Recorded);
+        assert_eq!(feed.put("a", sleep()), Answer::Recorded, "its answer was lost");
+        assert_eq!(feed.replica.open_coordinations().count(), 0);
+        assert_eq!(adopt(&mut feed, &stores(), until - 1), []);
+        assert_eq!(adopt(&mut feed, &stores()[1..], until), [], "it lacks the workflow");
+        assert_eq!(adopt(&mut feed, &stores(), until), [("timer".to_owned(), 3)]);
+    }
+    assert_eq!(feed.put("a", Command::Forget { before: Timestamp(999), at_most: 9 }), Answer::Count(0));
+}
+
 /// `SplitMix64`.
 struct Random(u64);
 
@@ -465,13 +494,14 @@ impl Random {
 
     fn command(&mut self, owner: &str, at: i64, replica: &Replica) -> Command {
         let text = format!("c{}", self.below(6));
-        let epoch = 1 + u32::try_from(self.below(3)).unwrap();
+        let current = replica.coordination(&id(&text)).map_or(1, |it| it.epoch);
+        let epoch = current - 1 + u32::try_from(self.below(3)).unwrap();
         let whose = RequesterId::new(&format!("r{}", self.below(5))).unwrap();
         let mode = LockMode::ALL[usize::try_from(self.below(4)).unwrap()];
         let some = if self.below(2) == 0 { Decision::Commit } else { Decision::Abort };
         let held = replica.lock_table().status(None);
         let held = held.into_iter().filter(|it| it.lock_id.is_some()).nth(self.pick(3));
-        match (self.below(16), held) {
+        match (self.below(18), held) {
             (13, _) => {
                 let streams: Vec<String> = (0..=self.below(3)).map(|_| self.stream()).collect();
                 let expected = [None, Some(i64::try_from(self.below(9)).unwrap())][self.pick(2)];
@@ -485,7 +515,12 @@ impl Random {
             (1, _) => append(&text, epoch, at, decision(some)),
             (2, _) => append(&text, epoch, at, end()),
             (3, _) => Command::Decide { id: id(&text), decision: some, evidence: Value::Null },
-            (4, _) => Command::Adopt { stores: stores() },
+            (4, _) => Command::Adopt { stores: stores(), at: Some(Timestamp(at)) },
+            (16 | 17, _) => {
+                let epoch = replica.coordination(&id(&text)).map_or(1, |it| it.epoch + 1);
+                let until = [None, Some(at + 300), Some(at + 2_000)][self.pick(3)];
+                append(&text, epoch, at, asleep(until, epoch))
+            }
             (5, _) => Command::ReleaseAll { requester: whose },
             (6, Some(held)) => {
                 Command::Release { lock_id: held.lock_id.unwrap(), requester: held.requester }

@@ -1,4 +1,4 @@
-//! The archive of a node: a SQLite file with everything that has ended, and the last checkpoint.
+//! The archive of a node: a SQLite file with what has ended or sleeps, and the last checkpoint.
 //!
 //! `rows` reads and writes the tables, and `transfer` sends another node what it lacks. The port is
 //! in `protocol/replica`. Invariants:
@@ -29,7 +29,7 @@ use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::outcome::TransactionState;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Archive, Coordination, Ended, Replica, StandingDecision};
+use crate::protocol::replica::{Archive, Coordination, Ended, Owners, Replica, Sleeper, StandingDecision};
 
 const NAME: &str = "archive.db";
 /// Nobody else writes the file, but a checkpoint of SQLite's log may hold a reader up.
@@ -209,6 +209,10 @@ impl Archive for NodeArchive {
 
     fn ended(&self, after: Option<&Ended>, before: Timestamp, limit: usize) -> Vec<Ended> {
         self.read(&self.rows, |tables| rows::ended(tables, after, before, limit))
+    }
+
+    fn sleepers(&self, after: Option<&Sleeper>, owners: &Owners, limit: usize) -> Vec<Sleeper> {
+        self.read(&self.rows, |tables| rows::sleepers(tables, after, owners, limit))
     }
 
     fn visit_latest(

@@ -17,7 +17,7 @@ use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::protocol::replica::{Changes, Coordination, Ended, StandingDecision};
+use crate::protocol::replica::{Changes, Coordination, Ended, Owners, Sleeper, StandingDecision};
 
 type Result<T> = rusqlite::Result<T>;
 
@@ -145,8 +145,13 @@ pub(super) fn write(tables: &Transaction<'_>, entry: u64, changes: &Changes) -> 
     }
     let first = signed(first_listed(unsigned(entry)));
     tables.execute("DELETE FROM removals WHERE changed < ?1", [first])?;
-    for (ended, coordination) in &changes.ended {
-        put_coordination(tables, entry, ended, coordination)?;
+    for coordination in &changes.at_rest {
+        put_coordination(tables, entry, coordination)?;
+    }
+    // The replica ignores these rows, but would read each of them whenever it looks for due runs.
+    let sql = "UPDATE coordinations SET asleep = '', changed = ?2 WHERE id = ?1 AND asleep != ''";
+    for id in &changes.awake {
+        tables.prepare_cached(sql)?.execute(params![id.as_str(), entry])?;
     }
     let sql = "INSERT OR REPLACE INTO decisions (id, changed, body) VALUES (?1, ?2, ?3)";
     let mut put_decision = tables.prepare_cached(sql)?;
@@ -179,11 +184,10 @@ pub(super) fn write(tables: &Transaction<'_>, entry: u64, changes: &Changes) -> 
 fn put_coordination(
     tables: &Transaction<'_>,
     entry: i64,
-    (ended_at, id): &Ended,
     coordination: &Coordination,
 ) -> Result<()> {
-    let Coordination { owner, epoch, order, records, events_through, .. } = coordination;
-    let state = coordination.final_state();
+    let Coordination { request, owner, epoch, order, records, events_through } = coordination;
+    let (state, ended_at) = (coordination.state_at_rest(), coordination.ended_at());
     let body = Body {
         owner: owner.clone(),
         epoch: *epoch,
@@ -192,14 +196,15 @@ fn put_coordination(
         records: records.clone(),
     };
     let sql = "INSERT OR REPLACE INTO coordinations \
-               (number, id, changed, began, ended, state, body) \
-               VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+               (number, id, changed, began, ended, asleep, state, body) \
+               VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
     tables.prepare_cached(sql)?.execute(params![
         signed(*order),
-        id.as_str(),
+        request.id.as_str(),
         entry,
         records.first().map_or(0, |(at, _)| at.0),
-        ended_at.0,
+        ended_at.map_or(i64::MAX, |at| at.0),
+        if ended_at.is_some() { "" } else { owner.as_str() },
         state.map_or("", TransactionState::as_str),
         json(&body)?,
     ])?;
@@ -253,6 +258,22 @@ pub(super) fn ended(
     let found = statement.query_map(params![at, id_before, before.0, limit_of(limit)], |row| {
         Ok((Timestamp(row.get(0)?), id(row, 1)?))
     })?;
+    found.collect()
+}
+
+pub(super) fn sleepers(
+    tables: &Connection,
+    after: Option<&Sleeper>,
+    [first, last]: &Owners,
+    limit: usize,
+) -> Result<Vec<Sleeper>> {
+    let sql = "SELECT asleep, id FROM coordinations INDEXED BY coordinations_asleep \
+               WHERE asleep != '' AND (asleep, id) > (?1, ?2) AND asleep <= ?3 \
+               ORDER BY asleep, id LIMIT ?4";
+    let (owner, id_before) = after.map_or((first, ""), |(owner, id)| (owner, id.as_str()));
+    let mut statement = tables.prepare_cached(sql)?;
+    let range = params![owner, id_before, last, limit_of(limit)];
+    let found = statement.query_map(range, |row| Ok((row.get(0)?, id(row, 1)?)))?;
     found.collect()
 }
 

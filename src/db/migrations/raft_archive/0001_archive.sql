@@ -1,5 +1,5 @@
--- What a node of a cluster does not keep in memory: everything that has ended, as of one entry of
--- the log, and the rest of the state at that entry. `changed` is the entry that wrote a row.
+-- What a node of a cluster does not keep in memory: everything that has ended or sleeps, as of one
+-- entry of the log, and the rest of the state at that entry. `changed` is the entry that wrote a row.
 
 -- Counts the starts of the node. Only the last one may write.
 CREATE TABLE opened (
@@ -19,13 +19,17 @@ CREATE TABLE coordinations (
     id TEXT NOT NULL UNIQUE,
     changed INTEGER NOT NULL,
     began INTEGER NOT NULL,
+    -- The greatest number for a run that sleeps.
     ended INTEGER NOT NULL,
+    -- The owner of a run that sleeps, and empty for all others.
+    asleep TEXT NOT NULL,
     state TEXT NOT NULL,
     body TEXT NOT NULL
 );
 CREATE INDEX coordinations_changed ON coordinations (changed);
 CREATE INDEX coordinations_began ON coordinations (began, number);
 CREATE INDEX coordinations_ended ON coordinations (ended, id);
+CREATE INDEX coordinations_asleep ON coordinations (asleep, id) WHERE asleep != '';
 CREATE INDEX coordinations_state ON coordinations (state);
 
 CREATE TABLE decisions (

@@ -1,0 +1,52 @@
+//! Runs of workflows that sleep: they go to the archive as finished coordinations do, and are found
+//! by their owners, which sort by time (`model::sleep`).
+//!
+//! Invariant: which runs are due does not depend on which of them are in the archive.
+
+use std::ops::Bound;
+
+use super::super::archive::{Owners, Sleeper};
+use super::super::command::Coordination;
+use super::Ledger;
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::record::Record;
+use crate::model::sleep::{WOKEN_MAX, due_owners};
+use crate::model::time::Timestamp;
+
+impl Ledger {
+    /// The runs of these stores that have slept long enough, at most [`WOKEN_MAX`] of each.
+    pub(super) fn due(&self, stores: &[StoreName], at: Timestamp) -> Vec<CoordinationId> {
+        let of_store = |store| self.sleepers(&due_owners(store, at), WOKEN_MAX);
+        stores.iter().flat_map(of_store).map(|(_, id)| id).collect()
+    }
+
+    /// The first runs with these owners.
+    pub(super) fn sleepers(&self, owners: &Owners, limit: usize) -> Vec<Sleeper> {
+        let [first, last] = owners.each_ref().map(String::as_str);
+        let recent = self.asleep.range::<str, _>((Bound::Included(first), Bound::Included(last)));
+        let recent = recent.flat_map(|(owner, runs)| runs.keys().map(move |id| (owner, id)));
+        let recent = recent.take(limit).map(|(owner, id)| (owner.clone(), id.clone()));
+        let mut found: Vec<Sleeper> = recent.collect();
+        if let Some(archive) = &self.archive {
+            let page = |after: Option<&Sleeper>| archive.sleepers(after, owners, limit);
+            found.extend(self.first_archived(None, limit, page));
+        }
+        found.sort_unstable();
+        found.truncate(limit);
+        found
+    }
+}
+
+/// Drops the records of earlier owners and attempts from a run that falls asleep. It is continued
+/// without them, and would grow with every sleep.
+pub(super) fn drop_history(run: &mut Coordination) {
+    let is_start = |(_, record): &(Timestamp, Record)| matches!(record, Record::StepStarted { .. });
+    let (last_start, mut place) = (run.records.iter().rposition(is_start), 0..);
+    run.records.retain(|(_, record)| {
+        let is_over = matches!(
+            record,
+            Record::Adopted { .. } | Record::StepStarted { .. } | Record::StepFailed { .. }
+        );
+        place.next() == last_start || !is_over
+    });
+}
