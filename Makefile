@@ -242,9 +242,9 @@ faults: python
 	UNANIMITY_FAULT_SECONDS=$(or $(SECONDS),60) $(if $(SEED),SEED=$(SEED)) \
 		$(BIN)/pytest -s tests/python/test_raft_faults.py \
 		tests/python/test_raft_journal_faults.py tests/python/test_raft_compaction.py \
-		tests/python/test_crash_postgres_journal.py \
+		tests/python/test_crash_postgres_journal.py tests/python/test_move.py \
 		tests/python/test_workflows_killed.py tests/python/test_workflows_random.py \
-		-k 'every_promise or stores_agree or disk_is_bounded or their_code_says or its_code_says'
+		-k 'every_promise or stores_agree or disk_is_bounded or (a_move and cluster) or code_says'
 
 # make torture SEED=7   a minute of load on real servers that fail in every way; SECONDS=600 for more
 torture: python

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use crate::base::reply::{Lost, Reply};
 use crate::model::ids::{ClusterId, InstanceId};
-use crate::protocol::replica::{Answer, Command, Effect, Replica, Rules};
+use crate::protocol::replica::{Answer, Command, Effect, MoveState, MoveStep, Replica, Rules};
 
 /// Why the cluster gave no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,6 +86,13 @@ pub trait ReplicaListener: Send + Sync {
     /// This node can reach a majority (`None`), or cannot. A new listener is notified if there is
     /// no majority. A state may be reported repeatedly.
     fn quorum_changed(&self, _lost: Option<&QuorumLost>) {}
+}
+
+/// A cluster as a process sees it that moves a journal there, and is none of its nodes.
+pub trait RemoteCluster: Send {
+    /// Has the cluster take a step, and blocks until it is applied. After an error, which says what
+    /// to do, the step may be applied or not.
+    fn take(&mut self, step: &MoveStep) -> Result<MoveState, String>;
 }
 
 /// A replicated log as its users see it.

@@ -9,6 +9,8 @@
 //! opened only when the old one has ended and nobody has it open any more; a move that was
 //! interrupted at any point goes on when it is begun again, and copies nothing twice.
 
+use std::time::Duration;
+
 use super::streams::Projection;
 use super::{JournalError, StoredCoordination};
 use crate::base::failpoint;
@@ -19,12 +21,27 @@ use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 
 pub use super::postgres::PostgresArrival;
+pub use super::replicated::ClusterArrival;
 pub use super::sqlite::Departure;
+pub use crate::protocol::replica::Copied;
 
 /// How many rows one step copies, unless they are large.
 const PORTION: usize = 500;
 /// How many bytes of requests one step copies, unless a single one has more.
 const PORTION_BYTES: usize = 32 << 20;
+
+/// How long a service waits that starts during a move: the end of a move is short.
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+/// How often it looks whether the journal has arrived.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The error for a process that opens a journal which is being moved to this place.
+pub(super) fn is_arriving(label: &str) -> JournalError {
+    let reason = "a journal is being moved here, and services can use it when it has arrived; if \
+                  `unanimity move` does not run any more, run it again with the same arguments"
+        .to_owned();
+    JournalError::Open { path: label.to_owned(), reason }
+}
 
 /// A coordination that is moved.
 #[derive(Clone, Debug)]
@@ -35,20 +52,10 @@ pub struct MovedCoordination {
     pub records: Vec<(u32, Timestamp, Record)>,
 }
 
-/// Up to where the old journal was copied in its own order. What has changed since then is listed
-/// beside it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Copied {
-    /// The number of the last row of a coordination.
-    pub row: i64,
-    /// The position of the last event.
-    pub event: u64,
-}
-
 /// What has changed since it was copied.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// The number of the last change.
+    /// The number of the last change; 0 if there is none.
     pub through: i64,
     /// The coordinations that have changed, or are gone.
     pub coordinations: Vec<CoordinationId>,
@@ -84,7 +91,8 @@ pub enum Stage {
     Arrived,
 }
 
-/// The place where a journal in a file moves to. Each call is carried out whole or not at all.
+/// The place where a journal in a file moves to. A call that was interrupted can be repeated:
+/// it has not changed how far the copy is, and the journal has not begun there.
 pub trait Destination: Send {
     /// Its address, for people, without a password.
     fn label(&self) -> &str;
@@ -125,6 +133,19 @@ pub struct Move {
     from: Departure,
     to: Box<dyn Destination>,
     copied: Copied,
+    /// Where the old journal was at the begin. All later rows are among the changes.
+    goal: Copied,
+    round: Option<Round>,
+}
+
+/// A round of copying changes. Services go on, so there may never be a moment without any.
+struct Round {
+    /// The number of the last change at its begin.
+    last_change: i64,
+    /// How many it has copied.
+    count: usize,
+    /// How many the round before it has copied.
+    count_before: usize,
 }
 
 impl Move {
@@ -138,12 +159,14 @@ impl Move {
             Stage::Arriving(copied) => copied,
             Stage::Arrived => Copied::default(),
         };
-        let mut begun = Self { from, to, copied };
+        let mut begun = Self { from, to, copied, goal: copied, round: None };
         if begun.has_arrived() {
             return Ok(begun);
         }
-        // Whatever was copied before the changes were listed may have changed unseen.
-        if begun.from.list_changes()? && copied != Copied::default() {
+        if copied == Copied::default() {
+            begun.from.list_changes(begun.to.label())?;
+        } else if !begun.from.lists_changes_for(begun.to.label())? {
+            // What was copied may have changed unseen.
             begun.to.discard()?;
             return Err(JournalError::Unavailable {
                 path: begun.to.label().to_owned(),
@@ -152,7 +175,7 @@ impl Move {
                     .to_owned(),
             });
         }
-        begun.copied = copied;
+        begun.goal = begun.from.last_rows()?;
         failpoint::hit("move", "begun");
         Ok(begun)
     }
@@ -168,31 +191,60 @@ impl Move {
     }
 
     /// Copies the next portion. Returns how many coordinations and events it had; 0 when the copy
-    /// has everything that has ended.
+    /// is as close to the old journal as it gets while services use that.
     pub fn copy(&mut self) -> Result<usize, JournalError> {
-        let rows = self.from.finished_after(self.copied.row, PORTION, PORTION_BYTES)?;
-        if let Some((last, _)) = rows.last() {
-            let copied = Copied { row: *last, ..self.copied };
-            let found: Vec<MovedCoordination> = rows.into_iter().map(|(_, found)| found).collect();
-            let ids: Vec<CoordinationId> =
-                found.iter().map(|found| found.stored.request.id.clone()).collect();
-            self.to.replace(&ids, found, copied)?;
-            self.copied = copied;
-            failpoint::hit("move", "copied");
-            return Ok(ids.len());
+        if self.copied.row < self.goal.row {
+            match self.copy_rows()? {
+                0 => self.goal.row = self.copied.row,
+                count => return Ok(count),
+            }
         }
-        let events = self.from.events_after(self.copied.event, PORTION)?;
-        if let Some(last) = events.last() {
-            let copied = Copied { event: last.position, ..self.copied };
-            self.to.put_events(&events, copied)?;
-            self.copied = copied;
-            return Ok(events.len());
+        if self.copied.event < self.goal.event {
+            let events = self.from.events_after(self.copied.event, PORTION)?;
+            if let Some(last) = events.last() {
+                let copied = Copied { event: last.position, ..self.copied };
+                self.to.put_events(&events, copied)?;
+                self.copied = copied;
+                return Ok(events.len());
+            }
         }
-        self.copy_changes()
+        self.copy_round()
     }
 
-    fn copy_changes(&mut self) -> Result<usize, JournalError> {
-        let changes = self.from.changes(PORTION)?;
+    fn copy_rows(&mut self) -> Result<usize, JournalError> {
+        let rows = self.from.finished_after(self.copied.row, PORTION, PORTION_BYTES)?;
+        let Some((last, _)) = rows.last() else { return Ok(0) };
+        let copied = Copied { row: *last, ..self.copied };
+        let found: Vec<MovedCoordination> = rows.into_iter().map(|(_, found)| found).collect();
+        let ids: Vec<CoordinationId> =
+            found.iter().map(|found| found.stored.request.id.clone()).collect();
+        self.to.replace(&ids, found, copied)?;
+        self.copied = copied;
+        failpoint::hit("move", "copied");
+        Ok(ids.len())
+    }
+
+    /// Copies the next changes. Another round follows as long as rounds are long and get shorter.
+    fn copy_round(&mut self) -> Result<usize, JournalError> {
+        let mut round = match self.round.take() {
+            Some(round) => round,
+            None => self.new_round(usize::MAX)?,
+        };
+        let mut changes = self.from.changes(self.to.label(), round.last_change, PORTION)?;
+        if changes.through == 0 && PORTION < round.count && round.count < round.count_before {
+            round = self.new_round(round.count)?;
+            changes = self.from.changes(self.to.label(), round.last_change, PORTION)?;
+        }
+        let count = self.copy_changes(changes)?;
+        self.round = (count > 0).then_some(Round { count: round.count + count, ..round });
+        Ok(count)
+    }
+
+    fn new_round(&self, count_before: usize) -> Result<Round, JournalError> {
+        Ok(Round { last_change: self.from.last_change()?, count: 0, count_before })
+    }
+
+    fn copy_changes(&mut self, changes: Changes) -> Result<usize, JournalError> {
         let count = changes.coordinations.len() + changes.events.len() + changes.streams.len();
         if count > 0 {
             if !changes.coordinations.is_empty() {
@@ -234,6 +286,8 @@ impl Move {
     ) -> Result<Vec<CoordinationId>, JournalError> {
         self.from.complete(self.to.label())?;
         failpoint::hit("move", "completed");
+        // Nothing changes any more, so a new round has everything.
+        self.round = None;
         while self.copy()? > 0 {}
         let rest = self.from.rest(beside)?;
         let open = rest.open.iter().map(|open| open.stored.request.id.clone()).collect();

@@ -9,15 +9,38 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
-from unanimity import CoordinationRequest, CoordinationService, CoordinationType
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    RaftConsensusService,
+)
 from unanimity.stores import FileStore, PostgresStore
 
 CALLERS = 4
 MOVED = 7
 """The exit code of a worker whose journal has moved."""
+
+
+@asynccontextmanager
+async def service_on(
+    journal: str, stores: dict[str, Any], **more: Any
+) -> AsyncIterator[CoordinationService]:
+    """Run a service. `journal` is a path, an address, or the arguments of a node as JSON."""
+    if not journal.startswith("{"):
+        async with CoordinationService(stores, journal=journal, **more) as service:
+            yield service
+        return
+    node = RaftConsensusService(**json.loads(journal))
+    async with node, CoordinationService(stores, node, **more) as service:
+        yield service
 
 
 class Worker:
@@ -32,22 +55,22 @@ class Worker:
         self._new = (f"{name}-{number}" for number in itertools.count(first))
         self._has_moved = False
         stores = {"rows": PostgresStore(rows, "rows"), "files": FileStore(folder / "files")}
-        self._service = CoordinationService(stores, journal=journal)
+        self._service = service_on(journal, stores)
 
     async def run(self) -> int:
         """Work until it is told to stop, or that the journal has moved."""
-        async with self._service:
-            await asyncio.gather(*(self._call() for _ in range(CALLERS)))
+        async with self._service as service:
+            await asyncio.gather(*(self._call(service) for _ in range(CALLERS)))
         return MOVED if self._has_moved else 0
 
-    async def _call(self) -> None:
+    async def _call(self, service: CoordinationService) -> None:
         while not self._has_moved and (self._left or not self._stop.exists()):
             if self._left:
                 id = self._left.pop()
             else:
                 id = next(self._new)
                 note(self._asked, id)
-            result = await self._service.coordinate_transaction(request(id))
+            result = await service.coordinate_transaction(request(id))
             if "has moved to" in (result.error_message or ""):
                 self._has_moved = True
             elif result.outcome.value in ("committed", "aborted"):

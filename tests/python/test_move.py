@@ -1,4 +1,4 @@
-"""A journal moves from a file to PostgreSQL, and everything that is open goes on there."""
+"""A journal moves from a file to PostgreSQL or a cluster, and all that is open goes on there."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cli_journals import run
-from move_worker import MOVED, words_in
+from move_places import InCluster, InPostgres, Place
+from move_worker import MOVED, service_on, words_in
 from postgres_cluster import PostgresCluster
+from test_workflows_asleep import owner_of
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -26,9 +29,9 @@ from unanimity import (
     JournalError,
     JournalEventBus,
     Participant,
-    PostgresEventBus,
     durable,
 )
+from unanimity._workflows import driver
 
 _WORKER = Path(__file__).with_name("move_worker.py")
 PATIENCE = 60.0
@@ -37,12 +40,19 @@ POINTS = (
     *("move:begun", "move:copied", "move:changes_copied", "move:ended", "move:completed"),
     *("move:before_commit", "move:committed"),
 )
+# `make faults` runs what takes long with a cluster, too.
+LONG = ("postgres", "cluster") if os.environ.get("UNANIMITY_FAULT_SECONDS") else ("postgres",)
 
 
-@pytest.fixture
-def address(postgres: PostgresCluster) -> str:
-    """An empty database for the new journal."""
-    return postgres.dsn(postgres.create_database())
+@pytest.fixture(params=["postgres", "cluster"])
+def place(request: Any, tmp_path: Path, postgres: PostgresCluster) -> Iterator[Place]:
+    """An empty place for the new journal."""
+    if request.param == "postgres":
+        yield InPostgres(postgres.dsn(postgres.create_database()))
+        return
+    cluster = InCluster(tmp_path / "cluster")
+    with cluster.nodes:
+        yield cluster
 
 
 class Bank:
@@ -78,9 +88,11 @@ async def order(item: str) -> str:
     return f"{item} for {paid}"
 
 
-def service_on(journal: Path | str, bank: Bank, totals: Totals) -> CoordinationService:
+def shop_on(
+    journal: Path | str, bank: Bank, totals: Totals
+) -> AbstractAsyncContextManager[CoordinationService]:
     stores = {"bank": bank.participant, "totals": totals}
-    return CoordinationService(stores, journal=journal, workflows=[order])
+    return service_on(str(journal), stores, workflows=[order])
 
 
 def charge(id: str) -> CoordinationRequest:
@@ -97,20 +109,22 @@ def append(id: str, version: int | None = None) -> CoordinationRequest:
     return CoordinationRequest(id, kind, ["totals"], [event], 30, "eventual", {})
 
 
-def moved(journal: Path, address: str, *more: str) -> dict[str, Any]:
+def moved(journal: Path, place: Place, *more: str) -> dict[str, Any]:
     """Move the journal, and return what the command says."""
-    done = run("move", str(journal), address, "--json", *more)
+    done = run("move", str(journal), *place.arguments, "--json", *more)
     assert done.returncode == 0, done.stderr
     answer: dict[str, Any] = json.loads(done.stdout)
     return answer
 
 
-def test_everything_that_is_open_goes_on_at_the_new_place(tmp_path: Path, address: str) -> None:
+def test_everything_that_is_open_goes_on_at_the_new_place(
+    tmp_path: Path, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
     journal = tmp_path / "journal.db"
     bank, totals = Bank(), Totals()
 
     async def before() -> None:
-        async with service_on(journal, bank, totals) as service:
+        async with shop_on(journal, bank, totals) as service:
             bank.is_open = True
             assert (await service.coordinate_transaction(charge("done"))).success
             await service.wait_for("done", PATIENCE)
@@ -123,6 +137,11 @@ def test_everything_that_is_open_goes_on_at_the_new_place(tmp_path: Path, addres
                 assert result.success, result
                 await service.wait_for(f"event-{number}", PATIENCE)
             assert await service.save_snapshot("ann", 2, {"total": 2})
+            with monkeypatch.context() as soon:
+                soon.setattr(driver, "_REST_SECONDS", 0.01)
+                await service.start_workflow(order, "desk", id="asleep")
+                while not (await owner_of(service, "asleep")).endswith("until a message"):
+                    await asyncio.sleep(0.01)
             await service.start_workflow(order, "lamp", id="order-1")
             async with JournalEventBus(journal) as bus:
                 heard: list[str] = []
@@ -134,13 +153,13 @@ def test_everything_that_is_open_goes_on_at_the_new_place(tmp_path: Path, addres
                 await bus.publish_event(event_of("two"))
 
     async def after() -> None:
-        assert moved(journal, address) == {
+        assert moved(journal, place) == {
             "from": str(journal),
-            "to": address,
+            "to": place.shown,
             "state": "moved",
             "open": ["parked", "order-1"],
         }
-        async with service_on(address, bank, totals) as service:
+        async with shop_on(place.journal_of("a"), bank, totals) as service:
             # What has ended is known, with its result.
             assert (await service.coordinate_transaction(charge("done"))).success
             assert bank.charged == ["done:0"]
@@ -151,6 +170,9 @@ def test_everything_that_is_open_goes_on_at_the_new_place(tmp_path: Path, addres
             assert (await service.wait_for("parked", PATIENCE)).success
             assert await service.send("order-1", "payment", 90)
             assert await service.get_workflow("order-1").result() == "lamp for 90"
+            assert (await owner_of(service, "asleep")).startswith("asleep")
+            assert await service.send("asleep", "payment", 80)
+            assert await service.get_workflow("asleep").result() == "desk for 80"
             snapshot = await service.load_snapshot("ann")
             assert snapshot is not None and (snapshot.version, snapshot.state) == (2, {"total": 2})
             # The versions go on, and no projection gets an event twice.
@@ -159,7 +181,7 @@ def test_everything_that_is_open_goes_on_at_the_new_place(tmp_path: Path, addres
             assert (await service.coordinate_transaction(append("event-3", 3))).success
             await service.wait_for("event-3", PATIENCE)
             assert totals.seen == [("ann", version) for version in range(1, 5)]
-        async with PostgresEventBus(address) as bus:
+        async with place.bus(journal) as bus:
             heard: list[str] = []
             await bus.subscribe("paid", collect(heard), group="mail")
             await bus.publish_event(event_of("three"))
@@ -170,10 +192,38 @@ def test_everything_that_is_open_goes_on_at_the_new_place(tmp_path: Path, addres
     asyncio.run(before())
     asyncio.run(after())
     # Moving it again changes nothing, and the old file says where the journal is.
-    assert moved(journal, address)["state"] == "moved"
+    assert moved(journal, place)["state"] == "moved"
     with pytest.raises(JournalError, match="has moved to") as raised:
-        asyncio.run(service_on(journal, bank, totals).start())
+        asyncio.run(CoordinationService({}, journal=journal).start())
     assert raised.value.code == "journal.moved"
+
+
+@pytest.mark.parametrize("place", ["cluster"], indirect=True)
+def test_what_cannot_go_to_a_cluster_is_refused_and_the_old_journal_goes_on(
+    tmp_path: Path, place: InCluster
+) -> None:
+    journal = tmp_path / "journal.db"
+
+    async def use(*journals: Path | str) -> None:
+        for each in journals:
+            async with shop_on(each, Bank(), Totals()) as service:
+                assert (await service.coordinate_transaction(append("paid"))).success
+        async with JournalEventBus(journal) as bus:
+            await bus.subscribe("paid", collect([]), group="mail")
+
+    def refusal(*arguments: str) -> str:
+        done = run("move", str(journal), *arguments)
+        assert done.returncode != 0, done.stdout
+        return done.stderr
+
+    asyncio.run(use(journal, place.journal_of("a")))
+    assert "give either NEW" in refusal()
+    assert "or --config FILE" in refusal("127.0.0.1:7800")
+    assert "With --leave-bus it stays in its file" in refusal("--config", str(place.config))
+    assert "a service has used it as its journal" in refusal(*place.arguments)
+    place.nodes.close()
+    assert "start the nodes with `unanimity node`" in refusal(*place.arguments)
+    asyncio.run(use(journal))
 
 
 def collect(heard: list[str]) -> Any:
@@ -193,10 +243,10 @@ def event_of(data: str) -> dict[str, Any]:
 class Load:
     """Two services under load, which are started again where their journal is."""
 
-    def __init__(self, folder: Path, journal: Path, address: str, rows: str) -> None:
+    def __init__(self, folder: Path, journal: Path, place: Place, rows: str) -> None:
         self.folder, self._rows = folder, rows
-        self._journals = [str(journal), address]
-        self._workers = {name: self._start(name, self._journals[0]) for name in ("a", "b")}
+        self._old, self.place = str(journal), place
+        self._workers = {name: self._start(name, self._old) for name in ("a", "b")}
 
     def _start(self, name: str, journal: str) -> subprocess.Popen[bytes]:
         program = [sys.executable, str(_WORKER), journal, self._rows, str(self.folder), name]
@@ -214,15 +264,20 @@ class Load:
 
     def move(self, **environment: str) -> int:
         """Move the journal while the workers go on; the command's exit code."""
-        program = [sys.executable, "-m", "unanimity", "move", *self._journals]
+        program = [sys.executable, "-m", "unanimity", "move", self._old, *self.place.arguments]
         with (self.folder / "move.log").open("ab") as log:
             moving = subprocess.Popen(
                 program, env={**os.environ, **environment}, stdout=log, stderr=log
             )
-        while moving.poll() is None:
-            self.follow()
-            time.sleep(0.02)
-        return moving.returncode
+        until = time.monotonic() + PATIENCE
+        try:
+            while moving.poll() is None:
+                self.follow()
+                assert time.monotonic() < until, self.log()
+                time.sleep(0.02)
+        finally:
+            moving.kill()
+        return moving.wait()
 
     def told(self, name: str) -> list[str]:
         return words_in(self.folder / f"{name}.told")
@@ -232,7 +287,7 @@ class Load:
         for name, worker in self._workers.items():
             if worker.poll() is not None:
                 assert worker.returncode == MOVED, self.log()
-                self._workers[name] = self._start(name, self._journals[1])
+                self._workers[name] = self._start(name, self.place.journal_of(name))
 
     def end(self) -> dict[str, str]:
         """Let the workers end in order; what they were told of each transaction."""
@@ -257,67 +312,90 @@ class Load:
 
 
 @pytest.fixture
-def load(tmp_path: Path, postgres: PostgresCluster, address: str) -> Iterator[Load]:
+def load(tmp_path: Path, postgres: PostgresCluster, place: Place) -> Iterator[Load]:
     rows = postgres.database_with("CREATE TABLE facts (name TEXT PRIMARY KEY)")
-    load = Load(tmp_path, tmp_path / "journal.db", address, rows)
+    load = Load(tmp_path, tmp_path / "journal.db", place, rows)
     try:
         yield load
     finally:
         load.kill()
 
 
-def judge(load: Load, address: str, postgres: PostgresCluster) -> None:
+async def states_in(journal: str) -> dict[str, str]:
+    async with service_on(journal, {}) as service:
+        history = await service.history(limit=10**9)
+    return {record.coordination_id: record.state.value for record in history}
+
+
+def judge(load: Load, postgres: PostgresCluster) -> None:
     """Everybody was told the truth, and nothing was done twice or by half."""
     told = load.end()
-    database, rows = (each.rpartition("/")[2] for each in (address, load._rows))
+    rows = load._rows.rpartition("/")[2]
     done = {name for [name] in postgres.query(rows, "SELECT name FROM facts")}
     files = {path.name for path in (load.folder / "files").iterdir() if path.is_file()}
-    states = dict(
-        postgres.query(database, "SELECT coordination_id, state FROM coordination_transactions")
-    )
+    states = asyncio.run(states_in(load.place.journal_of("a")))
     committed = {id for id, state in states.items() if state == "committed"}
     assert {id for id, outcome in told.items() if outcome == "committed"} == done == committed
     assert {name for name in files if not name.startswith(".")} == done
     assert set(states.values()) <= {"committed", "aborted"}
     assert set(told) <= set(states)
+    assert not postgres.query(rows, f"SELECT gid FROM pg_prepared_xacts WHERE database = '{rows}'")
 
 
+@pytest.mark.parametrize("place", LONG, indirect=True)
 def test_a_move_under_load_loses_nothing(
-    load: Load, tmp_path: Path, postgres: PostgresCluster, address: str
+    load: Load, tmp_path: Path, postgres: PostgresCluster, place: Place
 ) -> None:
     load.wait_for_more()
-    copied = moved(tmp_path / "journal.db", address, "--copy-only")
+    copied = moved(tmp_path / "journal.db", place, "--copy-only")
     assert copied["state"] == "copied"
     load.wait_for_more()
     assert load.move() == 0, load.log()
     load.wait_for_more()
-    judge(load, address, postgres)
+    judge(load, postgres)
 
 
+@pytest.mark.parametrize("place", LONG, indirect=True)
 @pytest.mark.parametrize("point", POINTS)
 def test_a_move_that_is_killed_goes_on_when_it_is_begun_again(
-    load: Load, postgres: PostgresCluster, address: str, point: str
+    load: Load, postgres: PostgresCluster, point: str
 ) -> None:
     load.wait_for_more()
     assert load.move(UNANIMITY_CRASH_AT=point) == -signal.SIGKILL, load.log()
     assert load.move() == 0, load.log()
     load.wait_for_more()
-    judge(load, address, postgres)
+    judge(load, postgres)
 
 
-def test_a_move_can_be_given_up_before_its_end(load: Load, tmp_path: Path, address: str) -> None:
+@pytest.mark.parametrize("place", ["cluster"], indirect=True)
+def test_a_move_goes_on_after_kills_at_every_step_and_of_the_nodes(
+    load: Load, postgres: PostgresCluster, place: InCluster
+) -> None:
+    load.wait_for_more()
+    for point in POINTS:
+        assert load.move(UNANIMITY_CRASH_AT=point) == -signal.SIGKILL, (point, load.log())
+        if point == "move:changes_copied":
+            place.nodes.close()
+            place.nodes.start()
+    assert load.move() == 0, load.log()
+    load.wait_for_more()
+    judge(load, postgres)
+
+
+@pytest.mark.parametrize("place", LONG, indirect=True)
+def test_a_move_can_be_given_up_before_its_end(load: Load, tmp_path: Path, place: Place) -> None:
     journal = str(tmp_path / "journal.db")
     load.wait_for_more()
-    moved(tmp_path / "journal.db", address, "--copy-only")
-    assert moved(tmp_path / "journal.db", address, "--cancel")["state"] == "cancelled"
+    moved(tmp_path / "journal.db", place, "--copy-only")
+    assert moved(tmp_path / "journal.db", place, "--cancel")["state"] == "cancelled"
     load.wait_for_more()
     (load.folder / "stop").touch()
     for worker in load._workers.values():
         assert worker.wait(PATIENCE) == 0
-    killed = run("move", journal, address, UNANIMITY_CRASH_AT="move:completed")
+    killed = run("move", journal, *place.arguments, UNANIMITY_CRASH_AT="move:completed")
     assert killed.returncode == -signal.SIGKILL
     assert "has moved to" in run("status", "--journal", journal).stderr
-    assert moved(tmp_path / "journal.db", address, "--cancel")["state"] == "cancelled"
+    assert moved(tmp_path / "journal.db", place, "--cancel")["state"] == "cancelled"
     counted = json.loads(run("status", "--journal", journal, "--json").stdout)["states"]
     assert counted["committed"] + counted["aborted"] >= len(load.told("a")) + len(load.told("b"))
-    assert moved(tmp_path / "journal.db", address)["state"] == "moved"
+    assert moved(tmp_path / "journal.db", place)["state"] == "moved"

@@ -1,9 +1,10 @@
 //! `JournalMove`: moves a journal in a file, with its event bus, to a place that several machines
-//! reach. The command line calls one step after the other.
+//! reach. A cluster keeps no bus, so that stays in its file. The command line calls one step after
+//! the other.
 //!
 //! Every method blocks, without the interpreter lock, and can be repeated after a failure.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -12,14 +13,17 @@ use unanimity::db::postgres::copy::TableRows;
 use unanimity::events::EventBusError;
 use unanimity::events::journal::BusDeparture;
 use unanimity::journal::JournalError;
-use unanimity::journal::moving::{Departure, Move, PostgresArrival};
+use unanimity::journal::moving::{ClusterArrival, Departure, Destination, Move, PostgresArrival};
+use unanimity::model::ids::ClusterId;
 
+use crate::consensus::RaftClient;
 use crate::errors;
 
 /// A move that goes on step by step.
 #[pyclass(frozen)]
 pub(crate) struct JournalMove {
     journal: PathBuf,
+    moves_bus: bool,
     step: Mutex<Move>,
 }
 
@@ -42,6 +46,18 @@ impl From<EventBusError> for Failure {
 }
 
 impl JournalMove {
+    fn begin<To: Destination + 'static>(
+        py: Python<'_>,
+        journal: &OsStr,
+        moves_bus: bool,
+        open: impl FnOnce(&ClusterId) -> Result<To, JournalError> + Send,
+    ) -> PyResult<Self> {
+        let begun =
+            py.detach(|| Move::begin(Departure::open(journal)?, |id| Ok(Box::new(open(id)?))));
+        let step = begun.map_err(|error: JournalError| errors::of_journal(py, &error))?;
+        Ok(Self { journal: Path::new(journal).to_owned(), moves_bus, step: Mutex::new(step) })
+    }
+
     fn run<T: Send>(
         &self,
         py: Python<'_>,
@@ -50,7 +66,7 @@ impl JournalMove {
         let done = py.detach(|| {
             let mut step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
             // It may have been made since the last step.
-            work(&mut step, BusDeparture::of(&self.journal))
+            work(&mut step, BusDeparture::of(&self.journal).filter(|_| self.moves_bus))
         });
         done.map_err(|failure| match failure {
             Failure::Journal(error) => errors::of_journal(py, &error),
@@ -64,13 +80,28 @@ impl JournalMove {
     /// Begins the move of a journal in a file to a PostgreSQL database, or goes on with it.
     #[new]
     fn new(py: Python<'_>, journal: OsString, dsn: &str) -> PyResult<Self> {
-        let begun = py.detach(|| {
-            Move::begin(Departure::open(&journal)?, |cluster| {
-                Ok(Box::new(PostgresArrival::open(dsn, cluster)?))
-            })
-        });
-        let step = begun.map_err(|error: JournalError| errors::of_journal(py, &error))?;
-        Ok(Self { journal: Path::new(&journal).to_owned(), step: Mutex::new(step) })
+        Self::begin(py, &journal, true, |id| PostgresArrival::open(dsn, id))
+    }
+
+    /// The same for the cluster with these nodes, which `label` names.
+    #[staticmethod]
+    fn to_cluster(
+        py: Python<'_>,
+        journal: OsString,
+        client: &RaftClient,
+        nodes: Vec<String>,
+        label: &str,
+    ) -> PyResult<Self> {
+        let cluster = Box::new(client.cluster_of(py, &nodes)?);
+        Self::begin(py, &journal, false, |id| ClusterArrival::open(cluster, label, id))
+    }
+
+    /// Whether the event bus beside this journal has events or groups.
+    #[staticmethod]
+    fn has_bus(py: Python<'_>, journal: PathBuf) -> PyResult<bool> {
+        let is_empty =
+            py.detach(|| BusDeparture::of(&journal).map_or(Ok(true), |it| it.is_empty()));
+        is_empty.map(|is_empty| !is_empty).map_err(|error| errors::of_event_bus(py, &error))
     }
 
     /// The new address, without its password.
@@ -83,7 +114,7 @@ impl JournalMove {
         self.run(py, |step, _| Ok(step.has_arrived()))
     }
 
-    /// Copies some of what has ended. Returns how much, and 0 when everything is copied.
+    /// Copies some of what has ended. Returns how much, and 0 when the copy has caught up.
     fn copy(&self, py: Python<'_>) -> PyResult<usize> {
         self.run(py, |step, _| Ok(step.copy()?))
     }

@@ -1,4 +1,4 @@
-"""`unanimity move`: moves a journal in a file to PostgreSQL, while services use it.
+"""`unanimity move`: moves a journal in a file to PostgreSQL or a cluster, while services use it.
 
 What has ended is copied first. Then the old journal ends, and everybody who has it open is told the
 new address. When they have closed it, the rest is copied, and the new journal begins. Invariant: an
@@ -18,19 +18,18 @@ from .._views.formatting import count_of
 from .journal import existing_journal, open_reader
 from .output import UsageError, pairs, print_json, say, warn
 from .progress import Progress
-from .services import is_in_cluster
+from .raft import client_of, default_arguments
+from .services import CLUSTER, is_in_cluster
 
 _POLL_SECONDS = 0.1
 
 
 def move_verb(arguments: Namespace) -> int:
     """Move the journal, or take an unfinished move back."""
-    old, new = arguments.old, arguments.new
-    _check(old, new)
-    if arguments.cancel and arguments.copy_only:
-        raise UsageError("--cancel removes the copy that --copy-only makes; leave one of them out")
-    move = JournalMove(existing_journal(old), new)
-    facts = {"from": old, "to": shown_journal(new)}
+    old = arguments.old
+    _check(arguments)
+    move, new = _begin(arguments)
+    facts = {"from": old, "to": new}
     if arguments.cancel:
         if move.has_arrived():
             raise ConfigError(f"the journal is at {move.label()}, and services may use it there")
@@ -53,17 +52,62 @@ def move_verb(arguments: Namespace) -> int:
     else:
         say(pairs({**facts, "open": len(still_open)}))
         say("the journal has moved; start the services with the new address")
+        if arguments.leave_bus:
+            say(f"the event bus stays in its file: give the services {_bus_argument(old)}")
     return 0
 
 
-def _check(old: str, new: str) -> None:
+def _check(arguments: Namespace) -> None:
+    old = arguments.old
+    if (arguments.new is None) == (arguments.config is None):
+        raise UsageError("give either NEW, the address of PostgreSQL, or --config FILE of a node")
+    if arguments.cancel and arguments.copy_only:
+        raise UsageError("--cancel removes the copy that --copy-only makes; leave one of them out")
     if is_postgres_journal(old) or is_in_cluster(old):
         raise ConfigError(f"{shown_journal(old)} is no file; only a journal in a file can be moved")
+
+
+def _begin(arguments: Namespace) -> tuple[JournalMove, str]:
+    """Begin the move, or go on with it; also returns the new place for people."""
+    new = arguments.journal if arguments.new is None else arguments.new
+    if arguments.new is None and new == CLUSTER:
+        move = _begin_to_cluster(existing_journal(arguments.old), arguments)
+        return move, move.label()
     if not is_postgres_journal(new):
-        raise ConfigError(
-            f"{shown_journal(new)} is no address of PostgreSQL; give "
-            "postgresql://user:password@host:5432/database"
+        raise _no_destination(arguments)
+    if arguments.leave_bus:
+        raise UsageError("the event bus moves to PostgreSQL with its journal; omit --leave-bus")
+    return JournalMove(existing_journal(arguments.old), new), shown_journal(new)
+
+
+def _no_destination(arguments: Namespace) -> ConfigError:
+    if arguments.new is None:
+        return ConfigError(
+            f"by {arguments.config}, the journal is the file {arguments.journal}; give a "
+            "configuration with consensus.cluster_nodes and without journal"
         )
+    return ConfigError(
+        f"{shown_journal(arguments.new)} is no address of PostgreSQL; give "
+        "postgresql://user:password@host:5432/database, or --config FILE of a cluster's node"
+    )
+
+
+def _begin_to_cluster(old: str, arguments: Namespace) -> JournalMove:
+    if not (arguments.leave_bus or arguments.cancel) and JournalMove.has_bus(old):
+        raise ConfigError(
+            f"the event bus beside {old} has events or groups, and a cluster keeps no event bus. "
+            "With --leave-bus it stays in its file, where services of this machine go on with "
+            f"{_bus_argument(old)}; PostgreSQL takes a journal with its bus"
+        )
+    config = arguments.settings
+    client = client_of(default_arguments(config))
+    # Two clusters may have one name, but not the same addresses.
+    label = f"the cluster {config.cluster} ({', '.join(sorted(client._nodes))})"
+    return JournalMove.to_cluster(old, client._native, client._nodes, label)
+
+
+def _bus_argument(old: str) -> str:
+    return f"event_bus=JournalEventBus({old!r})"
 
 
 def _print(arguments: Namespace, facts: dict[str, str], words: str) -> None:

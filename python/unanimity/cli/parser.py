@@ -589,15 +589,26 @@ def _add_move(verbs: Verbs) -> None:
     move = _plain_verb(
         verbs,
         "move",
-        "move a journal in a file to PostgreSQL, with all that is open, while services use it",
+        "move a journal in a file to PostgreSQL or a cluster, while services use it",
         "shop.db postgresql://db/shop",
     )
     move.add_argument("old", type=address, metavar="OLD", help="the journal's file")
     move.add_argument(
         "new",
+        nargs="?",
         type=address,
         metavar="NEW",
         help="postgresql://..., or @FILE or env:NAME that holds the address",
+    )
+    move.add_argument(
+        "--config",
+        metavar="FILE",
+        help="instead of NEW: move it to the cluster or the database of this configuration",
+    )
+    move.add_argument(
+        "--leave-bus",
+        action="store_true",
+        help="to a cluster, which keeps no event bus: the bus beside the journal stays in its file",
     )
     move.add_argument(
         "--copy-only",
@@ -609,6 +620,7 @@ def _add_move(verbs: Verbs) -> None:
         action="store_true",
         help="give an unfinished move up: the old journal goes on",
     )
+    move.set_defaults(journal=None)
 
 
 # ---- configuration and clusters -----------------------------------------------------------------

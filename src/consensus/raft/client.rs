@@ -1,4 +1,4 @@
-//! The requests of operators: the status of a node, changes of members, and backups.
+//! The requests of operators: the status of a node, changes of members, backups and moves.
 //!
 //! Both sides are here: [`RaftClient`] sends requests, and a node answers. Clients have their own
 //! message types, so they cannot send what only nodes may send. A node that does not lead forwards
@@ -14,6 +14,7 @@ use super::backup::ClusterBackup;
 use super::error::RaftError;
 use super::membership;
 use super::message::{self, MembershipError, Request};
+use super::moves::{self, Part, PartAnswer};
 use super::node::Inner;
 use super::status::{self, MemberStatus};
 use super::transport::{Client, PeerAddress, Security, SetupError, TransportError};
@@ -31,6 +32,8 @@ enum ClientRequest {
         number: Option<u64>,
         offset: usize,
     },
+    /// A part of a step of a move, which follows the text.
+    Move(Part),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,6 +45,7 @@ enum ClientAnswer {
         total: usize,
     },
     Changed(Result<(), MembershipError>),
+    Move(PartAnswer),
     Refused(String),
 }
 
@@ -103,7 +107,7 @@ impl RaftClient {
         at: &PeerAddress,
         timeout: Duration,
     ) -> Result<NodeReport, ClientError> {
-        match self.call(at, &ClientRequest::Status, timeout).await? {
+        match self.call(at, (&ClientRequest::Status, &[]), timeout).await? {
             ClientAnswer::Status(status) => Ok(status.into()),
             other => Err(unexpected_answer(&other)),
         }
@@ -167,13 +171,27 @@ impl RaftClient {
         }
     }
 
+    /// Sends a part of a step of a move.
+    pub(super) async fn send_part(
+        &self,
+        at: &PeerAddress,
+        part: Part,
+        bytes: &[u8],
+        timeout: Duration,
+    ) -> Result<PartAnswer, ClientError> {
+        match self.call(at, (&ClientRequest::Move(part), bytes), timeout).await? {
+            ClientAnswer::Move(answer) => Ok(answer),
+            other => Err(unexpected_answer(&other)),
+        }
+    }
+
     async fn change(
         &self,
         at: &PeerAddress,
         request: &ClientRequest,
         timeout: Duration,
     ) -> Result<(), ClientError> {
-        match self.call(at, request, timeout).await? {
+        match self.call(at, (request, &[]), timeout).await? {
             ClientAnswer::Changed(Ok(())) => Ok(()),
             ClientAnswer::Changed(Err(MembershipError::Impossible(reason))) => {
                 Err(RaftError::Membership(reason).into())
@@ -188,10 +206,10 @@ impl RaftClient {
     async fn call(
         &self,
         at: &PeerAddress,
-        request: &ClientRequest,
+        (request, tail): (&ClientRequest, &[u8]),
         timeout: Duration,
     ) -> Result<ClientAnswer, ClientError> {
-        let answer = self.0.call(at, message::encode(request, &[]), timeout).await?;
+        let answer = self.0.call(at, message::encode(request, tail), timeout).await?;
         match message::decode(&answer) {
             Ok((ClientAnswer::Refused(reason), _)) | Err(reason) => {
                 Err(TransportError::Refused(format!("{at}: {reason}")).into())
@@ -250,6 +268,9 @@ pub(super) async fn answer(inner: &Arc<Inner>, request: &[u8]) -> Vec<u8> {
     let answer = match message::decode(request) {
         Ok((ClientRequest::Backup { number, offset }, _)) => {
             return backup_part(inner, number, offset).await;
+        }
+        Ok((ClientRequest::Move(part), bytes)) => {
+            ClientAnswer::Move(moves::receive(inner, part, bytes).await)
         }
         Err(reason) => ClientAnswer::Refused(reason),
         Ok((ClientRequest::Status, _)) => ClientAnswer::Status(status_message(inner).await),

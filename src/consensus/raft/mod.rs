@@ -2,9 +2,9 @@
 //!
 //! Start with `node`, which holds the parts together. `log_store` and `state_machine` are
 //! openraft's storage, and `archive` has what has ended. `message` has the messages that nodes
-//! exchange over a `transport`, `membership` changes the members, and `backup` saves the state and
-//! begins a cluster with it. The rules of the replicated state are in `protocol/replica`.
-//! Invariants:
+//! exchange over a `transport`, `membership` changes the members, `backup` saves the state and
+//! begins a cluster with it, and `moves` takes a journal in. The rules of the replicated state are
+//! in `protocol/replica`. Invariants:
 //! - Whatever was answered is on the disks of a majority.
 //! - A node that cannot persist its promises stops.
 //! - The id of a removed node is never used again.
@@ -28,6 +28,7 @@ mod log_store;
 mod lost_data_test;
 mod membership;
 mod message;
+mod moves;
 mod node;
 mod options;
 mod peers;
@@ -48,6 +49,7 @@ mod types;
 pub use backup::{BackupFacts, ClusterBackup};
 pub use client::{ClientError, NodeReport, RaftClient};
 pub use error::RaftError;
+pub use moves::ClusterNodes;
 pub use node::RaftNode;
 pub use options::RaftOptions;
 pub use status::{MemberStatus, RaftStatus};

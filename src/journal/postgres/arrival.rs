@@ -30,7 +30,9 @@ use crate::db::postgres::migration::{
 };
 use crate::db::postgres::{Server, describe};
 use crate::journal::JournalError;
-use crate::journal::moving::{Copied, Destination, MovedCoordination, Rest, Stage};
+use crate::journal::moving::{
+    Copied, Destination, MovedCoordination, POLL_INTERVAL, Rest, Stage, is_arriving,
+};
 use crate::model::ids::{ClusterId, CoordinationId, StreamId};
 use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
@@ -42,9 +44,6 @@ const ARRIVING: &str = "arriving";
 const CHUNK_BYTES: usize = 1 << 20;
 /// How many open coordinations one statement writes.
 const PORTION: usize = 500;
-/// How long a service waits that starts during a move.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Waits for a journal that is being moved here: the end of a move is short. Refuses the database
@@ -62,14 +61,6 @@ pub(super) async fn wait_until_arrived(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-/// The error for a process that opens a journal which is being moved here.
-fn is_arriving(label: &str) -> JournalError {
-    let reason = "a journal is being moved here, and services can use it when it has arrived; if \
-                  `unanimity move` does not run any more, run it again with the same arguments"
-        .to_owned();
-    JournalError::Open { path: label.to_owned(), reason }
 }
 
 /// The mark of a journal that arrives.

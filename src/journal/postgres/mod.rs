@@ -195,7 +195,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
     };
     let connection = inner.connect_for_keys().await.map_err(cannot)?;
     // A command that only reads tells at once that there is no journal yet.
-    let patience = if inner.options.must_exist { Duration::ZERO } else { arrival::PATIENCE };
+    let patience = if inner.options.must_exist { Duration::ZERO } else { super::moving::PATIENCE };
     arrival::wait_until_arrived(&connection, label, patience).await?;
     if inner.options.must_exist && !has_journal(&connection.client, label).await? {
         let reason = "there is none in this database; a service that uses it makes it";

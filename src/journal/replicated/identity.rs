@@ -3,7 +3,7 @@
 //! Two clusters may have the same name, and stores on the same server. A cluster that this version
 //! begins has a random number from its birth, and its identity is the name with that number.
 //! Version 0.1.0 began clusters without one: their identity is the name, by which their prepared
-//! transactions are found.
+//! transactions are found. A journal that is moved into a cluster keeps its identity.
 //!
 //! Invariants: all services of a cluster use one identity, because it is kept as the first decision
 //! on an id that no coordination has; it never changes.
@@ -19,19 +19,20 @@ use crate::model::value::Value;
 use crate::protocol::replica::{Answer, Command, IDENTITY, Replica, Rules, StandingDecision};
 
 /// Reads the identity of the cluster, or decides it. Blocks until the cluster has answered.
-pub(super) fn of(log: &dyn ReplicatedLog) -> Result<ClusterId, ClusterError> {
-    let id = CoordinationId::new(IDENTITY).expect("it has fewer characters than ids may have");
+/// `None` while a journal is being moved here.
+pub(super) fn of(log: &dyn ReplicatedLog) -> Result<Option<ClusterId>, ClusterError> {
     let mut known = None;
-    log.read_local(&mut |replica| known = known_identity(replica, &id));
-    if let Some(known) = known {
+    log.read_local(&mut |replica| known = known_identity(replica));
+    if known.is_some() {
         return Ok(known);
     }
-    let key = id.clone();
-    let read = move |replica: &Replica| (known_identity(replica, &key), replica.last_order() > 0);
-    let (known, is_used) = wait_for(|reply| log.read(Box::new(|it| reply(it.map(read)))))?;
-    if let Some(known) = known {
+    let read = |it: &Replica| (known_identity(it), it.is_arriving(), it.last_order() > 0);
+    let (known, is_arriving, is_used) =
+        wait_for(|reply| log.read(Box::new(move |it| reply(it.map(read)))))?;
+    if known.is_some() || is_arriving {
         return Ok(known);
     }
+    let id = CoordinationId::new(IDENTITY).expect("it has fewer characters than ids may have");
     // A cluster that was begun with a backup may have transactions prepared under its name.
     let (name, birth) = (log.cluster(), log.birth().filter(|_| !is_used));
     let own = birth.map_or_else(|| name.clone(), |birth| with_number(name, birth));
@@ -47,11 +48,15 @@ pub(super) fn of(log: &dyn ReplicatedLog) -> Result<ClusterId, ClusterError> {
         commands.push(Command::Upgrade { rules: log.rules() });
     }
     let answers = wait_for(|reply| log.propose(commands, Reply::new(reply)))?;
-    let Some(Answer::Standing(decision)) = answers.first() else {
-        let message = "it does not say what identifies it".to_owned();
-        return Err(ClusterError::Unknown { message });
-    };
-    Ok(identity_in(decision).unwrap_or(own))
+    match answers.first() {
+        Some(Answer::Standing(decision)) => Ok(Some(identity_in(decision).unwrap_or(own))),
+        // A move has begun since the read.
+        Some(Answer::No) => Ok(None),
+        _ => {
+            let message = "it does not say what identifies it".to_owned();
+            Err(ClusterError::Unknown { message })
+        }
+    }
 }
 
 /// Sends a request to the cluster, and blocks until it is answered.
@@ -63,8 +68,8 @@ fn wait_for<T: Send + 'static>(
     answer.recv().unwrap_or(Err(ClusterError::Closed))
 }
 
-fn known_identity(replica: &Replica, id: &CoordinationId) -> Option<ClusterId> {
-    replica.decision(id).and_then(|decision| identity_in(&decision))
+fn known_identity(replica: &Replica) -> Option<ClusterId> {
+    replica.identity().and_then(|decision| identity_in(&decision))
 }
 
 fn identity_in(decision: &StandingDecision) -> Option<ClusterId> {
@@ -88,11 +93,11 @@ mod tests {
         let of_born = |birth| {
             let cluster = MemoryCluster::new();
             cluster.set_birth(birth);
-            let first = of(&*cluster.node("one")).unwrap();
+            let first = of(&*cluster.node("one")).unwrap().unwrap();
             // What a node believes later changes nothing.
             cluster.set_birth(Some(9));
             cluster.restart();
-            assert_eq!(of(&*cluster.node("two")), Ok(first.clone()));
+            assert_eq!(of(&*cluster.node("two")), Ok(Some(first.clone())));
             first.to_string()
         };
         assert_eq!(of_born(None), "memory");

@@ -2,12 +2,15 @@
 //!
 //! `crate::cluster` is the port of the cluster, and `protocol/replica` has the rules for records.
 //! `queue` proposes the records, and this file answers queries. `deliveries` tells readers of the
-//! stores what is being delivered, and `streams` has the events.
+//! stores what is being delivered, `streams` has the events, and `arrival` moves a journal here.
 //!
 //! Invariants: the journal has one proposal under way, and records that come meanwhile are in the
 //! next one (group commit); a record whose answer was lost is proposed again, before all later
 //! ones, and is written once; a query covers every record that was appended before.
 
+mod arrival;
+#[cfg(test)]
+mod arrival_test;
 mod deliveries;
 #[cfg(test)]
 mod duties_test;
@@ -20,14 +23,15 @@ mod tests;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+pub use self::arrival::ClusterArrival;
 use self::queue::Inner;
 use super::sleep::since_sleep;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, Meter,
-    OpenCoordination, Removable, StoredCoordination, WatchedRead, fold,
+    OpenCoordination, Removable, StoredCoordination, WatchedRead, fold, moving,
 };
 use crate::base::clock::now;
 use crate::base::reply::Reply;
@@ -68,8 +72,7 @@ impl ReplicatedJournal {
             let cluster = inner.log.cluster().clone();
             return Ok(Self { inner, cluster, returned, thread: Mutex::default() });
         }
-        let identity = identity::of(&*inner.log);
-        let cluster = identity.map_err(|error| inner.journal_error(error))?;
+        let cluster = wait_for_identity(&inner)?;
         let thread = Mutex::new(Some(inner.start()?));
         Ok(Self { inner, cluster, returned, thread })
     }
@@ -108,6 +111,23 @@ impl ReplicatedJournal {
             }
         }));
     }
+}
+
+/// The identity of the cluster. Waits for a journal that is being moved here, which brings it.
+fn wait_for_identity(inner: &Inner) -> Result<ClusterId, JournalError> {
+    let until = Instant::now() + moving::PATIENCE;
+    let mut is_arriving = false;
+    while Instant::now() < until {
+        match identity::of(&*inner.log) {
+            Ok(Some(identity)) => return Ok(identity),
+            Ok(None) => is_arriving = true,
+            // The move outlasts an election, too.
+            Err(ClusterError::NoQuorum { .. }) if is_arriving => {}
+            Err(error) => return Err(inner.journal_error(error)),
+        }
+        std::thread::sleep(moving::POLL_INTERVAL);
+    }
+    Err(moving::is_arriving(&inner.log.location()))
 }
 
 /// Runs long work on a thread of its own, because the node goes on meanwhile.

@@ -14,7 +14,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::sync::mpsc;
 
-use rusqlite::{Connection, TransactionBehavior, params};
+use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 
 use super::error::{LOG_FOLDER, Result, StorageError};
 use super::portion::Portion;
@@ -31,31 +31,34 @@ use crate::db::postgres::copy::TableRows;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{self as database, Location};
-use crate::journal::moving::{Changes, MovedCoordination, Rest};
+use crate::journal::moving::{Changes, Copied, MovedCoordination, Rest};
 use crate::journal::sleep::begin_of;
 use crate::journal::{Journal as _, JournalError, fold};
 use crate::model::ids::{ClusterId, CoordinationId, StreamId};
 use crate::model::sleep::ASLEEP;
 use crate::model::stream::StreamEvent;
 
+/// Changes are forgotten when they are copied, so they are listed for one destination only.
 const LIST_CHANGES: &str = "
-    CREATE TABLE journal_changes (
+    CREATE TABLE IF NOT EXISTS journal_changes_for (destination TEXT NOT NULL);
+    DELETE FROM journal_changes_for;
+    CREATE TABLE IF NOT EXISTS journal_changes (
         number INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id NOT NULL);
-    CREATE TRIGGER journal_change_1 AFTER INSERT ON coordination_transactions BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_1 AFTER INSERT ON coordination_transactions BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('coordination', new.coordination_id); END;
-    CREATE TRIGGER journal_change_2 AFTER UPDATE ON coordination_transactions BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_2 AFTER UPDATE ON coordination_transactions BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('coordination', new.coordination_id); END;
-    CREATE TRIGGER journal_change_3 AFTER DELETE ON coordination_transactions BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_3 AFTER DELETE ON coordination_transactions BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('coordination', old.coordination_id); END;
-    CREATE TRIGGER journal_change_4 AFTER INSERT ON events BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_4 AFTER INSERT ON events BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('event', new.global_position); END;
-    CREATE TRIGGER journal_change_5 AFTER UPDATE ON events BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_5 AFTER UPDATE ON events BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('event', new.global_position); END;
-    CREATE TRIGGER journal_change_6 AFTER INSERT ON event_snapshots BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_6 AFTER INSERT ON event_snapshots BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('snapshot', new.stream_id); END;
-    CREATE TRIGGER journal_change_7 AFTER UPDATE ON event_snapshots BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_7 AFTER UPDATE ON event_snapshots BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('snapshot', new.stream_id); END;
-    CREATE TRIGGER journal_change_8 AFTER DELETE ON event_snapshots BEGIN
+    CREATE TRIGGER IF NOT EXISTS journal_change_8 AFTER DELETE ON event_snapshots BEGIN
         INSERT INTO journal_changes (kind, id) VALUES ('snapshot', old.stream_id); END;
     INSERT INTO journal_changes (kind, id) SELECT 'snapshot', stream_id FROM event_snapshots;";
 
@@ -64,7 +67,7 @@ const LIST_NO_CHANGES: &str = "
     DROP TRIGGER IF EXISTS journal_change_3; DROP TRIGGER IF EXISTS journal_change_4;
     DROP TRIGGER IF EXISTS journal_change_5; DROP TRIGGER IF EXISTS journal_change_6;
     DROP TRIGGER IF EXISTS journal_change_7; DROP TRIGGER IF EXISTS journal_change_8;
-    DROP TABLE IF EXISTS journal_changes;";
+    DROP TABLE IF EXISTS journal_changes; DROP TABLE IF EXISTS journal_changes_for;";
 
 /// A journal in a file that moves to another place.
 pub struct Departure {
@@ -110,19 +113,28 @@ impl Departure {
         synced.map_err(|error| StorageError::Sync(error.to_string()))
     }
 
-    /// Lists changes from now on. Returns false if they are listed already.
-    pub(in crate::journal) fn list_changes(&self) -> Result<bool, JournalError> {
+    /// Lists changes from now on, for a destination that has no copy yet.
+    pub(in crate::journal) fn list_changes(&self, to: &str) -> Result<(), JournalError> {
         let begun = || {
-            let sql = "SELECT count(*) FROM sqlite_master WHERE name = 'journal_change_8'";
-            if self.connection.query_row(sql, [], |row| row.get::<_, i64>(0))? > 0 {
-                return Ok(false);
-            }
-            let sql = format!("BEGIN IMMEDIATE; {LIST_CHANGES} COMMIT");
-            self.connection.execute_batch(&sql)?;
-            self.sync()?;
-            Ok(true)
+            let transaction =
+                Transaction::new_unchecked(&self.connection, TransactionBehavior::Immediate)?;
+            transaction.execute_batch(LIST_CHANGES)?;
+            transaction.execute("INSERT INTO journal_changes_for VALUES (?1)", [to])?;
+            transaction.commit()?;
+            self.sync()
         };
         self.at(begun())
+    }
+
+    /// Whether changes are listed for this destination.
+    pub(in crate::journal) fn lists_changes_for(&self, to: &str) -> Result<bool, JournalError> {
+        let read = || {
+            let sql = "SELECT 1 FROM sqlite_master WHERE name = 'journal_changes_for'";
+            let has_table = self.connection.prepare_cached(sql)?.exists([])?;
+            let sql = "SELECT 1 FROM journal_changes_for WHERE destination = ?1";
+            Ok(has_table && self.connection.prepare_cached(sql)?.exists([to])?)
+        };
+        self.at(read())
     }
 
     /// The next coordinations behind a row that have ended or sleep, each with the number of its
@@ -168,16 +180,45 @@ impl Departure {
         self.at(event_table::read_all(&self.connection, (position, i64::MAX as u64), limit))
     }
 
-    /// The next changes, at most `limit`.
-    pub(in crate::journal) fn changes(&self, limit: usize) -> Result<Changes, JournalError> {
-        self.at(self.read_changes(limit))
+    /// The last row of a coordination, and the last event.
+    pub(in crate::journal) fn last_rows(&self) -> Result<Copied, JournalError> {
+        let event = self.at(event_table::last_position(&self.connection))?;
+        Ok(Copied { row: self.last_row_of("coordination_transactions")?, event })
     }
 
-    fn read_changes(&self, limit: usize) -> Result<Changes> {
+    /// The number of the last change that is not copied, or 0.
+    pub(in crate::journal) fn last_change(&self) -> Result<i64, JournalError> {
+        self.last_row_of("journal_changes")
+    }
+
+    fn last_row_of(&self, table: &str) -> Result<i64, JournalError> {
+        let sql = format!("SELECT coalesce(max(rowid), 0) FROM {table}");
+        self.at(self.connection.query_row(&sql, [], |row| row.get(0)).map_err(StorageError::from))
+    }
+
+    /// The next changes for this destination up to the number `last`, at most `limit`.
+    pub(in crate::journal) fn changes(
+        &self,
+        to: &str,
+        last: i64,
+        limit: usize,
+    ) -> Result<Changes, JournalError> {
+        let changes = self.read_changes(last, limit);
+        if !self.lists_changes_for(to)? {
+            let reason = "another `unanimity move` was begun or given up meanwhile; run only one, \
+                          and begin it again";
+            let (path, reason) = (self.path.clone(), reason.to_owned());
+            return Err(JournalError::Unavailable { path, reason });
+        }
+        self.at(changes)
+    }
+
+    fn read_changes(&self, last: i64, limit: usize) -> Result<Changes> {
         let mut statement = self.connection.prepare_cached(
-            "SELECT number, kind, CAST(id AS TEXT) FROM journal_changes ORDER BY number LIMIT ?1",
+            "SELECT number, kind, CAST(id AS TEXT) FROM journal_changes WHERE number <= ?1 \
+             ORDER BY number LIMIT ?2",
         )?;
-        let mut rows = statement.query([i64::try_from(limit).unwrap_or(i64::MAX)])?;
+        let mut rows = statement.query([last, i64::try_from(limit).unwrap_or(i64::MAX)])?;
         let mut changes = Changes::default();
         let invalid = |error: &dyn std::fmt::Display| {
             StorageError::Corrupt(format!("journal_changes: {error}"))

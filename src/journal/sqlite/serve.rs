@@ -22,7 +22,6 @@ use crate::db::instance::Liveness;
 use crate::db::segments::{Batch, LogError};
 use crate::journal::queue::Request as _;
 use crate::journal::sleep::since_sleep;
-use crate::model::sleep::WOKEN_MAX;
 use crate::journal::{
     Append, Durability, JournalError, JournalReply, OpenCoordination, Removable,
     StoredCoordination, WatchedRead,
@@ -30,6 +29,7 @@ use crate::journal::{
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
+use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
 
 const PROJECTION_PAUSE: Duration = Duration::from_secs(1);

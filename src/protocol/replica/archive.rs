@@ -95,6 +95,8 @@ pub struct Changes {
     pub awake: Vec<CoordinationId>,
     /// Decisions.
     pub decisions: Vec<(CoordinationId, Arc<StandingDecision>)>,
+    /// Whether all earlier events and snapshots were removed.
+    pub has_cleared_events: bool,
     /// Events.
     pub events: Vec<Arc<StreamEvent>>,
     /// The positions of earlier events that have lost their data.

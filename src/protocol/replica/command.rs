@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::arrival::{MoveState, MoveStep};
 use super::rules::Rules;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::lock::{
@@ -51,7 +52,8 @@ pub struct Proposal {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
 pub enum Command {
-    /// Decides an id, unless there is a decision already. Answered with [`Answer::Standing`].
+    /// Decides an id, unless there is a decision already. Answered with [`Answer::Standing`], or
+    /// with [`Answer::No`] for the cluster's identity while a journal is being moved here.
     Decide {
         /// The coordination.
         id: CoordinationId,
@@ -179,6 +181,12 @@ pub enum Command {
         /// The change.
         change: EventsChange,
     },
+    /// A step of moving a journal into the cluster. Only with [`Rules::MOVES`]. Answered with
+    /// [`Answer::Moved`].
+    Move {
+        /// The step.
+        step: MoveStep,
+    },
 }
 
 /// A change of event streams, beside appends.
@@ -278,6 +286,8 @@ pub enum Answer {
     Adopted(Vec<Arc<Coordination>>),
     /// The projection, if there is one for the process.
     Projection(Option<Box<Projection>>),
+    /// The state of a move.
+    Moved(MoveState),
     /// The locks are held.
     Granted(Vec<Grant>),
     /// The locks are not held, and the request does not wait.

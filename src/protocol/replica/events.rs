@@ -3,6 +3,7 @@
 //! Invariants:
 //!
 //! - The events of a begin get the next positions and versions, all of them or none.
+//!   Positions have gaps only in a journal that was restored from a backup before it was moved here.
 //! - The first event of a stream in a request is appended only to the version that it expects.
 //! - A projection's progress is changed only by its owner, under its generation, or by a restart.
 //!   Another process becomes the owner when the owner's session has ended.
@@ -35,6 +36,10 @@ pub(super) struct Events {
     /// `None` for a removed one.
     snapshots: BTreeMap<StreamId, (u64, Option<Arc<Snapshot>>)>,
     projections: BTreeMap<StoreName, Projection>,
+    /// New events come behind this position, even if the last one is before it.
+    floor: u64,
+    /// The entry that removed all events and snapshots, until they are gone from the archive too.
+    cleared: Option<u64>,
     archive: Option<Arc<dyn Archive>>,
 }
 
@@ -46,15 +51,16 @@ pub(super) struct StoredEvents {
     all: Vec<Arc<StreamEvent>>,
     snapshots: Vec<Arc<Snapshot>>,
     projections: BTreeMap<StoreName, Projection>,
+    floor: u64,
 }
 
 impl Events {
     /// The events of a state that has the entries up to `index`.
     pub(super) fn from_stored(stored: StoredEvents, index: u64) -> Self {
-        let StoredEvents { archived, all, snapshots, projections } = stored;
+        let StoredEvents { archived, all, snapshots, projections, floor } = stored;
         let snapshots = snapshots.into_iter().map(|it| (it.stream.clone(), (index, Some(it))));
         let snapshots = snapshots.collect();
-        let mut events = Self { archived, snapshots, projections, ..Self::default() };
+        let mut events = Self { archived, snapshots, projections, floor, ..Self::default() };
         for event in all {
             events.push(event);
         }
@@ -66,7 +72,7 @@ impl Events {
         let recent = self.snapshots.iter();
         let recent = recent.filter_map(|(id, (_, it))| Some((id.clone(), it.clone()?)));
         let mut snapshots: BTreeMap<StreamId, Arc<Snapshot>> = recent.collect();
-        if let Some(archive) = &self.archive {
+        if let Some(archive) = self.archive() {
             archive.visit_stream_snapshots(&mut |old| {
                 if !self.snapshots.contains_key(&old.stream) {
                     snapshots.insert(old.stream.clone(), Arc::new(old));
@@ -78,21 +84,28 @@ impl Events {
             all: self.after(0, usize::MAX).into_iter().map(Arc::new).collect(),
             snapshots: snapshots.into_values().collect(),
             projections: self.projections.clone(),
+            floor: self.floor,
         }
     }
 
     /// What is not in the archive after a checkpoint.
     pub(super) fn to_stored_open(&self) -> StoredEvents {
         let (archived, projections) = (self.last(), self.projections.clone());
-        StoredEvents { archived, projections, ..StoredEvents::default() }
+        StoredEvents { archived, projections, floor: self.floor, ..StoredEvents::default() }
     }
 
     pub(super) fn set_archive(&mut self, archive: Arc<dyn Archive>) {
         self.archive = Some(archive);
     }
 
+    /// The archive, unless all that it has was removed.
+    fn archive(&self) -> Option<&Arc<dyn Archive>> {
+        self.archive.as_ref().filter(|_| self.cleared.is_none())
+    }
+
     /// Adds what has changed since the last checkpoint.
     pub(super) fn changes(&self, changes: &mut Changes) {
+        changes.has_cleared_events = self.cleared.is_some();
         changes.events.clone_from(&self.recent);
         changes.emptied = self.emptied.keys().copied().collect();
         let snapshots = self.snapshots.iter();
@@ -102,8 +115,11 @@ impl Events {
     /// Removes from memory what a checkpoint has written, which covers the entries up to `index`
     /// and the events up to `last`.
     pub(super) fn settle(&mut self, index: u64, last: u64) {
-        let written = usize::try_from(last.saturating_sub(self.archived)).unwrap_or(usize::MAX);
-        self.recent.drain(..written.min(self.recent.len()));
+        if self.cleared.is_some_and(|cleared| cleared > index) {
+            return;
+        }
+        self.cleared = None;
+        self.recent.drain(..self.count_recent_through(last));
         self.archived = last.max(self.archived);
         self.by_stream.retain(|_, positions| {
             positions.retain(|position| *position > last);
@@ -120,7 +136,7 @@ impl Events {
 
     /// The position of the last event, or 0.
     pub(super) fn last(&self) -> u64 {
-        self.archived + self.recent.len() as u64
+        self.recent.last().map_or(self.archived, |event| event.position)
     }
 
     /// The version of a stream's last event, or 0.
@@ -128,12 +144,16 @@ impl Events {
         let last = self.by_stream.get(stream).and_then(|positions| positions.last());
         match last.and_then(|position| self.recent_at(*position)) {
             Some(event) => event.version,
-            None => self.archive.as_ref().map_or(0, |archive| archive.stream_version(stream)),
+            None => self.archive().map_or(0, |archive| archive.stream_version(stream)),
         }
     }
 
     fn recent_index(&self, position: u64) -> Option<usize> {
-        usize::try_from(position.checked_sub(self.archived + 1)?).ok()
+        self.recent.binary_search_by_key(&position, |event| event.position).ok()
+    }
+
+    fn count_recent_through(&self, position: u64) -> usize {
+        self.recent.partition_point(|event| event.position <= position)
     }
 
     fn recent_at(&self, position: u64) -> Option<&Arc<StreamEvent>> {
@@ -170,7 +190,7 @@ impl Events {
                 kind: draft.kind.to_owned(),
                 data: draft.data(),
                 metadata: draft.metadata(),
-                position: self.last() + 1 + events.len() as u64,
+                position: self.last().max(self.floor) + 1 + events.len() as u64,
                 recorded_at: at,
                 coordination: request.id.clone(),
             });
@@ -193,10 +213,10 @@ impl Events {
 
     /// Events of all streams after a position.
     pub(super) fn after(&self, position: u64, limit: usize) -> Vec<StreamEvent> {
-        let archive = self.archive.as_ref().filter(|_| position < self.archived);
+        let archive = self.archive().filter(|_| position < self.archived);
         let old = archive.map(|archive| archive.events(position, self.archived, limit));
         let mut events = self.updated(old.unwrap_or_default());
-        let skipped = usize::try_from(position.saturating_sub(self.archived)).unwrap_or(usize::MAX);
+        let skipped = self.count_recent_through(position);
         let recent = self.recent.iter().skip(skipped).take(limit - events.len());
         events.extend(recent.map(|event| StreamEvent::clone(event)));
         events
@@ -207,7 +227,7 @@ impl Events {
         let positions = self.by_stream.get(stream).into_iter().flatten();
         let mut recent = positions.filter_map(|position| self.recent_at(*position)).peekable();
         let has_old = recent.peek().is_none_or(|event| from < event.version);
-        let archive = self.archive.as_ref().filter(|_| has_old);
+        let archive = self.archive().filter(|_| has_old);
         let old = archive.map(|archive| archive.events_of(stream, from, self.archived, limit));
         let mut events = self.updated(old.unwrap_or_default());
         let recent = recent.filter(|event| event.version >= from).take(limit - events.len());
@@ -220,31 +240,56 @@ impl Events {
     pub(super) fn remove_data(&mut self, index: u64, positions: &[u64]) -> u64 {
         let mut count = 0;
         for position in positions {
-            let recent = self.recent_index(*position);
-            let found = match recent.and_then(|recent| self.recent.get_mut(recent)) {
-                Some(event) => {
-                    let event = Arc::make_mut(event);
-                    Some((event.stream.clone(), remove_data_of(event)))
-                }
-                None => self.find_archived(*position).map(|mut event| {
-                    let had_data = remove_data_of(&mut event);
-                    (event.stream, had_data)
-                }),
-            };
-            let Some((stream, had_data)) = found else { continue };
-            self.snapshots.insert(stream, (index, None));
-            if had_data {
-                count += 1;
-                // Also of a recent event: a checkpoint may be writing it as it was.
-                self.emptied.insert(*position, index);
+            if let Some((stream, had_data)) = self.empty(index, *position) {
+                self.put_snapshot(index, &stream, None);
+                count += u64::from(had_data);
             }
         }
         count
     }
 
+    /// Empties an event by the entry `index`. Returns its stream, and whether it had any data.
+    fn empty(&mut self, index: u64, position: u64) -> Option<(StreamId, bool)> {
+        let mut archived;
+        let event = match self.recent_index(position) {
+            Some(recent) => Arc::make_mut(&mut self.recent[recent]),
+            None => {
+                archived = self.find_archived(position)?;
+                &mut archived
+            }
+        };
+        let had_data = remove_data_of(event);
+        if had_data {
+            // Also of a recent event: a checkpoint may be writing it as it was.
+            self.emptied.insert(position, index);
+        }
+        Some((event.stream.clone(), had_data))
+    }
+
+    /// Keeps an event of a journal that is being moved here. One that was copied before can only
+    /// have lost its data since.
+    pub(super) fn put_moved(&mut self, index: u64, event: &Arc<StreamEvent>) {
+        if event.position > self.last() {
+            self.push(Arc::clone(event));
+        } else if !has_data(event) {
+            self.empty(index, event.position);
+        }
+    }
+
+    /// Goes on where a journal that was moved here has stopped.
+    pub(super) fn go_on_behind(&mut self, position: u64, projections: &[Projection]) {
+        self.floor = position;
+        self.projections = projections.iter().map(|it| (it.store.clone(), it.clone())).collect();
+    }
+
+    /// Removes everything by the entry `index`.
+    pub(super) fn clear(&mut self, index: u64) {
+        *self = Self { archive: self.archive.take(), cleared: Some(index), ..Self::default() };
+    }
+
     fn find_archived(&self, position: u64) -> Option<StreamEvent> {
         let before = position.checked_sub(1).filter(|_| position <= self.archived)?;
-        self.after(before, 1).pop()
+        self.after(before, 1).pop().filter(|event| event.position == position)
     }
 
     /// Saves a snapshot by the entry `index` in the place of an older one, if its stream has
@@ -254,16 +299,26 @@ impl Events {
         let is_later = self.snapshot(stream).is_some_and(|it| it.version > snapshot.version);
         let is_saved = !is_later && self.version(stream) >= snapshot.version;
         if is_saved {
-            self.snapshots.insert(stream.clone(), (index, Some(Arc::new(snapshot.clone()))));
+            self.put_snapshot(index, stream, Some(Arc::new(snapshot.clone())));
         }
         is_saved
+    }
+
+    /// Replaces or removes the snapshot of a stream by the entry `index`.
+    pub(super) fn put_snapshot(
+        &mut self,
+        index: u64,
+        stream: &StreamId,
+        by: Option<Arc<Snapshot>>,
+    ) {
+        self.snapshots.insert(stream.clone(), (index, by));
     }
 
     /// The snapshot of a stream.
     pub(super) fn snapshot(&self, stream: &StreamId) -> Option<Arc<Snapshot>> {
         match self.snapshots.get(stream) {
             Some((_, snapshot)) => snapshot.clone(),
-            None => self.archive.as_ref()?.stream_snapshot(stream),
+            None => self.archive()?.stream_snapshot(stream),
         }
     }
 
@@ -322,10 +377,14 @@ impl Events {
     }
 }
 
+fn has_data(event: &StreamEvent) -> bool {
+    let empty = Value::Map(Vec::new());
+    event.data != empty || event.metadata != empty
+}
+
 /// Empties an event. Returns whether it had any data.
 fn remove_data_of(event: &mut StreamEvent) -> bool {
-    let empty = Value::Map(Vec::new());
-    let had_data = event.data != empty || event.metadata != empty;
-    (event.data, event.metadata) = (empty.clone(), empty);
+    let had_data = has_data(event);
+    (event.data, event.metadata) = (Value::Map(Vec::new()), Value::Map(Vec::new()));
     had_data
 }

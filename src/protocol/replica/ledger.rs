@@ -11,6 +11,7 @@
 //!   [`FINISHED_MAX`] finished ones are kept.
 //! - What is in memory, or was removed since the last checkpoint, counts more than the archive.
 
+mod moved;
 mod sleepers;
 
 use std::cmp::Reverse;

@@ -20,6 +20,7 @@
 //!   has it again or it is released.
 
 mod archive;
+mod arrival;
 mod command;
 mod events;
 mod ledger;
@@ -30,6 +31,7 @@ mod sessions;
 pub(crate) mod tests;
 
 pub use archive::{Archive, Changes, Ended, Owners, Sleeper};
+pub use arrival::{Copied, MoveChange, MoveState, MoveStep};
 pub use command::{
     Answer, Command, Coordination, Effect, Entry, EventsChange, Proposal, StandingDecision,
 };
@@ -43,6 +45,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::arrival::{Arrival, Destination};
 use self::events::{Events, StoredEvents};
 use self::ledger::{Ledger, LogPoint, StoredLedger};
 use self::locks::{LockRequest, Locks, Step};
@@ -88,6 +91,7 @@ pub struct Replica {
     locks: Locks,
     rules: Rules,
     events: Events,
+    arrival: Option<Arrival>,
     has_archive: bool,
 }
 
@@ -139,6 +143,9 @@ impl Replica {
     ) -> Answer {
         let point = LogPoint { position: self.applied, now: self.now };
         match command {
+            Command::Decide { id, .. } if self.is_arriving() && id.as_str() == IDENTITY => {
+                Answer::No
+            }
             Command::Decide { id, decision, evidence } => {
                 Answer::Standing(self.ledger.decide(point, id, *decision, || evidence.clone()))
             }
@@ -181,6 +188,11 @@ impl Replica {
             // Nobody proposes it before.
             Command::Events { .. } if self.rules < Rules::EVENTS => Answer::No,
             Command::Events { change } => self.change_events(instance, change),
+            Command::Move { .. } if self.rules < Rules::MOVES => Answer::No,
+            Command::Move { step } => {
+                let Self { arrival, ledger, events, .. } = self;
+                Answer::Moved(Destination { arrival, ledger, events, point }.take(step))
+            }
             locks => self.execute_lock(instance, locks, Step::new(point.now, effects)),
         }
     }
@@ -254,6 +266,16 @@ impl Replica {
     pub fn deadline(&self) -> Option<Timestamp> {
         let ends = [self.sessions.deadline(), self.locks.table().deadline()];
         ends.into_iter().flatten().min()
+    }
+
+    /// Whether a journal is being moved here.
+    pub fn is_arriving(&self) -> bool {
+        self.arrival.is_some()
+    }
+
+    /// The decision that fixes the identity of the cluster.
+    pub fn identity(&self) -> Option<Arc<StandingDecision>> {
+        self.ledger.identity()
     }
 
     /// The decision on an id.
@@ -430,6 +452,7 @@ impl Replica {
             locks: self.locks.clone(),
             rules: self.rules,
             events,
+            arrival: self.arrival.clone(),
         };
         let bytes = if self.rules >= Rules::EVENTS {
             serde_json::to_vec(&Upgraded { state })
@@ -446,10 +469,20 @@ impl Replica {
         } else {
             serde_json::from_slice(bytes)?
         };
-        let State { applied, now, sessions, ledger, locks, rules, events } = state;
+        let State { applied, now, sessions, ledger, locks, rules, events, arrival } = state;
         let ledger = Ledger::from_stored(ledger, applied.index);
         let events = Events::from_stored(events.unwrap_or_default(), applied.index);
-        Ok(Self { applied, now, sessions, ledger, locks, rules, events, has_archive: false })
+        Ok(Self {
+            applied,
+            now,
+            sessions,
+            ledger,
+            locks,
+            rules,
+            events,
+            arrival,
+            has_archive: false,
+        })
     }
 }
 
@@ -498,6 +531,8 @@ struct State {
     rules: Rules,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     events: Option<StoredEvents>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    arrival: Option<Arrival>,
 }
 
 /// The state of a cluster that follows [`Rules::EVENTS`]. Releases that do not know these rules

@@ -20,8 +20,10 @@ impl Rules {
     pub const EVENTS: Self = Self(2);
     /// Runs of workflows sleep without a process.
     pub const SLEEP: Self = Self(3);
+    /// A journal can be moved into the cluster.
+    pub const MOVES: Self = Self(4);
     /// The latest version that this release knows.
-    pub const LATEST: Self = Self::SLEEP;
+    pub const LATEST: Self = Self::MOVES;
 
     /// The rules that both a member and this release know, if the member knows them up to `number`.
     pub fn of_member(number: u32) -> Self {

@@ -93,6 +93,11 @@ fn append(text: &str, epoch: u32, at: i64, record: Record) -> Command {
     Command::Append { id: id(text), epoch, at: Timestamp(at), record }
 }
 
+fn move_step(mover: u64, number: u64, changes: Vec<MoveChange>) -> Command {
+    let journal = ClusterId::new("old").unwrap();
+    Command::Move { step: MoveStep { journal, mover, number, changes } }
+}
+
 fn acquire(wait: u64, who: &str, wanted: &[(&str, LockMode)], millis: Option<u64>) -> Command {
     Command::Acquire {
         wait: WaitId(wait),
@@ -448,7 +453,68 @@ fn a_run_that_sleeps_is_adopted_when_its_time_has_come_and_does_not_grow() {
         assert_eq!(adopt(&mut feed, &stores()[1..], until), [], "it lacks the workflow");
         assert_eq!(adopt(&mut feed, &stores(), until), [("timer".to_owned(), 3)]);
     }
-    assert_eq!(feed.put("a", Command::Forget { before: Timestamp(999), at_most: 9 }), Answer::Count(0));
+    assert_eq!(
+        feed.put("a", Command::Forget { before: Timestamp(999), at_most: 9 }),
+        Answer::Count(0)
+    );
+}
+
+/// A cluster to which mover 1 has begun to move a journal.
+fn arriving() -> Feed {
+    let mut feed = Feed::default();
+    feed.put("a", Command::Upgrade { rules: Rules::LATEST });
+    let begun = feed.put("a", move_step(1, 0, Vec::new()));
+    assert_eq!(begun, Answer::Moved(MoveState::Arriving(Copied::default())));
+    feed
+}
+
+fn moved(text: &str) -> MoveChange {
+    MoveChange::Coordination(vec![(Timestamp(1), begin("old", text))])
+}
+
+fn finish(last_event: u64) -> MoveChange {
+    MoveChange::Finish { projections: Vec::new(), last_event }
+}
+
+#[test]
+fn late_steps_of_a_move_change_nothing_and_the_last_one_brings_the_identity() {
+    let mut feed = arriving();
+    let (id_of_identity, evidence) = (id(IDENTITY), "new".into());
+    let identify = Command::Decide { id: id_of_identity, decision: Decision::Commit, evidence };
+    assert_eq!(feed.put("a", identify), Answer::No);
+    feed.put("a", move_step(1, 1, vec![moved("x")]));
+    feed.put("a", move_step(1, 2, vec![MoveChange::Remove(id("x"))]));
+    feed.put("a", move_step(1, 1, vec![moved("x")]));
+    assert_eq!(feed.replica.coordination(&id("x")), None);
+    feed.put("a", move_step(2, 0, Vec::new()));
+    let late = feed.put("a", move_step(1, 3, vec![finish(0)]));
+    assert_eq!((late, feed.replica.identity()), (Answer::Moved(MoveState::OtherMover), None));
+    for _ in 0..2 {
+        let finished = feed.put("a", move_step(2, 1, vec![finish(1_000)]));
+        assert_eq!(finished, Answer::Moved(MoveState::Arrived));
+    }
+    assert_eq!(feed.replica.identity().unwrap().evidence, "old".into());
+    let events = append("y", 1, 1, begin_events("a", "y", &["s".to_owned()], None));
+    assert_eq!(feed.put("a", events), Answer::Appended { through: 1_001 });
+    assert_eq!(feed.replica.events_after(5, 9).len(), 1);
+}
+
+#[test]
+fn a_move_that_is_given_up_never_begins_and_leaves_the_decisions_of_what_is_open() {
+    let mut feed = arriving();
+    // The cluster decides for the journal in the file.
+    let evidence = Value::Null;
+    feed.put("a", Command::Decide { id: id("x"), decision: Decision::Commit, evidence });
+    feed.put("a", move_step(1, 1, vec![moved("x")]));
+    let steps = [MoveChange::Discard, finish(0), MoveChange::Discard];
+    let states: Vec<Answer> = (2..)
+        .zip(steps)
+        .map(|(number, it)| feed.put("a", move_step(1, number, vec![it])))
+        .collect();
+    let expected = [MoveState::Discarding, MoveState::Discarding, MoveState::Empty];
+    assert_eq!(states, expected.map(Answer::Moved));
+    assert_eq!((feed.replica.coordination(&id("x")), feed.replica.last_order()), (None, 0));
+    assert_eq!(feed.replica.decision(&id("x")).unwrap().decision, Decision::Commit);
 }
 
 /// `SplitMix64`.
@@ -489,6 +555,46 @@ impl Random {
                     taken_at: at,
                 },
             },
+        }
+    }
+
+    /// A change of a journal that is being moved here.
+    fn move_change(&mut self, at: i64, replica: &Replica) -> MoveChange {
+        let (text, stream) =
+            (format!("c{}", self.below(6)), StreamId::new(&self.stream()).unwrap());
+        let begun = begin("old", &text);
+        let records = |later: Vec<Record>| {
+            let records = [begun].into_iter().chain(later);
+            MoveChange::Coordination(records.map(|record| (Timestamp(at), record)).collect())
+        };
+        let event = |position, data| StreamEvent {
+            version: replica.stream_version(&stream) + 1,
+            stream: stream.clone(),
+            kind: "noted".to_owned(),
+            data,
+            metadata: Value::Map(Vec::new()),
+            position,
+            recorded_at: Timestamp(at),
+            coordination: id(&text),
+        };
+        match self.below(14) {
+            0 | 1 => records(vec![decision(Decision::Commit), end()]),
+            2 => records(vec![decision(Decision::Abort)]),
+            3 | 4 => records(vec![asleep(Some(at), 2)]),
+            5 => MoveChange::Remove(id(&text)),
+            6..=8 => {
+                MoveChange::Event(event(replica.last_event() + 1 + self.below(3), at.into()).into())
+            }
+            9 => {
+                let position = self.below(replica.last_event() + 1);
+                MoveChange::Event(event(position, Value::Map(Vec::new())).into())
+            }
+            10..=12 => {
+                let (state, taken_at) = (at.into(), Timestamp(at));
+                let snapshot = Snapshot { stream: stream.clone(), version: 1, state, taken_at };
+                MoveChange::Snapshot(stream, (self.below(3) > 0).then(|| snapshot.into()))
+            }
+            _ => MoveChange::Discard,
         }
     }
 
@@ -574,11 +680,13 @@ pub(crate) struct RandomHistory {
     /// The last proposal number of each process.
     numbers: [u64; 3],
     before: Option<Proposal>,
+    /// Whether it begins with a journal that is being moved here.
+    is_moving: bool,
 }
 
 impl RandomHistory {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { random: Random(seed), numbers: [0; 3], before: None }
+        Self { random: Random(seed), numbers: [0; 3], before: None, is_moving: seed % 2 == 1 }
     }
 
     /// A random number for the test.
@@ -588,6 +696,9 @@ impl RandomHistory {
 
     /// The entry with this index, for a replica that has all before it.
     pub(crate) fn next(&mut self, index: u64, replica: &Replica) -> Entry {
+        if self.is_moving {
+            return self.next_of_move(index, replica);
+        }
         let mut proposals: Vec<Proposal> = Vec::new();
         for _ in 0..self.random.below(4) {
             let who = self.random.pick(3);
@@ -606,6 +717,22 @@ impl RandomHistory {
         }
         let elapsed = Duration::from_millis([0, 10, 700, 9_000_000][self.random.pick(4)]);
         Entry { elapsed, at: Timestamp(5), proposals }
+    }
+
+    /// A step of a move, which is given up and begun again at times.
+    fn next_of_move(&mut self, index: u64, replica: &Replica) -> Entry {
+        let mut commands = vec![Command::Upgrade { rules: Rules::LATEST }];
+        let change = if replica.arrival.as_ref().is_some_and(Arrival::is_discarding) {
+            MoveChange::Discard
+        } else if index < 100 {
+            self.random.move_change(i64::try_from(index * 100).unwrap(), replica)
+        } else {
+            self.is_moving = false;
+            MoveChange::Finish { projections: Vec::new(), last_event: replica.last_event() + 5 }
+        };
+        commands.extend([move_step(index, 0, Vec::new()), move_step(index, 1, vec![change])]);
+        let proposals = vec![self.proposal(0, commands)];
+        Entry { elapsed: Duration::ZERO, at: Timestamp(5), proposals }
     }
 
     fn proposal(&mut self, who: usize, commands: Vec<Command>) -> Proposal {

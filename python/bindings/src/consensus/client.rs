@@ -8,7 +8,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use unanimity::consensus::raft::transport::TransportError;
-use unanimity::consensus::raft::{ClientError, RaftClient as Client};
+use unanimity::consensus::raft::{ClientError, ClusterNodes, RaftClient as Client};
 
 use super::convert::{self, NodeError};
 use super::node::Change;
@@ -18,6 +18,14 @@ use crate::runtime;
 /// Calls the nodes of a cluster.
 #[pyclass(frozen)]
 pub(crate) struct RaftClient(Arc<Client>);
+
+impl RaftClient {
+    /// The cluster with these nodes, for calls that block.
+    pub(crate) fn cluster_of(&self, py: Python<'_>, nodes: &[String]) -> PyResult<ClusterNodes> {
+        let (nodes, runtime) = (convert::addresses(py, nodes)?, runtime::handle(None)?);
+        Ok(ClusterNodes::new(Arc::clone(&self.0), nodes, runtime))
+    }
+}
 
 #[pymethods]
 impl RaftClient {

@@ -30,6 +30,7 @@ use crate::convert::to_value;
 use crate::ports::PythonConsensus;
 use crate::{errors, numbers, runtime, watch};
 
+pub(crate) use client::RaftClient;
 use convert::NodeError;
 pub(crate) use node::Node;
 use node::Running;

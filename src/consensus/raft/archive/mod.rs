@@ -29,7 +29,9 @@ use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::outcome::TransactionState;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Archive, Coordination, Ended, Owners, Replica, Sleeper, StandingDecision};
+use crate::protocol::replica::{
+    Archive, Coordination, Ended, Owners, Replica, Sleeper, StandingDecision,
+};
 
 const NAME: &str = "archive.db";
 /// Nobody else writes the file, but a checkpoint of SQLite's log may hold a reader up.

@@ -25,6 +25,8 @@ type Result<T> = rusqlite::Result<T>;
 pub(super) const TABLES: [&str; 5] =
     ["removals", "coordinations", "decisions", "events", "stream_snapshots"];
 const COORDINATIONS: i64 = 1;
+/// Events are removed only all together, with all snapshots.
+const EVENTS: i64 = 3;
 const STREAM_SNAPSHOTS: i64 = 4;
 
 /// A coordination without its request, which the begin record has.
@@ -122,6 +124,7 @@ pub(super) fn delete(tables: &Connection, table: i64, id: &str) -> Result<()> {
         COORDINATIONS => {
             &["DELETE FROM coordinations WHERE id = ?1", "DELETE FROM decisions WHERE id = ?1"]
         }
+        EVENTS => return tables.execute_batch("DELETE FROM events; DELETE FROM stream_snapshots"),
         _ => &["DELETE FROM stream_snapshots WHERE stream = ?1"],
     };
     for sql in statements {
@@ -142,6 +145,9 @@ pub(super) fn write(tables: &Transaction<'_>, entry: u64, changes: &Changes) -> 
     let entry = signed(entry);
     for id in &changes.removed {
         remove(tables, COORDINATIONS, id.as_str(), entry)?;
+    }
+    if changes.has_cleared_events {
+        remove(tables, EVENTS, "", entry)?;
     }
     let first = signed(first_listed(unsigned(entry)));
     tables.execute("DELETE FROM removals WHERE changed < ?1", [first])?;

@@ -112,7 +112,7 @@ impl Inner {
     }
 
     /// The latest rules that every member knows.
-    pub(super) fn rules(&self) -> Rules {
+    pub(in crate::consensus::raft) fn rules(&self) -> Rules {
         let server = self.raft.server_metrics();
         let server = server.borrow();
         let members = server.membership_config.membership().nodes();

@@ -37,6 +37,7 @@ use super::error::{ADVICE, RaftError};
 use super::identity::Identity;
 use super::incarnation::Incarnation;
 use super::log_store::{LogStore, SIZES};
+use super::moves::StepInParts;
 use super::options::RaftOptions;
 use super::peers::Peers;
 use super::server::Server;
@@ -120,6 +121,8 @@ pub(super) struct Inner {
     pub(super) state: watch::Sender<State>,
     /// The backup that a client is fetching.
     pub(super) backup: Mutex<Option<BackupInParts>>,
+    /// The step of a move that a client is sending.
+    pub(super) step: Mutex<Option<StepInParts>>,
     /// Grows with every message of the leader.
     pub(super) leader_heard: AtomicU64,
     /// Set during a leadership transfer, when nothing may be written.
@@ -261,6 +264,7 @@ impl RaftNode {
             submissions,
             state: watch::Sender::new(State::Healthy),
             backup: Mutex::default(),
+            step: Mutex::default(),
             leader_heard: AtomicU64::new(0),
             is_transferring: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),

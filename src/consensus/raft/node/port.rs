@@ -29,7 +29,7 @@ impl Inner {
     }
 
     /// Proposes commands of this process.
-    pub(super) fn propose(
+    pub(in crate::consensus::raft) fn propose(
         &self,
         commands: Vec<Command>,
         reply: Reply<Result<Vec<Answer>, ClusterError>>,

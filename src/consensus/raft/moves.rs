@@ -1,0 +1,204 @@
+//! Brings the steps of a move (`journal::moving`) from a client to the log, through any node.
+//!
+//! Both sides are here. A client's frames are small, so it sends a step in parts, and the node
+//! proposes it with the last one. Invariants: a node keeps the parts of one step, up to a limit; a
+//! step whose result is unknown is sent again, which the rules of `protocol/replica` allow.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::client::{ClientError, RaftClient};
+use super::node::Inner;
+use super::state_machine::run_blocking;
+use super::transport::{PeerAddress, TransportError};
+use crate::base::reply::Reply;
+use crate::base::sync::lock;
+use crate::cluster::{ClusterError, RemoteCluster};
+use crate::protocol::replica::{Answer, Command, MoveState, MoveStep, Replica, Rules};
+
+/// The size of the parts in which a step is sent.
+const PART_BYTES: usize = 60 << 10;
+/// The size of the largest step. It fits into a message between nodes.
+const STEP_BYTES_MAX: usize = 48 << 20;
+/// How long a step is repeated, while the cluster elects a leader or lacks a majority.
+const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Where the bytes of a part belong.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Part {
+    /// The mover, and the number of its step.
+    step: (u64, u64),
+    offset: usize,
+    is_last: bool,
+}
+
+/// The answer to a part.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum PartAnswer {
+    /// The node waits for the next part.
+    Kept,
+    Taken(MoveState),
+    /// The step may have been taken or not. It can be sent again.
+    Failed(String),
+    /// The step cannot be taken.
+    Refused(String),
+}
+
+/// The parts of a step that a node has received so far.
+pub(super) struct StepInParts {
+    step: (u64, u64),
+    bytes: Vec<u8>,
+}
+
+/// A cluster, by a client and the addresses of its nodes.
+pub struct ClusterNodes {
+    client: Arc<RaftClient>,
+    /// The first one is called, and goes to the end when it fails.
+    nodes: Vec<PeerAddress>,
+    runtime: Handle,
+}
+
+impl ClusterNodes {
+    /// Calls these nodes on `runtime`, which must not run the caller.
+    pub fn new(client: Arc<RaftClient>, nodes: Vec<PeerAddress>, runtime: Handle) -> Self {
+        Self { client, nodes, runtime }
+    }
+
+    /// Sends a step to the first node.
+    async fn send(&self, step: (u64, u64), bytes: &[u8]) -> Result<PartAnswer, ClientError> {
+        let mut answer = PartAnswer::Kept;
+        for (number, bytes_of_part) in bytes.chunks(PART_BYTES).enumerate() {
+            let offset = number * PART_BYTES;
+            let part = Part { step, offset, is_last: offset + bytes_of_part.len() == bytes.len() };
+            answer = self.client.send_part(&self.nodes[0], part, bytes_of_part, PATIENCE).await?;
+            if !matches!(answer, PartAnswer::Kept) {
+                break;
+            }
+        }
+        Ok(answer)
+    }
+}
+
+impl RemoteCluster for ClusterNodes {
+    fn take(&mut self, step: &MoveStep) -> Result<MoveState, String> {
+        let bytes = serde_json::to_vec(step).map_err(|error| error.to_string())?;
+        let until = Instant::now() + PATIENCE;
+        let mut unreachable = Vec::new();
+        while unreachable.len() < self.nodes.len() {
+            match self.runtime.block_on(self.send((step.mover, step.number), &bytes)) {
+                Ok(PartAnswer::Taken(state)) => return Ok(state),
+                Ok(PartAnswer::Refused(reason))
+                | Err(ClientError::Transport(TransportError::Refused(reason))) => {
+                    return Err(reason);
+                }
+                Err(ClientError::Transport(TransportError::Unreachable(reason))) => {
+                    unreachable.push(reason);
+                }
+                failed if Instant::now() >= until => return Err(given_up(failed)),
+                _ => {
+                    unreachable.clear();
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+            }
+            self.nodes.rotate_left(1);
+        }
+        Err(format!(
+            "no node answers: {}; start the nodes with `unanimity node`, and run this again",
+            unreachable.join("; ")
+        ))
+    }
+}
+
+fn given_up(failed: Result<PartAnswer, ClientError>) -> String {
+    let reason = match failed {
+        Ok(PartAnswer::Failed(reason)) => reason,
+        Ok(other) => format!("a node answered {other:?}"),
+        Err(error) => error.to_string(),
+    };
+    format!("{reason}; run this again when a majority of the nodes runs")
+}
+
+/// Keeps a part, and proposes the step with its last one. Runs on the node.
+pub(super) async fn receive(inner: &Inner, part: Part, bytes: &[u8]) -> PartAnswer {
+    let whole = match add_part(&mut lock(&inner.step), part, bytes) {
+        Ok(whole) => whole,
+        Err(answer) => return answer,
+    };
+    let read = move || serde_json::from_slice(&whole).map_err(|error| error.to_string());
+    match run_blocking(read).await {
+        Ok(step) => {
+            propose(inner, step).await.unwrap_or_else(|it| PartAnswer::Failed(it.to_string()))
+        }
+        Err(reason) => PartAnswer::Refused(format!("it cannot read the step: {reason}")),
+    }
+}
+
+/// Returns the whole step with its last part, and otherwise the answer to the part.
+fn add_part(
+    kept: &mut Option<StepInParts>,
+    part: Part,
+    bytes: &[u8],
+) -> Result<Vec<u8>, PartAnswer> {
+    if part.offset == 0 {
+        *kept = Some(StepInParts { step: part.step, bytes: Vec::new() });
+    }
+    let is_next = |it: &mut StepInParts| it.step == part.step && it.bytes.len() == part.offset;
+    let Some(mut step) = kept.take_if(is_next) else {
+        return Err(PartAnswer::Failed("the node lacks the earlier parts of a step".to_owned()));
+    };
+    if part.offset + bytes.len() > STEP_BYTES_MAX {
+        return Err(PartAnswer::Refused(format!("a step has over {STEP_BYTES_MAX} bytes")));
+    }
+    step.bytes.extend_from_slice(bytes);
+    if part.is_last {
+        return Ok(step.bytes);
+    }
+    *kept = Some(step);
+    Err(PartAnswer::Kept)
+}
+
+async fn propose(inner: &Inner, step: MoveStep) -> Result<PartAnswer, ClusterError> {
+    if inner.rules() < Rules::MOVES {
+        // A node that has just started may not know the members yet.
+        let (sender, read) = oneshot::channel();
+        inner.read(Box::new(move |it: Result<&Replica, _>| drop(sender.send(it.map(drop)))));
+        read.await.unwrap_or(Err(ClusterError::Closed))?;
+    }
+    let rules = inner.rules();
+    if rules < Rules::MOVES {
+        let reason = "it takes a journal when all of its nodes are upgraded and have started once";
+        return Ok(PartAnswer::Refused(reason.to_owned()));
+    }
+    // In a new cluster, the leader may not have written the upgrade yet.
+    let commands = vec![Command::Upgrade { rules }, Command::Move { step }];
+    let (sender, answered) = oneshot::channel();
+    inner.propose(commands, Reply::new(move |answers| drop(sender.send(answers))));
+    Ok(match answered.await.unwrap_or(Err(ClusterError::Closed))?.pop() {
+        Some(Answer::Moved(state)) => PartAnswer::Taken(state),
+        other => PartAnswer::Refused(format!("it answered a step with {other:?}")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_is_made_of_its_own_parts_in_order_up_to_a_limit() {
+        let mut kept = None;
+        let mut add = |number, offset, is_last, bytes: &[u8]| {
+            add_part(&mut kept, Part { step: (7, number), offset, is_last }, bytes)
+        };
+        assert!(matches!(add(1, 0, false, b"ab"), Err(PartAnswer::Kept)));
+        assert!(matches!(add(2, 2, true, b"xx"), Err(PartAnswer::Failed(_))), "another step");
+        assert!(matches!(add(1, 3, true, b"xx"), Err(PartAnswer::Failed(_))), "a gap");
+        assert_eq!(add(1, 2, true, b"cd").unwrap(), b"abcd");
+        assert!(matches!(add(2, 0, false, &vec![0; STEP_BYTES_MAX]), Err(PartAnswer::Kept)));
+        assert!(matches!(add(2, STEP_BYTES_MAX, true, b"x"), Err(PartAnswer::Refused(_))));
+    }
+}

@@ -1,0 +1,261 @@
+//! The new journal of a move (`journal::moving`), in a cluster.
+//!
+//! What is copied goes through the replicated log in steps, by the rules of `protocol/replica`, so
+//! it is on a majority of the nodes like any record. Invariants: how far the copy is comes behind
+//! what it covers; the journal begins with the last change of the last step.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::BYTES_AT_ONCE;
+use crate::base::failpoint;
+use crate::cluster::RemoteCluster;
+use crate::journal::moving::{Copied, Destination, MovedCoordination, Rest, Stage};
+use crate::journal::sleep::begin_of;
+use crate::journal::{JournalError, StoredCoordination};
+use crate::model::ids::{ClusterId, CoordinationId, StreamId};
+use crate::model::record::Record;
+use crate::model::request::CoordinationType;
+use crate::model::step::Work;
+use crate::model::stream::{Snapshot, StreamEvent};
+use crate::model::time::Timestamp;
+use crate::protocol::replica::{MoveChange, MoveState, MoveStep};
+
+/// How many bytes of changes one step has, unless a single one has more. Nodes do nothing else
+/// while they apply it.
+const STEP_BYTES: usize = 512 << 10;
+/// The largest change: a request that the cluster accepts, with its results.
+const CHANGE_BYTES_MAX: usize = BYTES_AT_ONCE + (8 << 20);
+
+/// A cluster that receives a journal.
+pub struct ClusterArrival {
+    cluster: Box<dyn RemoteCluster>,
+    label: String,
+    journal: ClusterId,
+    mover: u64,
+    /// The number of the next step.
+    number: u64,
+    stage: Stage,
+}
+
+impl ClusterArrival {
+    /// Prepares a cluster for the journal with this id, or goes on where it was. `label` names the
+    /// cluster for people, and no other cluster has it. Blocks.
+    pub fn open(
+        cluster: Box<dyn RemoteCluster>,
+        label: &str,
+        journal: &ClusterId,
+    ) -> Result<Self, JournalError> {
+        let (label, journal) = (label.to_owned(), journal.clone());
+        let stage = Stage::Arriving(Copied::default());
+        let mut arrival = Self { cluster, label, journal, mover: 0, number: 0, stage };
+        if arrival.begin()? == MoveState::Discarding {
+            arrival.discard()?;
+            arrival.begin()?;
+        }
+        Ok(arrival)
+    }
+
+    /// Takes the first step of a new mover.
+    fn begin(&mut self) -> Result<MoveState, JournalError> {
+        self.mover = getrandom::u64().map_err(|error| self.refused(&error.to_string()))?;
+        self.number = 0;
+        self.step(Vec::new())
+    }
+
+    fn refused(&self, reason: &str) -> JournalError {
+        JournalError::Open { path: self.label.clone(), reason: reason.to_owned() }
+    }
+
+    fn step(&mut self, changes: Vec<MoveChange>) -> Result<MoveState, JournalError> {
+        let (journal, mover, number) = (self.journal.clone(), self.mover, self.number);
+        self.number += 1;
+        let state = self.cluster.take(&MoveStep { journal, mover, number, changes });
+        let unavailable = |reason| JournalError::Unavailable { path: self.label.clone(), reason };
+        let state = state.map_err(unavailable)?;
+        match state {
+            MoveState::Arriving(copied) => self.stage = Stage::Arriving(copied),
+            MoveState::Arrived => self.stage = Stage::Arrived,
+            MoveState::Discarding | MoveState::Empty => {}
+            MoveState::InUse => {
+                return Err(self.refused(
+                    "a service has used it as its journal, which is not overwritten; start a new \
+                     cluster with `unanimity node`, and its services when the move has begun",
+                ));
+            }
+            MoveState::OtherJournal => {
+                return Err(self.refused(
+                    "another journal is being moved here; end that move, or name another cluster",
+                ));
+            }
+            MoveState::OtherMover => {
+                return Err(self.refused(
+                    "another `unanimity move` has taken this move over; if none runs, run this \
+                     one again",
+                ));
+            }
+        }
+        Ok(state)
+    }
+
+    /// Applies changes, in as many steps as their size needs.
+    fn copy(&mut self, changes: impl Iterator<Item = MoveChange>) -> Result<(), JournalError> {
+        let (mut step, mut step_bytes) = (Vec::new(), 0);
+        for change in changes {
+            let bytes = self.size_of(&change)?;
+            if step_bytes + bytes > STEP_BYTES && !step.is_empty() {
+                self.copy_step(std::mem::take(&mut step))?;
+                step_bytes = 0;
+            }
+            step_bytes += bytes;
+            step.push(change);
+        }
+        self.copy_step(step)
+    }
+
+    fn copy_step(&mut self, changes: Vec<MoveChange>) -> Result<(), JournalError> {
+        match self.step(changes)? {
+            MoveState::Arriving(_) => Ok(()),
+            state => Err(self.has_ended(state)),
+        }
+    }
+
+    fn has_ended(&self, state: MoveState) -> JournalError {
+        self.refused(match state {
+            MoveState::Arrived => "the journal has arrived here, and services use it",
+            _ => "the move was given up; begin it again",
+        })
+    }
+
+    /// The size of a change in a step. Refuses one that no entry of the log can take.
+    fn size_of(&self, change: &MoveChange) -> Result<usize, JournalError> {
+        let json = serde_json::to_vec(change).map_err(|error| self.refused(&error.to_string()))?;
+        if json.len() <= CHANGE_BYTES_MAX {
+            return Ok(json.len());
+        }
+        let (size, most) = (json.len() >> 20, CHANGE_BYTES_MAX >> 20);
+        let (what, remedy) = describe(change);
+        Err(self.refused(&format!(
+            "{what} has {size} MiB as JSON, and a cluster takes {most} MiB; give the move up with \
+             --cancel, and {remedy}, or move the journal to PostgreSQL"
+        )))
+    }
+}
+
+/// What a large change is, and how to get rid of it.
+fn describe(change: &MoveChange) -> (String, &'static str) {
+    match change {
+        MoveChange::Coordination(records) => {
+            let id = match records.first() {
+                Some((_, Record::Begin { request, .. })) => request.id.as_str(),
+                _ => "",
+            };
+            (format!("the coordination '{id}'"), "remove it with `unanimity gc` when it has ended")
+        }
+        MoveChange::Event(event) => {
+            (format!("the event at position {}", event.position), "erase its data")
+        }
+        MoveChange::Snapshot(stream, _) => {
+            (format!("the snapshot of the stream '{stream}'"), "save a smaller one")
+        }
+        _ => ("the list of projections".to_owned(), "keep the journal in its file"),
+    }
+}
+
+/// A coordination as its records. A file keeps none of one that has ended or sleeps, so they are
+/// made from its state.
+fn change_of(moved: MovedCoordination) -> MoveChange {
+    let MovedCoordination { stored, records } = moved;
+    if records.is_empty() {
+        return MoveChange::Coordination(records_of(stored));
+    }
+    MoveChange::Coordination(records.into_iter().map(|(_, at, record)| (at, record)).collect())
+}
+
+/// Records that give the state of a coordination that has ended or sleeps.
+fn records_of(stored: StoredCoordination) -> Vec<(Timestamp, Record)> {
+    let mut records = vec![(stored.created_at, begin_of(&stored))];
+    let StoredCoordination { request, owner, epoch, reason, stores, steps, .. } = stored;
+    let last_at = stored.completed_at.unwrap_or(stored.updated_at);
+    // The begin of appended events is their decision too.
+    let decision = stored.decision.filter(|_| request.kind != CoordinationType::EventSourcing);
+    if let Some(decision) = decision {
+        let (read_only, receipts) = (Vec::new(), Vec::new());
+        records.push((last_at, Record::Decision { decision, reason, read_only, receipts }));
+    }
+    if let Some(outcome) = stored.outcome {
+        records.push((last_at, Record::End { outcome, stores, steps }));
+        return records;
+    }
+    // A run has a single step.
+    if let Some((at, attempt)) = steps.first().and_then(|it| Some((it.started_at?, it.attempts))) {
+        records.push((at, Record::StepStarted { step: 0, work: Work::Execute, attempt }));
+    }
+    records.push((last_at, Record::Adopted { owner, epoch }));
+    records
+}
+
+impl Destination for ClusterArrival {
+    fn label(&self) -> &str {
+        &self.label
+    }
+
+    fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    fn replace(
+        &mut self,
+        ids: &[CoordinationId],
+        by: Vec<MovedCoordination>,
+        copied: Copied,
+    ) -> Result<(), JournalError> {
+        let kept: HashSet<_> = by.iter().map(|moved| moved.stored.request.id.clone()).collect();
+        let gone = ids.iter().filter(|id| !kept.contains(*id)).cloned().map(MoveChange::Remove);
+        self.copy(gone.chain(by.into_iter().map(change_of)).chain([MoveChange::Copied(copied)]))
+    }
+
+    fn put_events(&mut self, events: &[StreamEvent], copied: Copied) -> Result<(), JournalError> {
+        let events = events.iter().map(|event| MoveChange::Event(Arc::new(event.clone())));
+        self.copy(events.chain([MoveChange::Copied(copied)]))
+    }
+
+    fn replace_snapshots(
+        &mut self,
+        streams: &[StreamId],
+        by: &[Snapshot],
+    ) -> Result<(), JournalError> {
+        self.copy(streams.iter().map(|stream| {
+            let snapshot = by.iter().find(|snapshot| snapshot.stream == *stream);
+            MoveChange::Snapshot(stream.clone(), snapshot.cloned().map(Arc::new))
+        }))
+    }
+
+    fn check_beside(&mut self) -> Result<(), JournalError> {
+        Err(self.refused("a cluster keeps no event bus; leave the bus in its file"))
+    }
+
+    fn finish(&mut self, rest: Rest) -> Result<(), JournalError> {
+        let Rest { open, projections, last_event, beside } = rest;
+        if !beside.is_empty() {
+            self.check_beside()?;
+        }
+        self.copy(open.into_iter().map(change_of))?;
+        failpoint::hit("move", "before_commit");
+        match self.step(vec![MoveChange::Finish { projections, last_event }])? {
+            MoveState::Arrived => failpoint::hit("move", "committed"),
+            state => return Err(self.has_ended(state)),
+        }
+        Ok(())
+    }
+
+    fn discard(&mut self) -> Result<(), JournalError> {
+        loop {
+            match self.step(vec![MoveChange::Discard])? {
+                MoveState::Discarding => failpoint::hit("move", "discarding"),
+                MoveState::Empty => return Ok(()),
+                state => return Err(self.has_ended(state)),
+            }
+        }
+    }
+}
