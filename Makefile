@@ -244,7 +244,8 @@ faults: python
 		tests/python/test_raft_journal_faults.py tests/python/test_raft_compaction.py \
 		tests/python/test_crash_postgres_journal.py tests/python/test_move.py \
 		tests/python/test_workflows_killed.py tests/python/test_workflows_random.py \
-		-k 'every_promise or stores_agree or disk_is_bounded or (a_move and cluster) or code_says'
+		tests/python/test_workflows_asleep.py \
+		-k 'every_promise or stores_agree or disk_is_bounded or code_says or (a_move or its_timer) and cluster'
 
 # make torture SEED=7   a minute of load on real servers that fail in every way; SECONDS=600 for more
 torture: python

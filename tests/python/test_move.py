@@ -20,7 +20,7 @@ from cli_journals import run
 from move_places import InCluster, InPostgres, Place
 from move_worker import MOVED, service_on, words_in
 from postgres_cluster import PostgresCluster
-from test_workflows_asleep import owner_of
+from test_workflows_asleep import IS_LONG, owner_of
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -40,8 +40,7 @@ POINTS = (
     *("move:begun", "move:copied", "move:changes_copied", "move:ended", "move:completed"),
     *("move:before_commit", "move:committed"),
 )
-# `make faults` runs what takes long with a cluster, too.
-LONG = ("postgres", "cluster") if os.environ.get("UNANIMITY_FAULT_SECONDS") else ("postgres",)
+LONG = ("postgres", "cluster") if IS_LONG else ("postgres",)
 
 
 @pytest.fixture(params=["postgres", "cluster"])

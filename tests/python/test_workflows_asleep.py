@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -17,6 +18,10 @@ from server_places import free_ports
 from test_workflows_processes import journal_of
 from unanimity import CoordinationService, durable
 from unanimity._workflows import driver, runtime
+
+KINDS = ("file", "postgres", "cluster")
+# `make faults` runs what takes long with a cluster, too.
+IS_LONG = bool(os.environ.get("UNANIMITY_FAULT_SECONDS"))
 
 NewService = Callable[[], CoordinationService]
 
@@ -43,7 +48,7 @@ async def order(item: str, days: float) -> str:
     return f"{taken} for {paid}"
 
 
-@pytest.fixture(params=["file", "postgres", "cluster"])
+@pytest.fixture(params=KINDS)
 def new_service(
     request: Any, tmp_path: Path, postgres: PostgresCluster, monkeypatch: pytest.MonkeyPatch
 ) -> NewService:
@@ -85,7 +90,9 @@ async def sleeps(service: CoordinationService, *runs: str) -> None:
         await until(is_asleep)
 
 
-def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(new_service: NewService) -> None:
+def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(
+    new_service: NewService,
+) -> None:
     async def main() -> None:
         async with new_service() as service:
             runs = [await service.start_workflow(order, f"{n}", 3, id=f"order-{n}") for n in "abc"]
@@ -109,6 +116,7 @@ def test_what_waits_for_long_is_in_no_process_and_goes_on_with_a_message(new_ser
     asyncio.run(asyncio.wait_for(main(), 60))
 
 
+@pytest.mark.parametrize("new_service", KINDS if IS_LONG else KINDS[:2], indirect=True)
 def test_a_run_is_woken_for_its_timer_and_an_operator_can_end_it(
     new_service: NewService, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,8 +76,12 @@ class RaftClient:
 
     async def backup(self) -> bytes:
         """Copy the state of the cluster, for `unanimity restore`. The cluster works meanwhile."""
+        return await self._backup(None)
+
+    async def _backup(self, file: str | None) -> bytes:
+        """Return the backup, or write it to an existing file without keeping it in memory."""
         return await self._call_first_reachable(
-            lambda bridge, future, target: self._native.backup(bridge, future, target)
+            lambda bridge, future, target: self._native.backup(bridge, future, target, file)
         )
 
     async def _change(self, verb: str, node: str) -> None:

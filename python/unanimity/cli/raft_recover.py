@@ -8,6 +8,7 @@ not changed; the node's old data is kept.
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -33,15 +34,18 @@ def recover(arguments: Namespace) -> int:
     refuse_if_node_runs(Path(config.data_dir))
     _refuse_if_majority_runs(config, arguments)
     nodes = list(config.consensus.cluster_nodes or [])
-    content = _engine.backup_of_node_folder(
-        (config.cluster, config.node_id, nodes, config.data_dir)
-    )
-    facts = _engine.cluster_backup_facts(content)
-    others = [node for node in facts["members"] if node != config.node_id]
+    # The system's folder for temporary files may be in memory. The engine names a wrong data_dir.
+    beside = config.data_dir if Path(config.data_dir).is_dir() else None
     replaced = None
-    if arguments.accept_loss:
-        own = next(node for node in nodes if node.partition("=")[0] == config.node_id)
-        replaced = begin_node(config, [own], content)
+    with tempfile.TemporaryDirectory(prefix=".recovered-", dir=beside) as folder:
+        backup = Path(folder, "backup")
+        parts = (config.cluster, config.node_id, nodes, config.data_dir)
+        _engine.backup_of_node_folder(parts, str(backup))
+        facts = _engine.cluster_backup_facts(str(backup))
+        if arguments.accept_loss:
+            own = next(node for node in nodes if node.partition("=")[0] == config.node_id)
+            replaced = begin_node(config, [own], backup)
+    others = [node for node in facts["members"] if node != config.node_id]
     if arguments.json:
         is_done = arguments.accept_loss
         print_json({**facts, "done": is_done, "replaced": str(replaced) if replaced else None})

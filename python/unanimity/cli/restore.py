@@ -150,19 +150,18 @@ def _complete(backup: Path, copied: Path, complete: Path) -> Summary:
 
 
 def _restore_node(backup: Path, config: CoordinationConfig) -> tuple[Summary, Path | None]:
-    content = backup.read_bytes()
-    facts = _engine.cluster_backup_facts(content)
+    facts = _engine.cluster_backup_facts(str(backup))
     if facts["cluster"] != config.cluster:
         raise ConfigError(
             f"{backup} is of the cluster {facts['cluster']}, and the configuration of "
             f"{config.cluster}; give the configuration of that cluster"
         )
     nodes = list(config.consensus.cluster_nodes or [])
-    replaced = begin_node(config, nodes, content)
+    replaced = begin_node(config, nodes, backup)
     return Summary(facts["coordinations"], facts["open"]), replaced
 
 
-def begin_node(config: CoordinationConfig, members: list[str], content: bytes) -> Path | None:
+def begin_node(config: CoordinationConfig, members: list[str], backup: Path) -> Path | None:
     """Replace the data of a node by a backup; returns the folder with the old data."""
     if config.node_id is None or config.data_dir is None:
         raise ConfigError("the configuration has no node_id or no data_dir; give that of a node")
@@ -172,7 +171,7 @@ def begin_node(config: CoordinationConfig, members: list[str], content: bytes) -
     with tempfile.TemporaryDirectory(prefix=".restored-", dir=data_dir) as folder:
         new_node = Path(folder, "node")
         parts = (config.cluster, config.node_id, nodes, str(new_node))
-        _engine.begin_cluster_with(parts, members, content)
+        _engine.begin_cluster_with(parts, members, str(backup))
         give_to_owner_of(data_dir, Path(folder))
         replaced = None
         if any((data_dir / name).exists() for name in _NODE_FILES):

@@ -1,12 +1,26 @@
 //! A cluster that begins with a backup, and one node that goes on alone.
 
 use std::fs;
+use std::path::Path;
 
-use super::backup::ClusterBackup;
+use super::backup::{BackupFacts, BackupFile, ClusterBackup};
 use super::test_kit::*;
+use super::types::Metrics;
 use crate::model::outcome::Decision::{Abort, Commit};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
+
+fn bytes_of(backup: &ClusterBackup) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    backup.write(&mut bytes).unwrap();
+    bytes
+}
+
+/// Puts a backup into a file, and checks it.
+fn save(file: &Path, bytes: &[u8]) -> Result<BackupFacts, String> {
+    fs::write(file, bytes).unwrap();
+    BackupFile::open(file)?.facts()
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_a_running_cluster_begins_another_with_the_same_nodes() {
@@ -15,23 +29,31 @@ async fn a_backup_of_a_running_cluster_begins_another_with_the_same_nodes() {
     let backup = ClusterBackup::of_node(&cluster.node("c").inner).await.unwrap();
     assert_eq!(decided(cluster.node("b"), "after", Commit).await, Ok(Commit));
     let index = *cluster.node("b").inner.applied.index().borrow();
-    let bytes = backup.encode();
-    assert_eq!(ClusterBackup::decode(&bytes).ok().unwrap().facts(), backup.facts());
-    for at in [0, bytes.len() / 2, bytes.len() - 1] {
+    // The archive gets the later decision while the backup is written.
+    level(cluster.node("c"), cluster.node("b")).await;
+    let raft = &cluster.node("c").inner.raft;
+    raft.trigger().snapshot().await.unwrap();
+    let has_it = |now: &Metrics| now.snapshot.is_some_and(|id| id.index >= index);
+    raft.wait(None).metrics(has_it, "a snapshot").await.unwrap();
+    let (bytes, file) = (bytes_of(&backup), tempfile::NamedTempFile::new().unwrap());
+    let file = file.path();
+    drop(backup);
+    for at in [0, bytes.len() / 2, bytes.len() - 20, bytes.len() - 2, bytes.len() - 1] {
         let mut changed = bytes.clone();
         changed[at] ^= 1;
-        assert!(ClusterBackup::decode(&changed).is_err(), "{at}");
+        assert!(save(file, &changed).is_err(), "{at}");
+        assert!(save(file, &bytes[..at]).is_err(), "{at}");
     }
-    assert!(ClusterBackup::decode(&bytes[..bytes.len() - 1]).is_err());
+    assert_eq!(save(file, &bytes).unwrap().members.len(), 3);
 
     let members: Vec<_> = ALL.iter().map(|id| address(id)).collect();
     for id in ALL {
         cluster.crash(id).await;
-        let (options, bytes) = (cluster.options(id, &ALL), bytes.as_slice());
-        let refused = ClusterBackup::decode(bytes).ok().unwrap().begin(&options, &members).await;
+        let options = cluster.options(id, &ALL);
+        let refused = BackupFile::open(file).unwrap().begin(&options, &members).await;
         assert!(refused.unwrap_err().to_string().contains("move that away"));
         fs::remove_dir_all(cluster.data_dir(id).unwrap()).unwrap();
-        ClusterBackup::decode(bytes).ok().unwrap().begin(&options, &members).await.unwrap();
+        BackupFile::open(file).unwrap().begin(&options, &members).await.unwrap();
     }
     for id in ALL {
         cluster.start(id, &ALL).await;
@@ -56,10 +78,11 @@ async fn one_node_goes_on_alone_and_grows_again() {
         cluster.crash(id).await;
     }
     let options = cluster.options("a", &ALL);
-    let left = ClusterBackup::of_folder(&options).await.unwrap();
-    assert_eq!(left.facts().members.len(), 3);
+    let left = bytes_of(&ClusterBackup::of_folder(&options).await.unwrap());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    assert_eq!(save(file.path(), &left).unwrap().members.len(), 3);
     fs::remove_dir_all(cluster.data_dir("a").unwrap()).unwrap();
-    left.begin(&options, &[address("a")]).await.unwrap();
+    BackupFile::open(file.path()).unwrap().begin(&options, &[address("a")]).await.unwrap();
     cluster.start("a", &ALL).await;
     assert_eq!(cluster.leader().await, "a");
     assert_eq!(decided(cluster.node("a"), "x", Abort).await, Ok(Commit));

@@ -5,12 +5,13 @@
 //! changes to the leader.
 
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::backup::ClusterBackup;
+use super::backup;
 use super::error::RaftError;
 use super::membership;
 use super::message::{self, MembershipError, Request};
@@ -19,7 +20,6 @@ use super::node::Inner;
 use super::status::{self, MemberStatus};
 use super::transport::{Client, PeerAddress, Security, SetupError, TransportError};
 use super::types::Member;
-use crate::base::sync::lock;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum ClientRequest {
@@ -39,7 +39,7 @@ enum ClientRequest {
 #[derive(Debug, Serialize, Deserialize)]
 enum ClientAnswer {
     Status(StatusMessage),
-    /// The part follows the text.
+    /// The part follows the text. `total` is the greatest number until the size is known.
     Backup {
         number: u64,
         total: usize,
@@ -64,9 +64,6 @@ struct StatusMessage {
     #[serde(default)]
     refused: BTreeMap<String, String>,
 }
-
-/// The size of the parts in which a backup is sent.
-const BACKUP_PART_BYTES: usize = 8 << 20;
 
 /// The status of a node, as it reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,20 +140,22 @@ impl RaftClient {
         self.change(at, &ClientRequest::Transfer(node_id.to_owned()), timeout).await
     }
 
-    /// Copies the state of the cluster, as [`super::ClusterBackup::encode`] has it. `timeout`
-    /// bounds each part.
+    /// Copies the state of the cluster to `out`, as [`super::ClusterBackup::write`] has it.
+    /// `timeout` bounds each part.
     pub async fn backup(
         &self,
         at: &PeerAddress,
         timeout: Duration,
-    ) -> Result<Vec<u8>, ClientError> {
-        let (mut bytes, mut number) = (Vec::new(), None);
+        out: &mut (dyn Write + Send),
+    ) -> Result<(), ClientError> {
+        let (mut offset, mut number) = (0, None);
         loop {
-            let request = ClientRequest::Backup { number, offset: bytes.len() };
+            let request = ClientRequest::Backup { number, offset };
             let answer = self.0.call(at, message::encode(&request, &[]), timeout).await?;
             let (backup, total) = match message::decode(&answer) {
                 Ok((ClientAnswer::Backup { number, total }, part)) => {
-                    bytes.extend_from_slice(part);
+                    out.write_all(part)?;
+                    offset += part.len();
                     (number, total)
                 }
                 Ok((ClientAnswer::Refused(reason), _)) | Err(reason) => {
@@ -165,8 +164,8 @@ impl RaftClient {
                 Ok((other, _)) => return Err(unexpected_answer(&other)),
             };
             number = Some(backup);
-            if bytes.len() >= total {
-                return Ok(bytes);
+            if offset >= total {
+                return Ok(());
             }
         }
     }
@@ -229,6 +228,9 @@ pub enum ClientError {
     /// The cluster refused the request.
     #[error("{0}")]
     Cluster(#[from] RaftError),
+    /// The backup cannot be written on this machine.
+    #[error("the backup cannot be written: {0}")]
+    Write(#[from] io::Error),
 }
 
 fn unexpected_answer(answer: &ClientAnswer) -> ClientError {
@@ -287,42 +289,14 @@ pub(super) async fn answer(inner: &Arc<Inner>, request: &[u8]) -> Vec<u8> {
     message::encode(&answer, &[])
 }
 
-/// A backup that a client fetches in parts.
-pub(super) struct BackupInParts {
-    number: u64,
-    bytes: Arc<Vec<u8>>,
-}
-
 async fn backup_part(inner: &Inner, number: Option<u64>, offset: usize) -> Vec<u8> {
-    let backup = match number {
-        None => make_backup(inner).await,
-        Some(number) => {
-            let current = lock(&inner.backup);
-            let current = current.as_ref().filter(|backup| backup.number == number);
-            current
-                .map(|backup| (number, Arc::clone(&backup.bytes)))
-                .ok_or_else(|| "another client has begun a backup; begin again".to_owned())
+    match backup::next_part(inner, number).await {
+        Ok((number, part)) => {
+            let total = if part.is_empty() { offset } else { usize::MAX };
+            message::encode(&ClientAnswer::Backup { number, total }, &part)
         }
-    };
-    let (number, bytes) = match backup {
-        Ok(backup) => backup,
-        Err(reason) => return refused(&reason),
-    };
-    let (total, from) = (bytes.len(), offset.min(bytes.len()));
-    let to = total.min(from + BACKUP_PART_BYTES);
-    if to == total {
-        *lock(&inner.backup) = None;
+        Err(reason) => refused(&reason),
     }
-    message::encode(&ClientAnswer::Backup { number, total }, &bytes[from..to])
-}
-
-async fn make_backup(inner: &Inner) -> Result<(u64, Arc<Vec<u8>>), String> {
-    let backup = ClusterBackup::of_node(inner).await.map_err(|error| error.to_string())?;
-    let encoded = tokio::task::spawn_blocking(move || backup.encode()).await;
-    let bytes = Arc::new(encoded.map_err(|error| error.to_string())?);
-    let number = getrandom::u64().map_err(|error| error.to_string())?;
-    *lock(&inner.backup) = Some(BackupInParts { number, bytes: Arc::clone(&bytes) });
-    Ok((number, bytes))
 }
 
 /// Has the leader change the members.

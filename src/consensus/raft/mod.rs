@@ -46,7 +46,7 @@ mod test_kit;
 pub mod transport;
 mod types;
 
-pub use backup::{BackupFacts, ClusterBackup};
+pub use backup::{BackupFacts, BackupFile, ClusterBackup};
 pub use client::{ClientError, NodeReport, RaftClient};
 pub use error::RaftError;
 pub use moves::ClusterNodes;

@@ -102,7 +102,7 @@ impl ClusterArrival {
     fn copy(&mut self, changes: impl Iterator<Item = MoveChange>) -> Result<(), JournalError> {
         let (mut step, mut step_bytes) = (Vec::new(), 0);
         for change in changes {
-            let bytes = self.size_of(&change)?;
+            let bytes = checked_size(&change, CHANGE_BYTES_MAX).map_err(|it| self.refused(&it))?;
             if step_bytes + bytes > STEP_BYTES && !step.is_empty() {
                 self.copy_step(std::mem::take(&mut step))?;
                 step_bytes = 0;
@@ -126,20 +126,19 @@ impl ClusterArrival {
             _ => "the move was given up; begin it again",
         })
     }
+}
 
-    /// The size of a change in a step. Refuses one that no entry of the log can take.
-    fn size_of(&self, change: &MoveChange) -> Result<usize, JournalError> {
-        let json = serde_json::to_vec(change).map_err(|error| self.refused(&error.to_string()))?;
-        if json.len() <= CHANGE_BYTES_MAX {
-            return Ok(json.len());
-        }
-        let (size, most) = (json.len() >> 20, CHANGE_BYTES_MAX >> 20);
-        let (what, remedy) = describe(change);
-        Err(self.refused(&format!(
-            "{what} has {size} MiB as JSON, and a cluster takes {most} MiB; give the move up with \
-             --cancel, and {remedy}, or move the journal to PostgreSQL"
-        )))
+/// The size of a change in a step. The error says what to do about one that has over `most` bytes.
+pub(super) fn checked_size(change: &MoveChange, most: usize) -> Result<usize, String> {
+    let size = serde_json::to_vec(change).map_err(|error| error.to_string())?.len();
+    if size <= most {
+        return Ok(size);
     }
+    let (what, remedy) = describe(change);
+    Err(format!(
+        "{what} has {size} bytes as JSON, and a cluster takes {most}; give the move up with \
+         --cancel and {remedy}, or move the journal to PostgreSQL"
+    ))
 }
 
 /// What a large change is, and how to get rid of it.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use super::arrival::checked_size;
 use super::{ClusterArrival, ReplicatedJournal, identity};
 use crate::base::reply::Reply;
 use crate::cluster::memory::{MemoryCluster, MemoryNode};
@@ -18,7 +19,7 @@ use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::stream::Snapshot;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{self, Command, MoveState, MoveStep, Rules};
+use crate::protocol::replica::{self, Command, MoveChange, MoveState, MoveStep, Rules};
 
 /// Sends every step twice, as after a lost answer.
 struct Repeating(Arc<MemoryNode>);
@@ -188,16 +189,13 @@ fn a_copy_is_complete_although_another_destination_has_taken_the_list_of_changes
 
 #[test]
 fn a_coordination_that_no_entry_can_take_is_named() {
-    let (folder, cluster) = (tempfile::tempdir().unwrap(), MemoryCluster::new());
-    let file = folder.path().join("journal.db");
-    let old = in_file(&file);
-    let mut request = Arc::unwrap_or_clone(request("large"));
-    // JSON has six bytes for each of these.
-    request.metadata = "\u{1}".repeat(7 << 20).as_str().into();
-    let (request, owner) = (Arc::new(request), old.journal.instance().clone());
-    old.put(forced("large", 1, Record::Begin { request, owner, epoch: 1, locks: Vec::new() }));
-    old.put(forced("large", 2, end(Decision::Abort)));
-    old.journal.close();
-    let refused = refusal(begin_move(&file, &cluster, "new").unwrap().copy());
-    assert!(refused.contains("the coordination 'large' has 42 MiB"), "{refused}");
+    let begun = begin(&*in_cluster(&MemoryCluster::new()).journal, "large");
+    let change = MoveChange::Coordination(vec![(Timestamp(1), begun)]);
+    let size = checked_size(&change, usize::MAX).unwrap();
+    assert_eq!(checked_size(&change, size), Ok(size));
+    let refused = checked_size(&change, size - 1).unwrap_err();
+    assert!(
+        refused.starts_with(&format!("the coordination 'large' has {size} bytes")),
+        "{refused}"
+    );
 }

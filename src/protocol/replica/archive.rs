@@ -15,6 +15,8 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::command::{Coordination, StandingDecision};
 use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::outcome::TransactionState;
@@ -84,6 +86,20 @@ pub trait Archive: Debug + Send + Sync {
     fn visit_stream_snapshots(&self, visit: &mut dyn FnMut(Snapshot));
 }
 
+/// One thing that the open state of a replica lacks.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Archived {
+    /// A coordination that has ended or sleeps.
+    Coordination(Arc<Coordination>),
+    /// A decision.
+    Decision(CoordinationId, Arc<StandingDecision>),
+    /// An event.
+    Event(Arc<StreamEvent>),
+    /// The snapshot of a stream.
+    Snapshot(Arc<Snapshot>),
+}
+
 /// What a checkpoint has to write: the changes since the last one. Removals come first.
 #[derive(Debug, Default)]
 pub struct Changes {
@@ -103,4 +119,16 @@ pub struct Changes {
     pub emptied: Vec<u64>,
     /// Snapshots of streams; `None` for a removed one.
     pub snapshots: Vec<(StreamId, Option<Arc<Snapshot>>)>,
+}
+
+impl Changes {
+    /// Adds something that the archive is to have.
+    pub fn add(&mut self, archived: Archived) {
+        match archived {
+            Archived::Coordination(coordination) => self.at_rest.push(coordination),
+            Archived::Decision(id, decision) => self.decisions.push((id, decision)),
+            Archived::Event(event) => self.events.push(event),
+            Archived::Snapshot(it) => self.snapshots.push((it.stream.clone(), Some(it))),
+        }
+    }
 }

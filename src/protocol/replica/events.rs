@@ -67,18 +67,23 @@ impl Events {
         events
     }
 
-    /// All of them.
-    pub(super) fn to_stored(&self) -> StoredEvents {
-        let recent = self.snapshots.iter();
-        let recent = recent.filter_map(|(id, (_, it))| Some((id.clone(), it.clone()?)));
-        let mut snapshots: BTreeMap<StreamId, Arc<Snapshot>> = recent.collect();
+    pub(super) fn visit_snapshots(&self, visit: &mut dyn FnMut(Arc<Snapshot>)) {
+        for recent in self.snapshots.values().filter_map(|(_, it)| it.clone()) {
+            visit(recent);
+        }
         if let Some(archive) = self.archive() {
             archive.visit_stream_snapshots(&mut |old| {
                 if !self.snapshots.contains_key(&old.stream) {
-                    snapshots.insert(old.stream.clone(), Arc::new(old));
+                    visit(Arc::new(old));
                 }
             });
         }
+    }
+
+    /// All of them.
+    pub(super) fn to_stored(&self) -> StoredEvents {
+        let mut snapshots = BTreeMap::new();
+        self.visit_snapshots(&mut |it| drop(snapshots.insert(it.stream.clone(), it)));
         StoredEvents {
             archived: 0,
             all: self.after(0, usize::MAX).into_iter().map(Arc::new).collect(),

@@ -463,16 +463,27 @@ impl Ledger {
         self.forgotten = None;
     }
 
-    /// All of it.
-    pub(super) fn to_stored(&self) -> StoredLedger {
-        let (mut decisions, mut coordinations) =
-            (self.decisions.clone(), self.coordinations.clone());
+    pub(super) fn visit_decisions(
+        &self,
+        visit: &mut dyn FnMut(CoordinationId, Arc<StandingDecision>),
+    ) {
+        for (id, made) in &self.decisions {
+            visit(id.clone(), Arc::clone(made));
+        }
         if let Some(archive) = &self.archive {
             archive.visit_decisions(&mut |id, made| {
-                if !self.removed.contains_key(&id) {
-                    decisions.entry(id).or_insert_with(|| Arc::new(made));
+                if !self.removed.contains_key(&id) && !self.decisions.contains_key(&id) {
+                    visit(id, Arc::new(made));
                 }
             });
+        }
+    }
+
+    /// All of it.
+    pub(super) fn to_stored(&self) -> StoredLedger {
+        let (mut decisions, mut coordinations) = (BTreeMap::new(), self.coordinations.clone());
+        self.visit_decisions(&mut |id, made| drop(decisions.insert(id, made)));
+        if let Some(archive) = &self.archive {
             archive.visit_latest(None, &mut |old| {
                 if !self.is_newer(&old.request.id) {
                     coordinations.insert(old.request.id.clone(), old);

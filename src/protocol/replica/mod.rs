@@ -30,7 +30,7 @@ mod sessions;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use archive::{Archive, Changes, Ended, Owners, Sleeper};
+pub use archive::{Archive, Archived, Changes, Ended, Owners, Sleeper};
 pub use arrival::{Copied, MoveChange, MoveState, MoveStep};
 pub use command::{
     Answer, Command, Coordination, Effect, Entry, EventsChange, Proposal, StandingDecision,
@@ -59,6 +59,9 @@ use crate::protocol::lock_table::LockTable;
 
 /// The most by which one entry advances the time of the cluster.
 pub const STEP_MAX: Duration = Duration::from_secs(1);
+
+/// How many events are read from the archive at a time, when all are visited.
+const EVENTS_AT_ONCE: usize = 100;
 
 /// The position of an entry in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -441,6 +444,27 @@ impl Replica {
     /// The state without what a checkpoint writes to the archive, as bytes.
     pub fn open_state(&self) -> Vec<u8> {
         self.encode(self.ledger.to_stored_open(), Some(self.events.to_stored_open()))
+    }
+
+    /// Visits everything that [`Replica::open_state`] lacks, without keeping it in memory.
+    pub fn visit_archived(&self, visit: &mut dyn FnMut(Archived)) {
+        self.ledger.visit_latest(None, &mut |coordination| {
+            if coordination.state_at_rest().is_some() {
+                visit(Archived::Coordination(Arc::clone(coordination)));
+            }
+            true
+        });
+        self.ledger.visit_decisions(&mut |id, made| visit(Archived::Decision(id, made)));
+        self.events.visit_snapshots(&mut |snapshot| visit(Archived::Snapshot(snapshot)));
+        let mut position = 0;
+        loop {
+            let events = self.events.after(position, EVENTS_AT_ONCE);
+            let Some(last) = events.last() else { return };
+            position = last.position;
+            for event in events {
+                visit(Archived::Event(Arc::new(event)));
+            }
+        }
     }
 
     fn encode(&self, ledger: StoredLedger, events: Option<StoredEvents>) -> Vec<u8> {

@@ -773,6 +773,10 @@ fn random_history(seed: u64) {
         let next = replicas[0].lock_table().next_token();
         assert!(next >= last_token && next >= index, "seed {seed}: tokens went back");
         last_token = next;
+        if replicas[0].last_order() == 0 {
+            // A move was given up, and the numbers of begins start again.
+            decided.clear();
+        }
         for coordination in replicas[0].recent_coordinations() {
             let id = &coordination.request.id;
             if let Some(standing) = replicas[0].decision(id) {

@@ -2,11 +2,13 @@
 //!
 //! Every function blocks, without the interpreter lock, and opens no connection.
 
+use std::fs::File;
+use std::io::BufWriter;
 use std::path::PathBuf;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict};
-use unanimity::consensus::raft::{ClusterBackup, RaftError, RaftOptions};
+use pyo3::types::PyDict;
+use unanimity::consensus::raft::{BackupFile, ClusterBackup, RaftError, RaftOptions};
 
 use super::convert::{self, NodeError};
 use crate::runtime;
@@ -22,9 +24,9 @@ fn options(py: Python<'_>, parts: NodeParts) -> PyResult<RaftOptions> {
     Ok(options)
 }
 
-fn decode(py: Python<'_>, bytes: &[u8]) -> PyResult<ClusterBackup> {
-    let decoded = py.detach(|| ClusterBackup::decode(bytes));
-    decoded
+/// Reads from a backup; raises if it is damaged.
+fn read<T: Send>(py: Python<'_>, read: impl FnOnce() -> Result<T, String> + Send) -> PyResult<T> {
+    py.detach(read)
         .map_err(|words| convert::config_error(py, &format!("the backup cannot be used: {words}")))
 }
 
@@ -32,8 +34,10 @@ fn raised(py: Python<'_>, error: RaftError) -> PyErr {
     NodeError::from(error).raised(py)
 }
 
-fn facts(py: Python<'_>, backup: &ClusterBackup) -> PyResult<Py<PyDict>> {
-    let (facts, dict) = (backup.facts(), PyDict::new(py));
+/// The contents of a backup. Raises if it is damaged.
+#[pyfunction]
+fn cluster_backup_facts(py: Python<'_>, file: PathBuf) -> PyResult<Py<PyDict>> {
+    let (facts, dict) = (read(py, || BackupFile::open(&file)?.facts())?, PyDict::new(py));
     dict.set_item("cluster", facts.cluster)?;
     dict.set_item("members", facts.members)?;
     dict.set_item("last_applied", facts.last_applied)?;
@@ -43,19 +47,13 @@ fn facts(py: Python<'_>, backup: &ClusterBackup) -> PyResult<Py<PyDict>> {
     Ok(dict.unbind())
 }
 
-/// The contents of a backup. Raises if it is damaged.
+/// Writes the state in the folder of a node that does not run to a file, as a backup.
 #[pyfunction]
-fn cluster_backup_facts(py: Python<'_>, bytes: &[u8]) -> PyResult<Py<PyDict>> {
-    facts(py, &decode(py, bytes)?)
-}
-
-/// The state in the folder of a node that does not run, as a backup.
-#[pyfunction]
-fn backup_of_node_folder(py: Python<'_>, node: NodeParts) -> PyResult<Py<PyBytes>> {
+fn backup_of_node_folder(py: Python<'_>, node: NodeParts, file: PathBuf) -> PyResult<()> {
     let (options, runtime) = (options(py, node)?, runtime::handle(None)?);
     let backup = py.detach(|| runtime.block_on(ClusterBackup::of_folder(&options)));
     let backup = backup.map_err(|error| raised(py, error))?;
-    Ok(PyBytes::new(py, &backup.encode()).unbind())
+    Ok(py.detach(move || backup.write(&mut BufWriter::new(File::create(file)?)))?)
 }
 
 /// Writes the data of a node of a new cluster, which has the nodes `members` and the state of the
@@ -65,9 +63,9 @@ fn begin_cluster_with(
     py: Python<'_>,
     node: NodeParts,
     members: Vec<String>,
-    bytes: &[u8],
+    file: PathBuf,
 ) -> PyResult<()> {
-    let (options, backup) = (options(py, node)?, decode(py, bytes)?);
+    let (options, backup) = (options(py, node)?, read(py, || BackupFile::open(&file))?);
     let (members, runtime) = (convert::addresses(py, &members)?, runtime::handle(None)?);
     let begun = py.detach(|| runtime.block_on(backup.begin(&options, &members)));
     begun.map_err(|error| raised(py, error))

@@ -2,12 +2,14 @@
 //!
 //! Every method returns at once; the answer completes a future.
 
+use std::fs::File;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
-use unanimity::consensus::raft::transport::TransportError;
+use unanimity::consensus::raft::transport::{PeerAddress, TransportError};
 use unanimity::consensus::raft::{ClientError, ClusterNodes, RaftClient as Client};
 
 use super::convert::{self, NodeError};
@@ -59,18 +61,20 @@ impl RaftClient {
         Ok(())
     }
 
-    /// Copies the state of the cluster; the future gets bytes. The timeout is for each part.
+    /// Copies the state of the cluster; the future gets bytes, or none if they go to `file`, which
+    /// must exist. The timeout is for each part.
     fn backup(
         &self,
         py: Python<'_>,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
         at: (String, f64),
+        file: Option<PathBuf>,
     ) -> PyResult<()> {
         let (at, timeout) = (convert::address(py, &at.0)?, timeout(py, at.1)?);
         let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
         runtime::handle(None)?.spawn(async move {
-            let answer = client.backup(&at, timeout).await;
+            let answer = backup(&client, &at, timeout, file).await;
             let bytes =
                 |py: Python<'_>, bytes: Vec<u8>| Ok(PyBytes::new(py, &bytes).into_any().unbind());
             shared.complete(future, super::made(answer, bytes));
@@ -106,6 +110,23 @@ impl RaftClient {
     }
 }
 
+async fn backup(
+    client: &Client,
+    at: &PeerAddress,
+    timeout: Duration,
+    file: Option<PathBuf>,
+) -> Result<Vec<u8>, ClientError> {
+    let mut bytes = Vec::new();
+    if let Some(file) = file {
+        let mut file = File::options().write(true).truncate(true).open(file)?;
+        client.backup(at, timeout, &mut file).await?;
+        file.sync_all()?;
+    } else {
+        client.backup(at, timeout, &mut bytes).await?;
+    }
+    Ok(bytes)
+}
+
 fn timeout(py: Python<'_>, seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| convert::config_error(py, "timeout is no number of seconds; give one from 0"))
@@ -114,7 +135,7 @@ fn timeout(py: Python<'_>, seconds: f64) -> PyResult<Duration> {
 impl From<ClientError> for NodeError {
     fn from(failed: ClientError) -> Self {
         let code = match &failed {
-            ClientError::Cluster(_) => None,
+            ClientError::Cluster(_) | ClientError::Write(_) => None,
             ClientError::Transport(TransportError::Unreachable(_)) => Some("consensus.unreachable"),
             ClientError::Transport(TransportError::Refused(_)) => Some("consensus.refused"),
             _ => Some("consensus.unknown"),

@@ -30,7 +30,7 @@ use crate::model::outcome::TransactionState;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{
-    Archive, Coordination, Ended, Owners, Replica, Sleeper, StandingDecision,
+    Archive, Changes, Coordination, Ended, Owners, Replica, Sleeper, StandingDecision,
 };
 
 const NAME: &str = "archive.db";
@@ -98,7 +98,7 @@ pub(super) struct NodeArchive {
     rows: Mutex<Connection>,
     /// For long queries.
     lists: Mutex<Connection>,
-    failure: OnceLock<String>,
+    failure: Arc<OnceLock<String>>,
 }
 
 impl NodeArchive {
@@ -120,8 +120,33 @@ impl NodeArchive {
         writing.execute("DELETE FROM received", []).map_err(|error| failed(&error))?;
         let start = rows::count_start(&writing).map_err(|error| failed(&error))?;
         let (rows, lists) = (Mutex::new(reader()?), Mutex::new(reader()?));
-        let (writing, failure) = (Mutex::new(writing), OnceLock::new());
+        let (writing, failure) = (Mutex::new(writing), Arc::default());
         Ok(Self { path, start, writing, rows, lists, failure })
+    }
+
+    /// The archive as it is now, for a long read during which checkpoints are written. Refused if
+    /// it has entries behind `last_entry`, because another node's snapshot is being installed.
+    pub(super) fn frozen(&self, last_entry: u64) -> Result<Self, String> {
+        let reader = || {
+            let tables = sqlite::open_reader(&self.path, PATIENCE).map_err(|it| it.to_string())?;
+            let last = tables.execute_batch("BEGIN").and_then(|()| rows::last_entry(&tables));
+            if last.map_err(|error| self.describe(&error))? > Some(last_entry) {
+                return Err("this node is catching up; try again".to_owned());
+            }
+            Ok(Mutex::new(tables))
+        };
+        let (path, start, failure) = (self.path.clone(), self.start, Arc::clone(&self.failure));
+        Ok(Self { path, start, writing: reader()?, rows: reader()?, lists: reader()?, failure })
+    }
+
+    /// Adds rows of a backup to the checkpoint at `entry`, in a node that does not run. Blocks.
+    pub(super) fn fill(&self, entry: u64, changes: &Changes) -> Result<(), String> {
+        let mut connection = lock(&self.writing);
+        let written = self.begin(&mut connection).and_then(|transaction| {
+            rows::write(&transaction, entry, changes)?;
+            transaction.commit()
+        });
+        written.map_err(|error| self.describe(&error))
     }
 
     /// Why the node has to stop: something could not be read.

@@ -147,6 +147,17 @@ fn play(seed: u64) {
             assert_eq!(node.replica.snapshot(), plain.snapshot(), "seed {seed}, entry {index}");
         }
     }
+    assert_eq!(restored(&node.replica, folder.path()).snapshot(), plain.snapshot(), "seed {seed}");
+}
+
+/// The replica that a node has after it was begun with a backup of this one.
+fn restored(replica: &Replica, folder: &Path) -> Replica {
+    let (archive, mut changes) = (open(folder), Changes::default());
+    replica.visit_archived(&mut |archived| changes.add(archived));
+    archive.fill(1, &changes).unwrap();
+    let mut restored = Replica::restore(&replica.open_state()).unwrap();
+    restored.set_archive(archive);
+    restored
 }
 
 #[test]

@@ -32,7 +32,7 @@ use tokio::task::JoinHandle;
 use self::leader::SubmittedProposal;
 use self::queue::Queue;
 pub(super) use self::reader::read_index;
-use super::client::BackupInParts;
+use super::backup::BackupStream;
 use super::error::{ADVICE, RaftError};
 use super::identity::Identity;
 use super::incarnation::Incarnation;
@@ -120,7 +120,7 @@ pub(super) struct Inner {
     pub(super) submissions: mpsc::Sender<SubmittedProposal>,
     pub(super) state: watch::Sender<State>,
     /// The backup that a client is fetching.
-    pub(super) backup: Mutex<Option<BackupInParts>>,
+    pub(super) backup: Mutex<Option<BackupStream>>,
     /// The step of a move that a client is sending.
     pub(super) step: Mutex<Option<StepInParts>>,
     /// Grows with every message of the leader.
@@ -300,6 +300,7 @@ impl RaftNode {
     /// Ends the node. To the others it looks like a crash.
     pub(super) async fn end(&self) {
         self.inner.set_state(State::Closed);
+        *lock(&self.inner.backup) = None;
         // A panic of openraft's task was logged when it happened.
         let _ = self.inner.raft.shutdown().await;
         let tasks = std::mem::take(&mut *lock(&self.tasks));

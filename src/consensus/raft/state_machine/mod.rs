@@ -106,7 +106,7 @@ pub(super) fn pack(replica: &Replica, metadata: &Metadata) -> Vec<u8> {
 }
 
 /// As [`pack`], without what is in the archive.
-fn pack_open(replica: &Replica, metadata: &Metadata) -> Vec<u8> {
+pub(super) fn pack_open(replica: &Replica, metadata: &Metadata) -> Vec<u8> {
     pack_state(metadata, &replica.open_state(), true)
 }
 

@@ -1,0 +1,88 @@
+//! Sends a backup to a client in parts, each of which is written when the one before it was taken.
+//!
+//! Invariants: a node sends one backup at a time; a client that asks for no more parts does not
+//! hold the archive for long.
+
+use std::io::{self, BufWriter, Write};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::ClusterBackup;
+use crate::base::sync::lock;
+use crate::consensus::raft::node::Inner;
+
+/// The size of the parts.
+const PART_BYTES: usize = 4 << 20;
+/// How long a part waits for the client.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A part; an empty one is the end.
+type Part = Result<Vec<u8>, String>;
+
+/// A backup that a client fetches in parts.
+pub(in crate::consensus::raft) struct BackupStream {
+    number: u64,
+    parts: mpsc::Receiver<Part>,
+}
+
+/// The next part of the backup with this number, or the first one of a new backup, with its number.
+pub(in crate::consensus::raft) async fn next_part(
+    inner: &Inner,
+    number: Option<u64>,
+) -> Result<(u64, Vec<u8>), String> {
+    let mut stream = match number {
+        None => begin(inner).await?,
+        Some(number) => {
+            let current = lock(&inner.backup).take_if(|current| current.number == number);
+            current.ok_or("another client has begun a backup; begin again")?
+        }
+    };
+    let part = stream.parts.recv().await.ok_or("the backup has waited too long; begin again")??;
+    let number = stream.number;
+    if !part.is_empty() {
+        *lock(&inner.backup) = Some(stream);
+    }
+    Ok((number, part))
+}
+
+async fn begin(inner: &Inner) -> Result<BackupStream, String> {
+    let number = getrandom::u64().map_err(|error| error.to_string())?;
+    let backup = ClusterBackup::of_node(inner).await?;
+    let (parts, received) = mpsc::channel(1);
+    let mut sender = PartSender { parts, runtime: Handle::current() };
+    // It ends with the backup, or when nobody takes a part any more.
+    drop(tokio::task::spawn_blocking(move || {
+        let written = backup.write(&mut BufWriter::with_capacity(PART_BYTES, &mut sender));
+        drop(backup);
+        drop(sender.send(written.map(|()| Vec::new()).map_err(|error| error.to_string())));
+    }));
+    Ok(BackupStream { number, parts: received })
+}
+
+struct PartSender {
+    parts: mpsc::Sender<Part>,
+    runtime: Handle,
+}
+
+impl PartSender {
+    fn send(&self, part: Part) -> io::Result<()> {
+        let sent = self.runtime.block_on(self.parts.send_timeout(part, PATIENCE));
+        sent.map_err(|_| io::Error::other("the client has taken no more parts; begin again"))
+    }
+}
+
+impl Write for PartSender {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let part = &bytes[..bytes.len().min(PART_BYTES)];
+        if !part.is_empty() {
+            self.send(Ok(part.to_vec()))?;
+        }
+        Ok(part.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
