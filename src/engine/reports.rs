@@ -157,6 +157,10 @@ impl Collecting {
             TransactionState::Aborted => &mut self.report.compensated,
             // Nobody asks yet, so there is time for the end.
             _ if self.reply.is_none() => return,
+            // A run may last for years, and so may a step that it waits for.
+            _ if !view.steps.is_empty() && entry.machine.request().belongs_to_workflow() => {
+                &mut self.report.resumed
+            }
             _ if !entry.machine.is_quiet() || entry.pending_record.is_some() => return,
             _ if matches!(kind, OutcomeKind::Committed | OutcomeKind::Aborted) => {
                 &mut self.report.resumed

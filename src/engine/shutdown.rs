@@ -40,7 +40,8 @@ impl EngineState {
                 && entry.pending_record.is_none();
             // A choreographed saga continues in other processes, and a workflow in the next one.
             let continues_elsewhere = !request.needs_stores_here() || request.is_workflow_run();
-            !entry.machine.is_parked() && !continues_elsewhere && !is_delivering_events
+            let needs_help = entry.machine.is_parked() || entry.machine.is_held();
+            !needs_help && !continues_elsewhere && !is_delivering_events
         });
         self.is_idle = !is_busy;
     }

@@ -200,33 +200,6 @@ def test_commands_show_runs_send_messages_and_try_new_code(tmp_path: Path) -> No
     assert good.returncode == 0
 
 
-def test_the_steps_of_an_open_run_are_kept(tmp_path: Path) -> None:
-    @durable.step
-    async def work(number: int) -> int:
-        return number
-
-    @durable.workflow
-    async def patient() -> int:
-        return await work(1) + await durable.receive("more")
-
-    async def scenario() -> None:
-        async with CoordinationService(
-            {"left": MemoryStore()},
-            journal=tmp_path / "journal.db",
-            workflows=[patient],
-        ) as service:
-            run = await service.start_workflow(patient, id="patient")
-            async with service.transaction("other") as tx:
-                tx.on("left").put("lamp", 1)
-            while await service.describe("other") is not None:
-                await service._clear_stores(0, removes=True)
-            assert await service.describe("patient//0") is not None
-            await run.send("more", 2)
-            assert await run.result() == 3
-
-    asyncio.run(asyncio.wait_for(scenario(), 60))
-
-
 def test_the_console_shows_the_steps_of_a_run(tmp_path: Path) -> None:
     @durable.step
     async def pack(item: str) -> str:

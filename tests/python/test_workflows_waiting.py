@@ -116,6 +116,17 @@ def test_a_sleep_that_begins_after_a_replay_is_recorded_too(tmp_path: Path) -> N
     run(scenario())
 
 
+def test_recover_does_not_wait_for_a_run(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        options = {"journal": tmp_path / "journal.db", "workflows": [approval]}
+        async with CoordinationService({}, **options) as service:
+            await service.start_workflow(approval, id="approval")
+        async with CoordinationService({}, **options) as service:
+            assert (await service.recover()).resumed == ["approval"]
+
+    run(scenario())
+
+
 def test_messages_of_many_senders_all_arrive(tmp_path: Path) -> None:
     @durable.workflow
     async def collect(count: int) -> list[int]:

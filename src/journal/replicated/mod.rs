@@ -2,7 +2,8 @@
 //!
 //! `crate::cluster` is the port of the cluster, and `protocol/replica` has the rules for records.
 //! `queue` proposes the records, and this file answers queries. `deliveries` tells readers of the
-//! stores what is being delivered, `streams` has the events, and `arrival` moves a journal here.
+//! stores what is being delivered, `streams` has the events, `retention` removes what is old, and
+//! `arrival` moves a journal here.
 //!
 //! Invariants: the journal has one proposal under way, and records that come meanwhile are in the
 //! next one (group commit); a record whose answer was lost is proposed again, before all later
@@ -16,6 +17,7 @@ mod deliveries;
 mod duties_test;
 mod identity;
 mod queue;
+mod retention;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -46,8 +48,6 @@ use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
 const SCHEMA: u32 = 1;
 /// The lease of the session that an adoption opens. The node keeps it alive afterwards.
 const SESSION: Duration = Duration::from_secs(2);
-/// How many coordinations one proposal removes.
-const FORGET_MAX: u32 = 500;
 /// How many bytes of requests one proposal has. A message between nodes has at most 64 MiB.
 const BYTES_AT_ONCE: usize = 32 << 20;
 
@@ -326,23 +326,14 @@ impl Journal for ReplicatedJournal {
             Err(JournalError::Unavailable { path, reason })
         };
         match removable {
-            Removable::All => forget(&self.inner, ago(age), at_most, 0, reply),
+            Removable::All => self.remove_oldest(ago(age), at_most, reply),
             Removable::WithIds(_) if !self.removes_by_id() => reply.send(unavailable(
                 "it removes single coordinations when all of its nodes are upgraded from version \
                  0.1.0",
             )),
             Removable::WithIds(ids) => {
                 let count = usize::try_from(at_most).unwrap_or(usize::MAX).min(ids.len());
-                let these = Command::ForgetThese { ids: ids[..count].to_vec(), before: ago(age) };
-                let inner = Arc::clone(&self.inner);
-                let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
-                    let count = |answers: Vec<Answer>| match answers.first() {
-                        Some(Answer::Count(count)) => *count,
-                        _ => 0,
-                    };
-                    reply.send(answers.map(count).map_err(|error| inner.journal_error(error)));
-                };
-                self.inner.log.propose(vec![these], Reply::new(answered));
+                self.remove_these(ids[..count].to_vec(), ago(age), reply);
             }
             Removable::EventData(positions) => {
                 streams::remove_data(&self.inner, positions.to_vec(), reply);
@@ -373,7 +364,8 @@ impl Journal for ReplicatedJournal {
         self.query_aside(reply, move |replica| {
             let mut count = 0;
             replica.visit_latest(None, &mut |it| {
-                count += u64::from(folded(it).is_some_and(|stored| is_removable(&stored)));
+                let is_old = folded(it).is_some_and(|stored| is_removable(&stored));
+                count += u64::from(is_old && !retention::is_needed(replica, &it.request.id));
                 true
             });
             count
@@ -398,22 +390,4 @@ impl Drop for ReplicatedJournal {
 
 fn ago(age: Duration) -> Timestamp {
     now() - age
-}
-
-/// Removes portions until one is not full or `left` coordinations are removed.
-fn forget(inner: &Arc<Inner>, before: Timestamp, left: u64, count: u64, reply: JournalReply<u64>) {
-    let again = Arc::clone(inner);
-    let portion = u32::try_from(left).unwrap_or(u32::MAX).min(FORGET_MAX);
-    let answered = move |answers: Result<Vec<Answer>, ClusterError>| match answers {
-        Err(error) => reply.send(Err(again.journal_error(error))),
-        Ok(answers) => match answers.first() {
-            Some(Answer::Count(more)) if *more == u64::from(portion) && left > *more => {
-                forget(&again, before, left - more, count + more, reply);
-            }
-            Some(Answer::Count(more)) => reply.send(Ok(count + more)),
-            _ => reply.send(Ok(count)),
-        },
-    };
-    let commands = vec![Command::Forget { before, at_most: portion }];
-    inner.log.propose(commands, Reply::new(answered));
 }

@@ -1,0 +1,90 @@
+//! Removes finished coordinations from the journal of a cluster.
+//!
+//! Invariant: what a run of a workflow has started (`RUN//3`) stays until the run has ended, because
+//! a replay would do it again. A run never opens again, so that is read before a removal is proposed.
+
+use std::sync::Arc;
+
+use super::ReplicatedJournal;
+use super::queue::Inner;
+use crate::base::reply::Reply;
+use crate::cluster::ClusterError;
+use crate::journal::{JournalError, JournalReply};
+use crate::model::ids::CoordinationId;
+use crate::model::time::Timestamp;
+use crate::protocol::replica::{Answer, Command, Replica};
+
+/// How many coordinations one proposal removes.
+const FORGET_MAX: u32 = 500;
+
+/// Whether an open run of a workflow has started this coordination.
+pub(super) fn is_needed(replica: &Replica, id: &CoordinationId) -> bool {
+    let run = id.as_str().split_once("//").and_then(|(run, _)| CoordinationId::new(run).ok());
+    run.and_then(|run| replica.coordination(&run)).is_some_and(|run| run.ended_at().is_none())
+}
+
+impl ReplicatedJournal {
+    /// Removes the oldest of those that ended before then, up to the first one that is needed.
+    pub(super) fn remove_oldest(&self, before: Timestamp, at_most: u64, reply: JournalReply<u64>) {
+        let inner = Arc::clone(&self.inner);
+        let then = Reply::new(move |before: Result<Timestamp, JournalError>| match before {
+            Ok(before) => forget(&inner, before, at_most, 0, reply),
+            Err(error) => reply.send(Err(error)),
+        });
+        self.query_aside(then, move |replica| {
+            let mut first_needed = before;
+            replica.visit_latest(Some(before), &mut |it| {
+                let ended_at = it.ended_at().filter(|at| *at < first_needed);
+                if let Some(at) = ended_at.filter(|_| is_needed(replica, &it.request.id)) {
+                    first_needed = at;
+                }
+                true
+            });
+            first_needed
+        });
+    }
+
+    /// Removes those of these that ended before then, and are not needed.
+    pub(super) fn remove_these(
+        &self,
+        mut ids: Vec<CoordinationId>,
+        before: Timestamp,
+        reply: JournalReply<u64>,
+    ) {
+        let inner = Arc::clone(&self.inner);
+        let then = Reply::new(move |ids: Result<Vec<CoordinationId>, JournalError>| match ids {
+            Ok(ids) => propose(&inner, Command::ForgetThese { ids, before }, reply),
+            Err(error) => reply.send(Err(error)),
+        });
+        self.query_aside(then, move |replica| {
+            ids.retain(|id| !is_needed(replica, id));
+            ids
+        });
+    }
+}
+
+/// Removes portions until one is not full or `left` coordinations are removed.
+fn forget(inner: &Arc<Inner>, before: Timestamp, left: u64, count: u64, reply: JournalReply<u64>) {
+    let again = Arc::clone(inner);
+    let portion = u32::try_from(left).unwrap_or(u32::MAX).min(FORGET_MAX);
+    let answered = move |more: Result<u64, JournalError>| match more {
+        Ok(more) if more == u64::from(portion) && left > more => {
+            forget(&again, before, left - more, count + more, reply);
+        }
+        more => reply.send(more.map(|more| count + more)),
+    };
+    propose(inner, Command::Forget { before, at_most: portion }, Reply::new(answered));
+}
+
+/// Proposes a removal, and answers how many coordinations it has removed.
+fn propose(inner: &Arc<Inner>, command: Command, reply: JournalReply<u64>) {
+    let same = Arc::clone(inner);
+    let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
+        let count = |answers: Vec<Answer>| match answers.first() {
+            Some(Answer::Count(count)) => *count,
+            _ => 0,
+        };
+        reply.send(answers.map(count).map_err(|error| same.journal_error(error)));
+    };
+    inner.log.propose(vec![command], Reply::new(answered));
+}
