@@ -23,7 +23,7 @@ import logging
 import random as _random
 from collections.abc import Awaitable, Callable
 from contextvars import Token
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from functools import partial
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
@@ -272,7 +272,7 @@ class saga:  # noqa: N801
             current_run("durable.saga()").undo_block(self._block)
 
 
-def sleep(seconds: float) -> Awaitable[None]:
+def sleep(seconds: float | timedelta) -> Awaitable[None]:
     """Wait for so many seconds, also for days and over restarts. So does `asyncio.sleep`.
 
     Examples:
@@ -289,19 +289,35 @@ def sleep(seconds: float) -> Awaitable[None]:
         'three days later, ann'
     """
     current_run("durable.sleep()")
-    return cast("Awaitable[None]", awaited(partial(asyncio.sleep, seconds)))
+    return cast("Awaitable[None]", awaited(partial(asyncio.sleep, _in_seconds(seconds))))
 
 
-def receive(topic: str, *, timeout_seconds: float | None = None) -> Awaitable[Any]:
+def _in_seconds(time: float | timedelta) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
+
+
+@overload
+def receive(
+    topic: str, kind: type[_Result], *, timeout_seconds: float | timedelta | None = None
+) -> Awaitable[_Result]: ...
+@overload
+def receive(
+    topic: str, kind: Any = Any, *, timeout_seconds: float | timedelta | None = None
+) -> Awaitable[Any]: ...
+def receive(
+    topic: str, kind: Any = Any, *, timeout_seconds: float | timedelta | None = None
+) -> Awaitable[Any]:
     """Wait for a message that `service.send` sends to this run, and return its value.
 
-    Messages that came before count too. After `timeout_seconds` it raises `TimeoutError`.
+    Messages that came before count too. With `kind`, such as a dataclass, the value is built as
+    this type, and a message that cannot be one is skipped with a warning. After `timeout_seconds`
+    it raises `TimeoutError`.
 
     Examples:
         >>> from unanimity import durable
         >>> @durable.workflow
         ... async def payment() -> int:
-        ...     return await durable.receive("paid", timeout_seconds=3600)
+        ...     return await durable.receive("paid", int, timeout_seconds=3600)
         >>> service = memory_service(workflows=[payment])
         >>> run = await service.start_workflow(payment, id="order-7")
         >>> await service.send("order-7", "paid", 90, id="webhook-1")
@@ -310,7 +326,8 @@ def receive(topic: str, *, timeout_seconds: float | None = None) -> Awaitable[An
         90
     """
     receive = current_run("durable.receive()").receive
-    return cast("Awaitable[Any]", awaited(partial(receive, topic, timeout_seconds)))
+    seconds = None if timeout_seconds is None else _in_seconds(timeout_seconds)
+    return cast("Awaitable[Any]", awaited(partial(receive, topic, kind, seconds)))
 
 
 def now() -> datetime:

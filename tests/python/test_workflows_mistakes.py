@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import pytest
 
@@ -279,3 +283,137 @@ def test_time_can_be_skipped_without_asyncio() -> None:
         began = service.start_workflow(remind, "ann", id="remind-1")
         skip_time(service, 7 * 86_400)
         assert began.result() == "remind-1: ann"
+
+
+# ---- pivots --------------------------------------------------------------------------------------
+
+
+@durable.step(compensation=lambda: done.append("release"))
+async def hold() -> None:
+    done.append("hold")
+
+
+@durable.step(pivot=True, permanent=(SoldOut,))
+async def pay(card: str) -> None:
+    done.append("pay")
+    while "may answer" not in done:
+        await asyncio.sleep(0.005)
+    if card == "empty":
+        raise SoldOut("credit", left=0)
+
+
+@durable.workflow
+async def purchase(card: str) -> str:
+    await hold()
+    with suppress(SoldOut):
+        await pay(card)
+    return str(await durable.receive("address"))
+
+
+@pytest.mark.parametrize("by", ["cancel", "operator"])
+@pytest.mark.parametrize("card", ["4711", "empty"])
+def test_a_pivot_that_runs_decides_whether_anything_is_undone(card: str, by: str) -> None:
+    async def scenario() -> None:
+        async with memory_service(workflows=[purchase]) as service:
+            began = await service.start_workflow(purchase, card, id="purchase")
+            while "pay" not in done:
+                await asyncio.sleep(0.005)
+            if by == "operator":
+                await service.abort_coordination("purchase", "the shop has closed")
+            else:
+                await began.cancel()
+                while not service._workflows.drivers["purchase"]._told:
+                    await asyncio.sleep(0.005)
+            done.append("may answer")
+            if (card, by) == ("4711", "cancel"):
+                await began.send("address", "Rome")
+                assert await began.result() == "Rome"
+            else:
+                with pytest.raises(durable.WorkflowCancelled):
+                    await began.result()
+            assert ("release" in done) == (card == "empty")
+
+    run(scenario())
+
+
+# ---- values and frameworks -----------------------------------------------------------------------
+
+
+@dataclass
+class Decision:
+    is_approved: bool
+
+
+def test_a_message_is_built_as_its_type_and_another_one_is_skipped(caplog: Any) -> None:
+    @durable.workflow
+    async def asks() -> bool:
+        await durable.sleep(timedelta(milliseconds=1))
+        answer = await durable.receive("answer", Decision, timeout_seconds=timedelta(days=1))
+        return answer.is_approved and await durable.receive("amount", float) == 90
+
+    async def scenario() -> None:
+        async with memory_service(workflows=[asks]) as service:
+            began = await service.start_workflow(asks)
+            for value in ("yes", {"approved": True}, Decision(True)):
+                await began.send("answer", value)
+            for value in ("90", 90):
+                await began.send("amount", value)
+            assert await began.result() is True
+            assert caplog.text.count("skips a message") == 3
+
+    run(scenario())
+
+
+def test_arrays_and_nan_are_the_same_arguments_at_a_replay(tmp_path: Path) -> None:
+    numpy = pytest.importorskip("numpy")
+
+    @durable.step
+    async def index(vector: Any, score: float) -> None:
+        done.append("index")
+
+    @durable.workflow
+    async def embeds() -> str:
+        await index(numpy.arange(3, dtype="float32"), float("nan"))
+        return str(await durable.receive("go on"))
+
+    async def live(is_last: bool) -> None:
+        async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[embeds]) as here:
+            began = await here.start_workflow(embeds, id="embeds")
+            while not done:
+                await asyncio.sleep(0.005)
+            if is_last:
+                await began.send("go on", "yes")
+                assert (await began.result(), done) == ("yes", ["index"])
+
+    run(live(False))
+    run(live(True))
+
+
+def test_frameworks_see_the_function_in_a_step() -> None:
+    def look_up(word: str, limit: int = 3) -> str:
+        """Look a word up."""
+        return word
+
+    step = durable.step(look_up)
+    assert get_type_hints(step) == {"word": str, "limit": int, "return": str}
+    assert (inspect.signature(step), step.__doc__) == (inspect.signature(look_up), look_up.__doc__)
+    assert inspect.iscoroutinefunction(step)
+    assert not inspect.iscoroutinefunction(sync.durable.step(look_up))
+
+
+def test_a_transaction_that_starts_another_run_under_a_used_id_changes_nothing() -> None:
+    async def scenario() -> None:
+        async with memory_service(["stock"], workflows=[purchase]) as service:
+
+            async def begin(card: str) -> None:
+                async with service.transaction() as tx:
+                    tx.on("stock").put(card, 1)
+                    tx.start_workflow(purchase, card, id="purchase")
+
+            done.append("may answer")
+            ends = await asyncio.gather(begin("a"), begin("b"), return_exceptions=True)
+            assert ends[0] is None and "'purchase' was used before" in str(ends[1])
+            assert await service.stores["stock"].get("b") is None
+            await begin("a")
+
+    run(scenario())

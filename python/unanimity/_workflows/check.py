@@ -5,6 +5,7 @@ Invariant: nothing is started, and nothing is written.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -68,6 +69,11 @@ async def _problem_of(
         describe, record.coordination_id, record.operations[0]["arguments"]
     )
     run = Run(workflow, record.coordination_id, int(record.metadata[WORKFLOW_KEY]), stores)
+    # Not in this task: Python 3.14 lets no task run inside of another one.
+    return await asyncio.to_thread(_problem_in_replay, run, recording)
+
+
+def _problem_in_replay(run: Run, recording: Recording) -> str | None:
     try:
         for _ in replay(run, recording):
             run.work()

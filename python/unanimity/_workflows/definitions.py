@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial, update_wrapper
@@ -33,6 +34,7 @@ __all__ = [
     "checked_name",
     "compensation_arguments",
     "known_step",
+    "look_like",
     "register",
 ]
 
@@ -139,10 +141,15 @@ class StepFunction(Generic[_Parameters, _Result]):
         self.module = module_of(function.__module__)
         self.shape = Shape(function)
         self.is_async = is_async(function)
-        self.is_called_plainly = False
-        """Whether a call outside of a workflow calls the function as it is."""
+        self._is_called_plainly = False
         register(self)
-        update_wrapper(self, function)
+        look_like(self, function)
+
+    def call_plainly(self) -> None:
+        """Let a call outside of a workflow call the function as it is."""
+        self._is_called_plainly = True
+        if not self.is_async:
+            del self.__dict__["__code__"]
 
     def __call__(
         self, *args: _Parameters.args, **kwargs: _Parameters.kwargs
@@ -150,7 +157,7 @@ class StepFunction(Generic[_Parameters, _Result]):
         """Call the function, as a step if a workflow does it."""
         run = run_here()
         if run is None:
-            if self.is_called_plainly:
+            if self._is_called_plainly:
                 return self.function(*args, **kwargs)  # type: ignore[return-value]
             return self.run(*args, **kwargs)
         if _STEPS[self.name][self.module] is not self:
@@ -221,7 +228,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         self.name = checked_name(function, name)
         self.module = module_of(function.__module__)
         self.shape = Shape(function)
-        update_wrapper(self, function)
+        look_like(self, function)
 
     def __call__(
         self, *args: _Parameters.args, **kwargs: _Parameters.kwargs
@@ -251,6 +258,21 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
 
 
 _PART = StepOptions(kind=CallKind.RUN)
+
+
+async def _coroutine_function(*args: Any, **kwargs: Any) -> None:
+    """Lends its code to `look_like`."""
+
+
+def look_like(wrapper: Any, function: Callable[..., Any]) -> None:
+    """Let frameworks see an `async` function with the name and the annotations of this one."""
+    update_wrapper(wrapper, function)
+    # Python 3.14 evaluates them now, and a class may be defined later.
+    with suppress(NameError):
+        wrapper.__annotations__ = getattr(function, "__annotations__", {})
+    # `inspect.iscoroutinefunction` reads these; `inspect.signature` follows `__wrapped__`.
+    wrapper.__code__ = _coroutine_function.__code__
+    wrapper.__defaults__ = wrapper.__kwdefaults__ = None
 
 
 def called_by(

@@ -426,6 +426,8 @@ class Driver:
                 note["undoes"] = True
             if call.options.is_read_only:
                 note["reads"] = True
+            if call.options.is_pivot:
+                note["pivot"] = True
         if self.run is not None and self.run.patches:
             note["patches"] = sorted(name for name, is_on in self.run.patches.items() if is_on)
         return {RUN_KEY: self.run_id, NOTE_KEY: note}
@@ -510,13 +512,16 @@ class Driver:
         """Undo what the run has done, without its function, because an operator has ended it."""
         history = await read_history(self._service._describe_calls, self.run_id)
         self._go_behind(history)
-        for started in reversed(history.started):
-            if started.is_undo:
-                continue
-            child = child_id(self.run_id, started.number)
-            if started.result is None:
+        calls = [started for started in history.started if not started.is_undo]
+        for started in calls:
+            if started.result is None and not started.is_pivot:
+                child = child_id(self.run_id, started.number)
                 await self._service.abort_coordination(child, "its run was ended")
-            recorded = started.result or await self._workflows.end_of(child)
+        ends = [await self._end_of(started) for started in calls]
+        if any(it.is_pivot and "value" in end for it, end in zip(calls, ends, strict=True)):
+            _logger.warning("the run %s is ended behind its pivot; nothing is undone", self.run_id)
+            return
+        for started, recorded in reversed(list(zip(calls, ends, strict=True))):
             work = recorded_block(started) or known_step(
                 started.name, started.module, self.workflow.module
             )
@@ -526,6 +531,9 @@ class Driver:
             call = Call(started.place, started.name, started.arguments, work.options, future, work)
             _take_effect(call, recorded)
             await self._undo(call)
+
+    async def _end_of(self, started: Started) -> dict[str, Any]:
+        return started.result or await self._workflows.end_of(child_id(self.run_id, started.number))
 
     # ---- the end ---------------------------------------------------------------------------------
 

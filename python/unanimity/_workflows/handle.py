@@ -74,10 +74,11 @@ class WorkflowRun(Generic[_Result]):
         """Send it a message, as `CoordinationService.send` does."""
         return await self._workflows.send(self.id, topic, value, id)
 
-    async def cancel(self, reason: str) -> bool:
+    async def cancel(self, reason: str = "it was cancelled") -> bool:
         """Raise `CancelledError` where the function waits; what it did is undone then.
 
-        Returns False if it has ended. A run that is past its pivot goes on.
+        Returns False if it has ended. A run that is past its pivot goes on, and a pivot that runs
+        is waited for; `result` tells how it has ended.
         """
         return await self._workflows.cancel(self.id, reason)
 

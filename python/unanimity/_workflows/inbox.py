@@ -90,7 +90,8 @@ def operation_to_start(
     """The operation by which a transaction starts a run."""
     arguments = workflow.shape.bind(args, kwargs, f"the call of {workflow.name}()")
     fields = {"workflow": workflow.name, "run": checked_id(run_id), "arguments": arguments}
-    return Inbox.store_name, "start", fields
+    # The key is locked, so that two transactions cannot both find the id free.
+    return Inbox.store_name, "start", {**fields, "key": run_id}
 
 
 def operation_to_send(

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast, overload
 
@@ -95,20 +96,22 @@ def step(function: Any = None, /, **options: Any) -> Any:
 
     def make(given: Any) -> Any:
         made: StepFunction[Any, Any] = _durable.step(**options)(given)
-        made.is_called_plainly = True
+        made.call_plainly()
         return made
 
     return make if function is None else make(function)
 
 
-def sleep(seconds: float) -> None:
+def sleep(seconds: float | timedelta) -> None:
     """Wait for so many seconds, also for days and over restarts."""
     _durable.sleep(seconds)
 
 
-def receive(topic: str, *, timeout_seconds: float | None = None) -> Any:
+def receive(
+    topic: str, kind: Any = Any, *, timeout_seconds: float | timedelta | None = None
+) -> Any:
     """Wait for a message that `service.send` sends to this run, and return its value."""
-    return _durable.receive(topic, timeout_seconds=timeout_seconds)
+    return _durable.receive(topic, kind, timeout_seconds=timeout_seconds)
 
 
 def map(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:

@@ -88,6 +88,7 @@ class Started:
     arguments: Any
     is_undo: bool
     is_read_only: bool
+    is_pivot: bool
     undoing: list[dict[str, Any]] | None
     """The operations that undo a block."""
     result: dict[str, Any] | None
@@ -123,7 +124,7 @@ class History:
             result = metadata.get(ANSWER_KEY) if has_committed else None
         result = result if type(result) is dict else None
         what = number, note["place"], note["name"], module or "", arguments
-        how = "undoes" in note, "reads" in note, note.get("undoing")
+        how = "undoes" in note, "reads" in note, "pivot" in note, note.get("undoing")
         self.started.append(Started(*what, *how, result))
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from .records import History, Started
 from .run import Call, Message, Run, Told
-from .values import error_from_record
+from .values import error_from_record, is_same
 
 __all__ = ["Misfit", "Overtaken", "Recording", "has_raised", "outcome_of", "replay"]
 
@@ -117,8 +117,8 @@ def _match(run: Run, started: Started, call: Call | None) -> Call:
         raise Misfit(_misfit(started, run))
     if started.name != call.name:
         raise Misfit(f"recorded: {started.name}(); the code calls: {call.name}()")
-    is_same = started.arguments == call.arguments or started.is_read_only
-    if not (is_same or call.work.accepts(started.arguments, call.arguments)):
+    fits = started.is_read_only or is_same(started.arguments, call.arguments)
+    if not (fits or call.work.accepts(started.arguments, call.arguments)):
         raise Misfit(
             f"recorded: {started.name}({_shown(started.arguments)}); "
             f"the code calls it with {_shown(call.arguments)}"

@@ -26,13 +26,17 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from zlib import crc32
 
 from .._exceptions import InvalidUse
+from .._observe.log import logger
 from .loop import RunLoop
 from .turns import BLOCKS, run_in_turns
+from .values import message_as
 
 if TYPE_CHECKING:
     from .definitions import StepOptions, WorkflowFunction
 
 __all__ = ["CANCEL_TOPIC", "Call", "Message", "Run", "Told", "current_run", "run_here"]
+
+_logger = logger("unanimity.workflows")
 
 CANCEL_TOPIC = "unanimity.cancel"
 # A function that does not end when it is cancelled is left alone.
@@ -129,6 +133,7 @@ class Run:
         self.expected: set[str] = set()
         """The places of the recorded calls that it has not made yet."""
         self.cancelled_because: str | None = None
+        self._cancel_after_pivot: str | None = None
         self.is_past_pivot = False
         self.is_leaving = False
         """Whether it leaves the memory: no step may start, and nothing counts any more."""
@@ -235,6 +240,10 @@ class Run:
             future.set_result(result)
         else:
             future.set_exception(error)
+            if options.is_pivot and (reason := self._cancel_after_pivot) is not None:
+                self._cancel_after_pivot = None
+                # Behind the error, which the function may catch.
+                self._loop.call_soon(self._cancel, reason)
 
     def tell_message(self, message: Message, at: int) -> None:
         """Hand over a message; one with a known id is ignored."""
@@ -243,9 +252,7 @@ class Run:
             return
         self._known_messages.add(message.id)
         if message.topic == CANCEL_TOPIC:
-            if self.task is not None and not self.is_past_pivot:
-                self.cancelled_because = str(message.value)
-                self.task.cancel(message.value)
+            self._cancel(str(message.value))
         else:
             topic = self._topics.setdefault(message.topic, _Topic())
             receiver = _next_waiting(topic.receivers)
@@ -253,6 +260,17 @@ class Run:
                 topic.messages.append(message.value)
             else:
                 receiver.set_result(message.value)
+
+    def _cancel(self, reason: str) -> None:
+        """Cancel the function, unless it is past its pivot. A pivot that runs decides first."""
+        if self.task is None or self.is_past_pivot:
+            return
+        calls = self.calls.values()
+        if any(call.options.is_pivot and not call.future.done() for call in calls):
+            self._cancel_after_pivot = reason
+        else:
+            self.cancelled_because = reason
+            self.task.cancel(reason)
 
     def tell_time(self, at: int) -> None:
         """Move the clock, and call what was due until then."""
@@ -380,8 +398,22 @@ class Run:
         if future.cancelled() and not call.is_over and not self.is_leaving:
             self.cut_off.append(call)
 
-    async def receive(self, topic: str, timeout_seconds: float | None) -> Any:
-        """Return the next message of a topic."""
+    async def receive(self, topic: str, kind: Any, timeout_seconds: float | None) -> Any:
+        """Return the next message of a topic that can be built as this type."""
+        until = None if timeout_seconds is None else self.now + timeout_seconds
+        while True:
+            try:
+                value = await self._next_message(topic, None if until is None else until - self.now)
+            except asyncio.TimeoutError:
+                raise TimeoutError(f"no message '{topic}' within {timeout_seconds:g} s") from None
+            try:
+                return message_as(value, kind)
+            except Exception as problem:
+                # It is the sender's mistake, and must neither undo the run nor stop it.
+                if not self.is_replaying:
+                    _logger.warning("the run %s skips a message '%s': %s", self.id, topic, problem)
+
+    async def _next_message(self, topic: str, timeout_seconds: float | None) -> Any:
         found = self._topics.setdefault(topic, _Topic())
         if found.messages:
             return found.messages.popleft()
@@ -390,8 +422,6 @@ class Run:
         self.waits_for.add(topic)
         try:
             return await asyncio.wait_for(future, timeout_seconds)
-        except asyncio.TimeoutError:
-            raise TimeoutError(f"no message '{topic}' within {timeout_seconds:g} s") from None
         finally:
             if not any(not one.done() for one in found.receivers):
                 self.waits_for.discard(topic)

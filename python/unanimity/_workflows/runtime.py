@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from .._arguments import checked_text
 from .._coordination.ids import mint
 from .._exceptions import ConfigError, InvalidRequest, TransactionFailed, UnanimityError
+from .._observe.log import logger
 from .._runtime.steps import CURRENT
 from .._stores import OperationRequest, OperationResult, UnknownOperationResult
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
@@ -45,13 +46,15 @@ from .replay import Misfit, Overtaken
 from .run import CANCEL_TOPIC, Call
 from .store import WorkflowStore, key_of
 from .transactions import run_transaction
-from .values import record_of_error
+from .values import is_same, record_of_error
 
 if TYPE_CHECKING:
     from .._coordination.service import CoordinationService
     from .definitions import StepFunction
 
 __all__ = ["Workflows"]
+
+_logger = logger("unanimity.workflows")
 
 # A run may last as long as the engine allows.
 _FOR_EVER = 10**10
@@ -188,6 +191,10 @@ class Workflows:
         known = self._checked(workflow)
         run_id = mint() if run_id is None else checked_id(run_id)
         arguments = known.shape.bind(args, kwargs, f"the call of {known.name}()")
+        await self._start(known.name, arguments, run_id)
+        return WorkflowRun(self, run_id)
+
+    async def _start(self, name: str, arguments: dict[str, Any], run_id: str) -> None:
         if self.service._coordinator_if_ready() is None:
             await self.service._ready()
         loop = asyncio.get_running_loop()
@@ -195,14 +202,13 @@ class Workflows:
             # The engine answers the next start at once if this one is recorded.
             earlier.waiters.append(loop.create_future())
             await earlier.waiters[-1]
-        request = self._run_request(run_id, known.name, arguments, {})
+        request = self._run_request(run_id, name, arguments, {})
         result = self._context().run(self._submit, request)
         begun = loop.create_future()
         self._await_start(request, result, [begun])
         await begun
         if result.done() and not result.cancelled():
             _raise_unless_recorded(result.result())
-        return WorkflowRun(self, run_id)
 
     def run_of(self, run_id: str) -> WorkflowRun[Any]:
         """The handle of a run."""
@@ -600,17 +606,35 @@ class Workflows:
     async def problem_of(self, operation: dict[str, Any]) -> str | None:
         """Why a transaction cannot send this message or start this run; None if it can."""
         if operation["type"] == "start":
-            known = operation["workflow"] in self.known
-            return None if known else f"the workflow '{operation['workflow']}' is unknown here"
+            return await self._problem_of_start(operation)
         state = await self.service.get_coordination_status(operation["run"])
         return f"there is no run '{operation['run']}'" if state is None else None
+
+    async def _problem_of_start(self, operation: dict[str, Any]) -> str | None:
+        name, run_id = operation["workflow"], operation["run"]
+        if name not in self.known:
+            return f"the workflow '{name}' is unknown here"
+        record = await self.service.describe(run_id)
+        if record is None:
+            return None
+        first = record.operations[0] if WORKFLOW_KEY in record.metadata else {}
+        if first.get("type") == name and is_same(first["arguments"], operation["arguments"]):
+            return None
+        return (
+            f"the id '{run_id}' was used before, with another workflow or other arguments; "
+            "repeat these exactly, or give the new run another id"
+        )
 
     async def do_with_commit(self, operation: dict[str, Any]) -> None:
         """Start a run, or send a message, because a transaction with it has committed."""
         if operation["type"] == "start":
-            workflow = self.known[operation["workflow"]]
-            args, kwargs = workflow.shape.arguments(operation["arguments"])
-            await self.start_run(workflow, tuple(args), kwargs, operation["run"])
+            try:
+                await self._start(operation["workflow"], operation["arguments"], operation["run"])
+            except InvalidRequest as refusal:
+                if refusal.code != "request.conflict":
+                    raise
+                # Somebody has started it since the vote, without a transaction. That never changes.
+                _logger.warning("a transaction has not started its run: %s", refusal)
         else:
             run, topic, value = (operation[name] for name in ("run", "topic", "value"))
             await self.send(run, topic, value, operation["message_id"])

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial, update_wrapper
+from functools import partial
 from threading import Event
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
@@ -36,6 +36,7 @@ from .definitions import (
     check_compensation,
     checked_name,
     compensation_arguments,
+    look_like,
     register,
 )
 from .inbox import operation_to_send, operation_to_start
@@ -244,7 +245,7 @@ class TransactionFunction(Generic[_Parameters, _Result]):
         if options.compensation is not None:
             check_compensation(options.compensation, function, skips_first=True)
             register(self)
-        update_wrapper(self, function)
+        look_like(self, function)
 
     def __call__(
         self, *args: _Parameters.args, **kwargs: _Parameters.kwargs

@@ -14,14 +14,15 @@ from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
 from inspect import Parameter, Signature, signature
-from typing import Any
+from types import UnionType
+from typing import Annotated, Any, get_origin
 
 from .._exceptions import InvalidRequest
 from .._rebuilt import hints_of, rebuilt
 from .._values import encode
 from .errors import StepFailed
 
-__all__ = ["Shape", "error_from_record", "plain", "record_of_error"]
+__all__ = ["Shape", "error_from_record", "is_same", "message_as", "plain", "record_of_error"]
 
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 # An error that a step raises is recorded with at most so many characters.
@@ -56,6 +57,33 @@ def plain(value: Any, what: str = "a value") -> Any:
     if tag is None:
         return plain(parts, what)
     return value
+
+
+def is_same(one: Any, other: Any) -> bool:
+    """Whether two values that were taken apart are the same, also with arrays and NaN in them."""
+    with suppress(ValueError):
+        # An array of several numbers is neither true nor false.
+        if one == other:
+            return True
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(is_same, one, other))
+    if type(one) is not type(other):
+        return False
+    if hasattr(one, "tobytes") and hasattr(one, "shape"):
+        return bool(one.shape == other.shape and one.tobytes() == other.tobytes())
+    return bool(one != one and other != other)
+
+
+def message_as(value: Any, kind: Any) -> Any:
+    """Build the value of a message again as this type; raises if it is not one."""
+    built = rebuilt(value, kind)
+    wanted = get_origin(kind) or kind
+    is_class = isinstance(wanted, type) and wanted not in (Any, UnionType, Annotated)
+    if is_class and not isinstance(built, wanted):
+        raise TypeError(f"it is a {type(value).__name__}, and no {wanted.__name__}")
+    return built
 
 
 def _key(name: Any, what: str) -> str:
@@ -134,11 +162,9 @@ class Shape:
 
         A field or a parameter that is newer than the record has its default in both.
         """
-        if recorded == called:
-            return True
         try:
             args, kwargs = self.arguments(recorded)
-            return bool(self.bind(tuple(args), kwargs, "a recorded call") == called)
+            return is_same(self.bind(tuple(args), kwargs, "a recorded call"), called)
         except Exception:
             return False
 

@@ -19,7 +19,7 @@ from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
 from .._views.formatting import moment, plain
 from .._views.text import terminal_columns, text_table
-from .._workflows.names import is_run_of_workflow, workflows_in
+from .._workflows.names import is_asleep, is_run_of_workflow, workflows_in
 from .causes import Cause, causes_of, grouped, sample_of
 from .journal import open_reader
 from .output import print_json, say
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 AFTER_SECONDS = 30.0
 OPEN_MAX = 10_000
 """What these functions read unless they are told another number, as in 0.1.0. Commands give ALL."""
+# The owner of what a process has offered to the others.
+_NOBODY = "nobody"
 _HEADERS = ("kind", "coordination", "state", "since")
 # The states in which a coordination should make progress.
 _MOVING = [state.value for state in TransactionState if state is not TransactionState.FAILED]
@@ -247,6 +249,12 @@ def _classify(
             ", ".join(it.store for it in record.stores or () if not it.acknowledged_at) or stores
         )
         return stuck("operator", word, step, f"{refused} refuses a change that was decided")
+    if is_asleep(record.owner):
+        return None
+    if record.owner == _NOBODY and (notes := [it.note for it in record.steps or () if it.note]):
+        why = f"it waits for a process with other code: {notes[0]}"
+        step = "start a version whose code fits it, or resolve it"
+        return stuck("waiting", why, step, f"no process has the code for {stores}")
     if driver is None:
         why = f"its process {record.owner} is dead"
         step = f"{_how_to_take_over(record.participating_stores)}: {future_of(record)}"
