@@ -11,6 +11,7 @@ import asyncio
 import itertools
 import json
 import sys
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -20,6 +21,7 @@ from unanimity import (
     CoordinationRequest,
     CoordinationService,
     CoordinationType,
+    NoQuorum,
     RaftConsensusService,
 )
 from unanimity.stores import FileStore, PostgresStore
@@ -39,8 +41,23 @@ async def service_on(
             yield service
         return
     node = RaftConsensusService(**json.loads(journal))
-    async with node, CoordinationService(stores, node, **more) as service:
-        yield service
+    async with node:
+        await caught_up(node)
+        async with CoordinationService(stores, node, **more) as service:
+            yield service
+
+
+async def caught_up(node: RaftConsensusService) -> None:
+    """Wait until a new node has the copy, as one that `unanimity node` ran during the move has."""
+    until = time.monotonic() + 60
+    while True:
+        try:
+            await node.get_consensus_status("any")
+            return
+        except NoQuorum:
+            if time.monotonic() > until:
+                raise
+            await asyncio.sleep(0.02)
 
 
 class Worker:

@@ -394,6 +394,10 @@ def test_a_move_can_be_given_up_before_its_end(load: Load, tmp_path: Path, place
     killed = run("move", journal, *place.arguments, UNANIMITY_CRASH_AT="move:completed")
     assert killed.returncode == -signal.SIGKILL
     assert "has moved to" in run("status", "--journal", journal).stderr
+    if isinstance(place, InCluster):
+        crash = {"UNANIMITY_CRASH_AT": "move:discarding"}
+        killed = run("move", journal, *place.arguments, "--cancel", **crash)
+        assert killed.returncode == -signal.SIGKILL
     assert moved(tmp_path / "journal.db", place, "--cancel")["state"] == "cancelled"
     counted = json.loads(run("status", "--journal", journal, "--json").stdout)["states"]
     assert counted["committed"] + counted["aborted"] >= len(load.told("a")) + len(load.told("b"))

@@ -1,8 +1,8 @@
 //! Backups of a cluster's state, and clusters that begin with one.
 //!
 //! A backup comes from a running node, or from the folder of one that was left when a majority was
-//! lost. `file` writes and reads it, and `stream` sends it to a client; neither keeps the archive in
-//! memory.
+//! lost. `file` writes and reads it, and `stream` sends it to a client; neither keeps the archive
+//! in memory.
 //!
 //! Invariant: the log of a new cluster continues far behind the one of the backup. Its entries
 //! therefore win over those of an old node that comes back, and its fencing tokens, which follow

@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - The events of a begin get the next positions and versions, all of them or none.
-//!   Positions have gaps only in a journal that was restored from a backup before it was moved here.
+//!   Positions have gaps only in a journal that was restored before it was moved here.
 //! - The first event of a stream in a request is appended only to the version that it expects.
 //! - A projection's progress is changed only by its owner, under its generation, or by a restart.
 //!   Another process becomes the owner when the owner's session has ended.
