@@ -268,7 +268,8 @@ class Load:
             moving = subprocess.Popen(
                 program, env={**os.environ, **environment}, stdout=log, stderr=log
             )
-        until = time.monotonic() + PATIENCE
+        # On a busy machine, the workers have written much by the time the copy begins.
+        until = time.monotonic() + 5 * PATIENCE
         try:
             while moving.poll() is None:
                 self.follow()
@@ -366,6 +367,7 @@ def test_a_move_that_is_killed_goes_on_when_it_is_begun_again(
     judge(load, postgres)
 
 
+@pytest.mark.skipif(not IS_LONG, reason="it takes long; `make faults` runs it")
 @pytest.mark.parametrize("place", ["cluster"], indirect=True)
 def test_a_move_goes_on_after_kills_at_every_step_and_of_the_nodes(
     load: Load, postgres: PostgresCluster, place: InCluster
