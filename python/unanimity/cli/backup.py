@@ -108,3 +108,11 @@ def _of_cluster(arguments: Namespace, draft: Path) -> tuple[str, Summary]:
     asyncio.run(client_of(default_arguments(arguments.settings))._backup(str(draft)))
     facts = _engine.cluster_backup_facts(str(draft))
     return f"the cluster {facts['cluster']}", Summary(facts["coordinations"], facts["open"])
+
+
+def write_file(path: Path, content: bytes) -> None:
+    """Write a new file durably; only its owner can read it."""
+    with os.fdopen(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode=0o600), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())

@@ -17,7 +17,7 @@ from .._exceptions import ConfigError, JournalError
 from .._journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._runtime.system import is_locked, sync_folder
 from .._views.formatting import plain
-from .backup import BUS, Summary, copy_database, refuse_node_folder
+from .backup import BUS, Summary, copy_database, refuse_node_folder, write_file
 from .output import pairs, print_json, say
 from .replacing import copy, give_to_owner_of, make_aside, move_all, replace
 from .services import CLUSTER
@@ -161,8 +161,10 @@ def _restore_node(backup: Path, config: CoordinationConfig) -> tuple[Summary, Pa
     return Summary(facts["coordinations"], facts["open"]), replaced
 
 
-def begin_node(config: CoordinationConfig, members: list[str], backup: Path) -> Path | None:
-    """Replace the data of a node by a backup; returns the folder with the old data."""
+def begin_node(
+    config: CoordinationConfig, members: list[str], content: bytes | Path
+) -> Path | None:
+    """Replace the data of a node by a backup or its file; returns the folder with the old data."""
     if config.node_id is None or config.data_dir is None:
         raise ConfigError("the configuration has no node_id or no data_dir; give that of a node")
     data_dir, nodes = Path(config.data_dir), list(config.consensus.cluster_nodes or [])
@@ -171,6 +173,9 @@ def begin_node(config: CoordinationConfig, members: list[str], backup: Path) -> 
     with tempfile.TemporaryDirectory(prefix=".restored-", dir=data_dir) as folder:
         new_node = Path(folder, "node")
         parts = (config.cluster, config.node_id, nodes, str(new_node))
+        backup = content if isinstance(content, Path) else Path(folder, "backup")
+        if isinstance(content, bytes):
+            write_file(backup, content)
         _engine.begin_cluster_with(parts, members, str(backup))
         give_to_owner_of(data_dir, Path(folder))
         replaced = None
