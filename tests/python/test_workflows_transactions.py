@@ -15,7 +15,9 @@ from unanimity import (
     CoordinationService,
     InvalidUse,
     MemoryStore,
+    PrepareRequest,
     SqliteStore,
+    TransactionError,
     durable,
     sync,
 )
@@ -362,3 +364,39 @@ def test_a_journal_without_large_values_keeps_those_for_runs(tmp_path: Path) -> 
 def test_a_store_cannot_have_the_name_that_workflows_need() -> None:
     with pytest.raises(ConfigError, match="name of the store 'workflows'"):
         memory_service(["workflows"], workflows=[sale])
+
+
+def test_a_service_from_a_configuration_has_workflows(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        config, stores = {"journal": "memory:"}, {"rows": SqliteStore(tmp_path / "rows.db")}
+        async with CoordinationService.from_config(config, stores, workflows=[sale]) as service:
+            with pytest.raises(ValueError, match="the card is empty"):
+                await (await service.start_workflow(sale, "empty")).result()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("by", ["a run", "retry"])
+def test_what_a_store_remembers_as_committed_is_not_tried_under_another_id(by: str) -> None:
+    async def count(tx: Any) -> None:
+        tx.on("stock").put("lamp", 2)
+
+    @durable.workflow
+    async def once() -> None:
+        await durable.transaction()(count)()
+
+    async def scenario() -> None:
+        # As after a restore, the journal does not know what the store has committed.
+        stock, id = MemoryStore(), "once" if by == "retry" else "once//0"
+        put = {"type": "put", "key": "lamp", "value": 1}
+        await stock.prepare_transaction(PrepareRequest(id, [put], 30))
+        await stock.commit_transaction(id)
+        async with memory_service({"stock": stock}, workflows=[once]) as service:
+            with pytest.raises(TransactionError, match="committed"):
+                if by == "retry":
+                    await service.retry("once", count)
+                else:
+                    await (await service.start_workflow(once, id="once")).result()
+            assert await stock.get("lamp") == 1
+
+    run(scenario())

@@ -258,7 +258,7 @@ class ServiceReader:
         paused, health = dict(coordinator.paused()), health_of(coordinator.numbers())
         outages = {store: about for store, *about in coordinator.outages()}
         rows = []
-        for name, store in sorted(self.service().stores.items()):
+        for name, store in sorted(self.service()._participants().items()):
             paused_by, paused_at = self._paused_by.get(name, (None, None))
             away_since, away_because, waiting = outages.get(name, (None, None, 0))
             rows.append(

@@ -29,9 +29,11 @@ if TYPE_CHECKING:
     from .service_locks import ServiceLock
     from .transaction import Transaction
 
-__all__ = ["ANSWER_KEY", "Attempts", "IdLock", "attempt_id"]
+__all__ = ["ANSWER_KEY", "COMMITTED_BEFORE", "Attempts", "IdLock", "attempt_id"]
 
 ANSWER_KEY = "unanimity.answer"
+# A store remembers a commit that a restored journal lacks. Another id would do the work twice.
+COMMITTED_BEFORE = "transaction.aborted.committed_before"
 _PAUSE_SECONDS = (0.01, 1.0)
 _LOCK_TRIES = 10
 _TRIED_AGAIN = (TransactionAborted, TransactionInDoubt, LockError)
@@ -79,7 +81,7 @@ class Attempts:
         """Whether this attempt has committed; if it was aborted, the next one has another id."""
         if result.outcome is Outcome.UNKNOWN:
             result = await self._service._end_of(result.coordination_id)
-        if result.outcome is Outcome.ABORTED:
+        if result.outcome is Outcome.ABORTED and result.code != COMMITTED_BEFORE:
             self._number += 1
             return False
         result.raise_for_state()

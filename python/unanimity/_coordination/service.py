@@ -119,6 +119,7 @@ _OBJECTS = (
     "event_bus",
     "metrics_collector",
     "alerting_service",
+    "workflows",
 )
 
 
@@ -244,7 +245,7 @@ class CoordinationService(
 
         The last source wins: defaults, the file, the environment, `overrides`. These are keys of
         the file, `timeouts={"prepare_phase_timeout_seconds": 5}`, or the constructor's objects,
-        such as `lock_manager=` and `metrics_collector=`. The parts that the configuration describes
+        such as `lock_manager=` and `workflows=`. The parts that the configuration describes
         are created, started and closed with the service.
         """
         objects = {
@@ -417,8 +418,7 @@ class CoordinationService(
         loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._loop = loop
-        stores = {**self.stores, **(self._workflows.stores() if self._workflows else {})}
-        native = {name: store_for_engine(name, store) for name, store in stores.items()}
+        native = {name: store_for_engine(name, it) for name, it in self._participants().items()}
         register(self)
         consensus = consensus_for_engine(self.consensus)
         is_node = isinstance(consensus, _engine.RaftNode)
@@ -447,6 +447,10 @@ class CoordinationService(
         self._coordinator.start(started)
         if self._watch is not None:
             self._watch.start()
+
+    def _participants(self) -> dict[str, Any]:
+        """The stores, and the participants that run workflows."""
+        return {**self.stores, **(self._workflows.stores if self._workflows else {})}
 
     def _journal_location(self) -> str | None:
         """The value of `--journal` with which the command line finds this service, or None.

@@ -228,10 +228,7 @@ def alert_watch_of(
 
     def stores() -> Collection[str]:
         held = known()
-        if held is None:
-            return ()
-        workflows = held._workflows
-        return {*held.stores, *(() if workflows is None else workflows.stores())}
+        return () if held is None else held._participants()
 
     def journal() -> str | None:
         held = known()

@@ -6,10 +6,18 @@ about its work.
 
 from __future__ import annotations
 
+from .._coordination.attempts import COMMITTED_BEFORE
 from .._engine import is_cut_off
 from .._exceptions import ConfigError, InvalidUse, UnanimityError
 
-__all__ = ["JOURNAL_OUTAGES", "MISTAKES", "is_journal_outage", "is_mistake", "is_temporary"]
+__all__ = [
+    "JOURNAL_OUTAGES",
+    "MISTAKES",
+    "is_journal_outage",
+    "is_mistake",
+    "is_temporary",
+    "stops_run",
+]
 
 MISTAKES = (
     *(NameError, AttributeError, TypeError, ImportError, SyntaxError, NotImplementedError),
@@ -40,6 +48,11 @@ def is_mistake(error: BaseException) -> bool:
 def is_journal_outage(error: BaseException) -> bool:
     """Whether the journal cannot be read or written for the moment."""
     return _code_of(error) in JOURNAL_OUTAGES
+
+
+def stops_run(error: BaseException) -> bool:
+    """Whether the function must not get the error of a transaction, which may not have failed."""
+    return is_mistake(error) or is_journal_outage(error) or _code_of(error) == COMMITTED_BEFORE
 
 
 def is_temporary(error: BaseException) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from time import time
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -137,6 +137,7 @@ class Workflows:
         self._mistakes: dict[str, asyncio.Future[BaseException]] = {}
         self._steps: dict[str, _OpenCall] = {}
 
+    @cached_property
     def stores(self) -> Mapping[str, Any]:
         """The participants that run the workflows, for the engine."""
         return {

@@ -28,7 +28,7 @@ from .._stores import is_async
 from .._stores.operations import add_to
 from .._types import CoordinationRequest, CoordinationType
 from .._values import module_of
-from .causes import is_journal_outage, is_mistake, is_temporary
+from .causes import is_temporary, stops_run
 from .definitions import (
     CallKind,
     StepOptions,
@@ -335,7 +335,7 @@ async def run_transaction(
     except (Overtaken, ServiceClosed):
         raise
     except Exception as error:
-        if undoes or is_mistake(error) or is_journal_outage(error):
+        if undoes or stops_run(error):
             raise
         return {"error": record_of_error(error)}
     if is_new:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from .._coordination.attempts import attempt_id
 from .._history.records import CoordinationRecord
 from .._types import Outcome
 from .._views.model import State, Table
@@ -46,8 +47,23 @@ def steps_table(reader: Reader, record: CoordinationRecord) -> Table:
     run_id = record.coordination_id
     history = asyncio.run(read_history(one_by_one(keep), run_id))
     found = ((started, records[child_id(run_id, started.number)]) for started in history.started)
-    rows = [_row(started, record) for started, record in found if record is not None]
+    rows = [
+        _row(started, _last_attempt(reader, record))
+        for started, record in found
+        if record is not None
+    ]
     return Table("steps of the workflow", COLUMNS, rows, "It has started no step yet.")
+
+
+def _last_attempt(reader: Reader, first: CoordinationRecord) -> CoordinationRecord:
+    """A transaction that was aborted may have been tried again under another id."""
+    record, number = first, 2
+    while record.outcome is Outcome.ABORTED:
+        row = reader.describe(attempt_id(first.coordination_id, number))
+        if row is None:
+            break
+        record, number = CoordinationRecord.from_engine(row), number + 1
+    return record
 
 
 def _row(started: Started, record: CoordinationRecord) -> tuple[Any, ...]:
