@@ -159,7 +159,7 @@ def _section(workload: Workload, rows: list[dict[str, Any]]) -> str:
     rule = ["---"] + ["---:"] * (len(header) - 1)
     text = [f"## {workload.title}", ""]
     if date := rows[0].get("date"):
-        text += [f"Measured on {date}, in an earlier run than the one that the top tells of.", ""]
+        text += [f"Measured on {date}, in an earlier run, maybe on another machine.", ""]
     text += [f"- **{each.name}**: {each.how}." for each in workload.subjects]
     if workload.note:
         text += ["", workload.note]
