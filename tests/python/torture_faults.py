@@ -53,8 +53,9 @@ class Program:
             if line == "ready\n":
                 return
             errors = (self._at.path / "errors").read_text()[-4000:]
-            # A service does not start while one of its stores is away: it is started again.
-            assert "cannot use the" in errors and time.monotonic() < until, errors
+            # A service does not start while a store is away or its disk is full: it is repeated.
+            is_refused = "unanimity._exceptions.StoreError" in errors or "cannot use the" in errors
+            assert is_refused and time.monotonic() < until, errors
             self._process.communicate()
 
     def _begin(self, seed: str) -> subprocess.Popen[str]:
