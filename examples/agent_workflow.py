@@ -66,7 +66,8 @@ async def begin(folder: Path) -> None:
         async with service.transaction("schema") as tx:
             tx.on("facts").execute("CREATE TABLE IF NOT EXISTS facts (fact TEXT)")
         await service.start_workflow(assistant, "What does Ann drink?", id="task-1")
-        while (last := await service.describe("task-1//2")) is None or last.outcome is None:
+        # Behind its three steps, a run records that it waits.
+        while await service.describe("task-1//3") is None:
             await asyncio.sleep(0.01)
         print("killed while it waits for a person", flush=True)
         os.kill(os.getpid(), signal.SIGKILL)

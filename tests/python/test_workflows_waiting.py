@@ -127,6 +127,36 @@ def test_recover_does_not_wait_for_a_run(tmp_path: Path) -> None:
     run(scenario())
 
 
+def test_a_message_that_comes_during_a_replay_stays_behind_older_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The replay gives way after each callback, and goes round in circles until it is let go.
+    monkeypatch.setattr(driver, "_TURN_SECONDS", 0.0)
+
+    @durable.workflow
+    async def collect() -> list[int]:
+        done.append("called")
+        while "go on" not in done:
+            await asyncio.sleep(0)
+        return [await durable.receive("number") for _ in range(2)]
+
+    async def scenario() -> None:
+        options = {"journal": tmp_path / "journal.db", "workflows": [collect]}
+        async with CoordinationService({}, **options) as first:
+            await (await first.start_workflow(collect, id="collect")).send("number", 1)
+        done.clear()
+        async with CoordinationService({}, **options) as second:
+            await until(lambda: done)
+            await second.send("collect", "number", 2)
+            # A look that the message has caused is over by then.
+            await second.describe("collect//inbox/2")
+            await second.describe("collect//inbox/2")
+            done.append("go on")
+            assert await second.get_workflow("collect").result() == [1, 2]
+
+    run(scenario())
+
+
 def test_messages_of_many_senders_all_arrive(tmp_path: Path) -> None:
     @durable.workflow
     async def collect(count: int) -> list[int]:

@@ -134,7 +134,9 @@ class Driver:
         self._transactions: dict[str, asyncio.Task[None]] = {}
         self._undone: dict[str, Started] = {}
         self.next_message = 0
-        self._is_looking = self._has_news = self._is_time_untold = False
+        # Until a replay has handed over the older messages, no look may find newer ones.
+        self._is_looking = True
+        self._has_news = self._is_time_untold = False
         self._look: asyncio.TimerHandle | None = None
         self._look_pause = LOOK_SECONDS[0]
 
@@ -142,6 +144,7 @@ class Driver:
 
     def start(self, arguments: dict[str, Any], began_at: int) -> None:
         """Call the function of a new run. Messages of other processes need `look_later`."""
+        self._is_looking = False
         self._replaying = _first_call(self._new_run(began_at), arguments)
         self._schedule()
 
@@ -153,7 +156,6 @@ class Driver:
         self._go_behind(recording.history)
         self._replaying = self._replay(self._new_run(began_at), recording)
         self._schedule()
-        self.look_later()
 
     def _new_run(self, began_at: int) -> Run:
         run = self.run = Run(self.workflow, self.run_id, began_at, self._service.stores)
@@ -180,6 +182,11 @@ class Driver:
         for message, at in recording.messages.values():
             if str(message.number) not in told:
                 self._hand_over(message, at)
+        self._is_looking = False
+        if self._has_news:
+            self._look_again()
+        else:
+            self.look_later()
 
     async def _await_call(self, call: Call, number: int) -> None:
         """Wait for something that was started before, maybe by another process."""
