@@ -28,7 +28,7 @@ ROWS = [
     ("`coordination_id` of a chor", "src/engine/plan.rs:SAGA_ID_MAX", "src/engine/plan.rs"),
     ("resource of a lock", "src/model/lock.rs:RESOURCE_CHARACTERS_MAX", "src/model/ids.rs"),
     ("id, type and stream", "src/events/check.rs:CHARACTERS_MAX", "src/events/check.rs"),
-    ("coordinations that wait", "src/engine/options.rs:queued_max", "src/engine/admission.rs"),
+    ("coordinations that wait", "src/engine/options.rs:queued_max", "src/engine/permits.rs"),
     (
         "requests that wait for locks",
         "src/locks/local.rs:WAITS_MAX",
