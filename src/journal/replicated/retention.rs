@@ -1,7 +1,8 @@
 //! Removes finished coordinations from the journal of a cluster.
 //!
-//! Invariant: what a run of a workflow has started (`RUN//3`) stays until the run has ended, because
-//! a replay would do it again. A run never opens again, so that is read before a removal is proposed.
+//! Invariant: what a run of a workflow has started (`RUN//3`) stays until the run has ended,
+//! because a replay would do it again. A run never opens again, so that is read before a removal is
+//! proposed.
 
 use std::sync::Arc;
 
