@@ -40,6 +40,7 @@ __all__ = [
     "draw_steps",
     "draw_waits",
     "files_prepared",
+    "is_cut_off",
     "is_postgres_address",
     "leave_all_to_parent",
     "libpq_address",
