@@ -47,7 +47,7 @@ fn end_error(inner: &Inner) -> ClusterError {
 fn answer(inner: &Inner, looks: Vec<ReplicaReader>, ready: &Result<(), ClusterError>) {
     for look in looks {
         match ready {
-            Ok(()) => look(Ok(&inner.applied.replica())),
+            Ok(()) => inner.applied.with_replica(|replica| look(Ok(replica))),
             Err(error) => look(Err(error.clone())),
         }
     }

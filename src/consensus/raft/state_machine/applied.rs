@@ -5,7 +5,7 @@
 //! answered once.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use tokio::sync::{oneshot, watch};
 
@@ -50,6 +50,8 @@ pub(in crate::consensus::raft) struct Metadata {
 pub(in crate::consensus::raft) struct Applied {
     instance: InstanceId,
     replica: RwLock<Replica>,
+    /// Keeps writers from queueing for `replica` during [`Self::with_replica`].
+    gate: Mutex<()>,
     pub(super) archive: ArchiveSlot,
     pub(super) metadata: Mutex<Metadata>,
     listeners: RwLock<Vec<Arc<dyn ReplicaListener>>>,
@@ -70,6 +72,7 @@ impl Applied {
         Self {
             instance,
             replica: RwLock::new(replica),
+            gate: Mutex::default(),
             archive,
             metadata: Mutex::new(metadata),
             listeners: RwLock::default(),
@@ -84,6 +87,18 @@ impl Applied {
         self.replica.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Reads the state by a function that may read it again, as one that sends a reply does. A
+    /// writer that waited for the lock meanwhile would block that second read for ever.
+    pub(in crate::consensus::raft) fn with_replica(&self, look: impl FnOnce(&Replica)) {
+        let _gate = self.gate.lock().unwrap_or_else(PoisonError::into_inner);
+        look(&self.replica());
+    }
+
+    fn replica_mut(&self) -> RwLockWriteGuard<'_, Replica> {
+        let _gate = self.gate.lock().unwrap_or_else(PoisonError::into_inner);
+        self.replica.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The archive, for other nodes. `None` if this node has no folder.
     pub(in crate::consensus::raft) fn archive(&self) -> Result<Option<Arc<NodeArchive>>, String> {
         self.archive.get_or_create().map(Option::<&Arc<NodeArchive>>::cloned)
@@ -91,7 +106,7 @@ impl Applied {
 
     /// Removes from memory what this copy of the state has written to the archive.
     pub(super) fn settle(&self, written: &Replica) {
-        self.replica.write().unwrap_or_else(PoisonError::into_inner).settle(written);
+        self.replica_mut().settle(written);
     }
 
     pub(super) fn metadata(&self) -> MutexGuard<'_, Metadata> {
@@ -159,7 +174,7 @@ impl Applied {
         #[cfg(test)]
         let entry = &crate::consensus::raft::simulated::before(&self.instance, position, entry);
         let answered = {
-            let mut replica = self.replica.write().unwrap_or_else(PoisonError::into_inner);
+            let mut replica = self.replica_mut();
             let answered = replica.apply(position, entry, &mut effects);
             if let Some(reason) = self.archive.get().and_then(|archive| archive.failure()) {
                 return Err(reason.to_owned());
@@ -173,7 +188,7 @@ impl Applied {
         };
         #[cfg(test)]
         let answered = {
-            let mut replica = self.replica.write().unwrap_or_else(PoisonError::into_inner);
+            let mut replica = self.replica_mut();
             let applied =
                 AppliedEntry { position, replica: &mut replica, answered, effects: &mut effects };
             crate::consensus::raft::simulated::after(&self.instance, applied)
@@ -247,10 +262,10 @@ impl Applied {
     /// Replaces the state by that of a snapshot.
     pub(super) fn replace(&self, replica: Replica, metadata: Metadata) {
         let index = metadata.last.map_or(0, |id| id.index);
-        *self.replica.write().unwrap_or_else(PoisonError::into_inner) = replica;
+        *self.replica_mut() = replica;
         *self.metadata() = metadata;
         for listener in self.listeners() {
-            listener.snapshot_installed(&self.replica());
+            self.with_replica(|replica| listener.snapshot_installed(replica));
         }
         self.advance(index);
     }
