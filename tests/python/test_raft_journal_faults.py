@@ -117,13 +117,16 @@ def judge(
 
     def have_ended() -> bool:
         node = cluster.nodes["a"]
-        asked = {name: node.begin("outcome", name) for name in told if name not in outcomes}
+        unknown = [name for name in told if name not in outcomes]
         # A question fails while leaders change; it is asked again.
         with contextlib.suppress(NodeError):
-            for name, answer in asked.items():
-                found = answer.result(PATIENCE)
-                if found is None or found["outcome"] in ENDED:
-                    outcomes[name] = found and found["outcome"]
+            # In portions, because thousands at once fill the pipes in both directions.
+            for first in range(0, len(unknown), 200):
+                asked = {name: node.begin("outcome", name) for name in unknown[first : first + 200]}
+                for name, answer in asked.items():
+                    found = answer.result(PATIENCE)
+                    if found is None or found["outcome"] in ENDED:
+                        outcomes[name] = found and found["outcome"]
         return outcomes.keys() == told.keys()
 
     eventually(have_ended, "every coordination ends")
