@@ -287,3 +287,33 @@ pub(in crate::consensus::raft) fn fail(
         reply.send(Err(error()));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn a_read_can_read_again_while_entries_are_applied() {
+        const WRITES: u32 = 20_000;
+        let (instance, archive) = (InstanceId::new("a").unwrap(), ArchiveSlot::open(None).unwrap());
+        let applied = Applied::new(instance, Replica::new(), Metadata::default(), archive);
+        let (writes, mut blocked) = (AtomicU32::new(0), 0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while writes.fetch_add(1, Ordering::Relaxed) < WRITES {
+                    drop(applied.replica_mut());
+                }
+            });
+            while writes.load(Ordering::Relaxed) < WRITES {
+                applied.with_replica(|_| {
+                    // Lets the writer come to the lock. A second read would wait for ever then.
+                    std::thread::yield_now();
+                    blocked += u32::from(applied.replica.try_read().is_err());
+                });
+            }
+        });
+        assert_eq!(blocked, 0);
+    }
+}
