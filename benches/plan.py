@@ -155,10 +155,20 @@ WORKLOADS = (
                 "execution, as a multiple of that of the first 1,000",
             ),
             Subject("ten branches", "cases.workflow_replay", "the same in ten tasks of one run"),
+            Subject(
+                "steps in a row, replay alone",
+                "cases.workflow_replay",
+                "from the call of the function, when its records are in memory",
+            ),
+            Subject("ten branches, replay alone", "cases.workflow_replay", "the same in ten tasks"),
         ),
         callers=(1,),
         count=10_000,
-        rates={("steps in a row", 1): 50_000, ("ten branches", 1): 25_000},
+        rates={
+            (f"{name}{how}", 1): rate
+            for name, rate in (("steps in a row", 50_000), ("ten branches", 25_000))
+            for how in ("", ", replay alone")
+        },
         limits={("steps in a row", "slowdown"): 1.2},
     ),
     Workload(

@@ -1,13 +1,14 @@
 """A long run of a workflow: what its late steps cost, and how fast another service replays it.
 
-The replay is timed from the start of the second service until the function is where it was, so
-reading the journal is in it.
+The replay ends when the function is where it was. It is timed from the start of the second service,
+with opening and reading the journal, and from the call of the function, without them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import statistics
+from functools import partial
 from itertools import pairwise
 from time import perf_counter
 
@@ -20,6 +21,8 @@ _BRANCHES = 10
 # When each step has returned, and whether the function has called all of them.
 _returned: list[float] = []
 _is_through: list[bool] = []
+# When the function was called.
+_called: list[float] = []
 
 
 @durable.step
@@ -31,6 +34,7 @@ async def double(number: int) -> int:
 @durable.workflow
 async def long(count: int, branches: int) -> None:
     """Call so many steps, and wait."""
+    _called.append(perf_counter())
 
     async def branch() -> None:
         for number in range(count // branches):
@@ -56,7 +60,7 @@ def _slowdown() -> float:
     return statistics.median(times[-tenth:]) / statistics.median(times[:tenth])
 
 
-async def _replayed(case: Case, branches: int) -> Row:
+async def _replayed(case: Case, branches: int, *, with_start: bool) -> Row:
     journal = case.folder / "journal.db"
     async with CoordinationService({}, journal=journal, workflows=[long]) as service:
         await service.start_workflow(long, case.count, branches, id="long")
@@ -65,19 +69,15 @@ async def _replayed(case: Case, branches: int) -> Row:
     began = perf_counter()
     async with CoordinationService({}, journal=journal, workflows=[long]):
         await _until_through()
-        seconds = perf_counter() - began
+        seconds = perf_counter() - (began if with_start else _called[-1])
     return {"rate": case.count / seconds, "slowdown": slowdown}
 
 
-async def in_a_row(case: Case) -> Row:
-    """One step after the other."""
-    return await _replayed(case, 1)
-
-
-async def side_by_side(case: Case) -> Row:
-    """Several branches."""
-    return await _replayed(case, _BRANCHES)
-
-
 if __name__ == "__main__":
-    main({"steps in a row": in_a_row, "ten branches": side_by_side})
+    main(
+        {
+            f"{name}{how}": partial(_replayed, branches=branches, with_start=with_start)
+            for name, branches in (("steps in a row", 1), ("ten branches", _BRANCHES))
+            for how, with_start in (("", True), (", replay alone", False))
+        }
+    )

@@ -69,6 +69,9 @@ __all__ = [
     "EarlierResults",
     "RowSnapshot",
     "Rows",
+    "LaterAnswer",
+    "WorkAnswer",
+    "plain_copy",
 ]
 
 _Answer = TypeVar("_Answer")
@@ -397,6 +400,22 @@ class EarlierResults:
 class Rows:
     def take(self, most: int) -> list[Any]: ...
 
+# NotImplemented for a value with other types than those of JSON, bytes and tuples.
+def plain_copy(value: Any) -> Any: ...
+
+# What the participant of a workflow answers; see also `Coordinator.work_done`.
+@final
+class WorkAnswer:
+    @staticmethod
+    def postponed(message: str) -> WorkAnswer: ...
+
+# Returned by a method of a store that answers later.
+@final
+class LaterAnswer:
+    def __new__(cls) -> LaterAnswer: ...
+    def returned(self, answer: object) -> None: ...
+    def raised(self, error: BaseException) -> None: ...
+
 @final
 class Coordinator:
     def __new__(
@@ -481,6 +500,16 @@ class Coordinator:
     # None), store (str or None), since and until (microseconds or None), open (bool), limit (int).
     def history(self, filter: dict[str, Any], future: Future[Rows]) -> None: ...
     def describe(self, id: str, future: Future[dict[str, Any] | None]) -> None: ...
+    # `work.over` gets the result or an error, unless the work is done here.
+    def submit_work(
+        self,
+        id: str,
+        operation: dict[str, Any],
+        metadata: dict[str, Any],
+        context: Context,
+        work: object,
+    ) -> bool: ...
+    def work_done(self, result: object) -> WorkAnswer: ...
     def describe_calls(self, ids: list[str], future: Future[list[Any]]) -> None: ...
     # Only finished ones. The answer comes when the journal's files have no trace of them.
     def remove(self, ids: list[str], future: Future[int]) -> None: ...

@@ -73,7 +73,8 @@ def _collection(value: Any, origin: Any, args: tuple[Any, ...]) -> Any:
     if origin is tuple:
         each = args if args and args[-1] is not ... else (args[0] if args else Any,) * len(value)
         return tuple(rebuilt(item, of) for item, of in zip(value, each, strict=False))
-    items = [rebuilt(item, args[0] if args else Any) for item in value]
+    of = args[0] if args else Any
+    items = list(value) if of in _ANYTHING else [rebuilt(item, of) for item in value]
     is_set = isinstance(origin, type) and issubclass(origin, abc.Set)
     return (frozenset(items) if origin is frozenset else set(items)) if is_set else items
 

@@ -285,12 +285,22 @@ impl EngineState {
     }
 
     pub(super) fn begin_failed(&mut self, core: &Core, key: SlotKey, error: &JournalError) {
+        let message = format!("not begun: {error}");
+        self.begin_refused(core, key, "request.journal_unavailable", message);
+    }
+
+    /// The journal has refused a call of a run, because this process no longer owns the run.
+    pub(super) fn run_taken_over(&mut self, core: &Core, key: SlotKey) {
+        let message = "not begun: another process has taken over its run".to_owned();
+        self.begin_refused(core, key, "journal.deposed", message);
+    }
+
+    fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.release(core, key);
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         let operations = entry.machine.request().operations.len();
-        let message = format!("not begun: {error}");
-        let outcome = Outcome::refused("request.journal_unavailable", message, operations);
+        let outcome = Outcome::refused(code, message, operations);
         let waiters = std::mem::take(&mut entry.waiters);
         core.answer_unbegun(&entry, waiters, &outcome);
         self.close_when_idle();

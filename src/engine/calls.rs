@@ -26,7 +26,7 @@ use super::observing::ObservedCall;
 use super::table::{Entry, SlotKey};
 
 /// The journal stores this many results of the greatest size beside the request.
-const RESULTS_MIN: usize = 4;
+pub(super) const RESULTS_MIN: usize = 4;
 
 impl EngineState {
     pub(super) fn call_store(

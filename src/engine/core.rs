@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
-use crate::journal::{Answer, AnswerSink, JournalError};
+use crate::journal::{Answer, AnswerSink, JournalError, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, LockError, LockId, RequesterId};
 use crate::model::operation::Operation;
@@ -122,6 +122,10 @@ pub(super) enum Message {
         id: CoordinationId,
         reply: Reply<Result<Option<Found>, EngineError>>,
     },
+    FindAll {
+        ids: Vec<CoordinationId>,
+        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
+    },
     Adopted {
         open: Vec<crate::journal::OpenCoordination>,
         report: super::reports::Collector,
@@ -186,6 +190,7 @@ impl Message {
                 reply.send(Err(error.clone()));
             }
             Self::Find { reply, .. } => reply.send(Err(error.clone())),
+            Self::FindAll { reply, .. } => reply.send(Err(error.clone())),
             Self::Rest { reply, .. } => reply.send(Err(error.clone())),
             Self::ListActive(reply) => reply.send(Err(error.clone())),
             Self::ListOpenWork { reply, .. } => reply.send(Err(error.clone())),

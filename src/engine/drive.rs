@@ -103,6 +103,7 @@ impl EngineState {
                 self.redrive(core, &operation_id, which, reply);
             }
             Message::Find { id, reply } => self.find(core, &id, reply),
+            Message::FindAll { ids, reply } => self.find_all(core, ids, reply),
             Message::Adopted { open, report } => {
                 self.adopt(core, open, report);
                 self.open_admission(core);
@@ -368,7 +369,7 @@ impl EngineState {
             Answer::Recorded if record.is_handover => self.given_up(core, key),
             Answer::Recorded | Answer::Appended { .. } | Answer::Decided(_) => {
                 entry.is_untold |= record.is_begin;
-                if record.durability == Durability::Forced {
+                if record.durability.is_on_disk() {
                     self.marker_cleanup.durable(core, record.sequence);
                 }
                 self.pump(core, key);
@@ -383,6 +384,7 @@ impl EngineState {
             Answer::Failed(error) | Answer::Unconfirmed(error) => {
                 self.abandoned(core, key, &error);
             }
+            Answer::Deposed if record.is_begin => self.run_taken_over(core, key),
             Answer::Deposed => self.deposed(core, key),
         }
     }

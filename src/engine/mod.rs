@@ -243,6 +243,11 @@ impl Coordinator {
         self.core.ports.journal.request_bytes_max()
     }
 
+    /// The greatest size of a step's result, as JSON.
+    pub fn result_bytes_max(&self) -> usize {
+        self.request_bytes_max() / calls::RESULTS_MIN
+    }
+
     /// Answers when the coordination has ended, or waits for an operator.
     pub fn wait_for(&self, id: CoordinationId, waiter: Waiter) {
         self.core.post(Message::Wait { id, waiter });

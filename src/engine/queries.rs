@@ -1,11 +1,10 @@
 //! Answers callers about coordinations: from memory for those that this process drives, otherwise
 //! from the journal.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
-use crate::base::sync::lock;
 use crate::journal::{HistoryFilter, JournalError, JournalStatus, Removable, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
@@ -166,6 +165,27 @@ impl EngineState {
         core.find_stored(id, reply);
     }
 
+    pub(super) fn find_all(
+        &mut self,
+        core: &Core,
+        mut ids: Vec<CoordinationId>,
+        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
+    ) {
+        let mut running = Vec::new();
+        ids.retain(|id| {
+            let entry = self.table.find(id).and_then(|key| self.table.get(key));
+            running.extend(entry.map(|entry| entry.found(core).stored));
+            entry.is_none()
+        });
+        self.flush(core);
+        let both = move |stored: Result<Vec<_>, JournalError>| {
+            let mut found = stored?;
+            found.append(&mut running);
+            Ok(found)
+        };
+        core.ports.journal.find_all(ids, reply.from_answer(both));
+    }
+
     pub(super) fn wait(&mut self, core: &Core, id: CoordinationId, waiter: Waiter) {
         if let Some(entry) = self.table.find(&id).and_then(|key| self.table.get_mut(key)) {
             if entry.machine.is_parked() && entry.pending_effects.is_empty() {
@@ -302,55 +322,19 @@ impl Core {
     }
 }
 
-/// Coordinations that are being read for one caller.
-struct Reading {
-    found: Vec<Option<Found>>,
-    left: usize,
-    reply: Option<Reply<Result<Vec<Option<Found>>, EngineError>>>,
-}
-
-impl Reading {
-    fn add(&mut self, place: usize, found: Result<Option<Found>, EngineError>) {
-        self.left -= 1;
-        match found {
-            Ok(found) => self.found[place] = found,
-            Err(error) => {
-                if let Some(reply) = self.reply.take() {
-                    reply.send(Err(error));
-                }
-            }
-        }
-        self.answer_if_complete();
-    }
-
-    fn answer_if_complete(&mut self) {
-        if self.left == 0
-            && let Some(reply) = self.reply.take()
-        {
-            reply.send(Ok(std::mem::take(&mut self.found)));
-        }
-    }
-}
-
 impl Coordinator {
     /// One coordination, running or finished.
     pub fn describe(&self, id: CoordinationId, reply: Reply<Result<Option<Found>, EngineError>>) {
         self.core.post(Message::Find { id, reply });
     }
 
-    /// Several of them, in the order of their ids. Costs less than one call for each.
+    /// Those of these that exist, in no order. Costs less than one call for each.
     pub fn describe_all(
         &self,
         ids: Vec<CoordinationId>,
-        reply: Reply<Result<Vec<Option<Found>>, EngineError>>,
+        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
     ) {
-        let all = Reading { found: vec![None; ids.len()], left: ids.len(), reply: Some(reply) };
-        let all = Arc::new(Mutex::new(all));
-        lock(&all).answer_if_complete();
-        for (place, id) in ids.into_iter().enumerate() {
-            let all = Arc::clone(&all);
-            self.describe(id, Reply::new(move |found| lock(&all).add(place, found)));
-        }
+        self.core.post(Message::FindAll { ids, reply });
     }
 
     /// The current result of a coordination, running or finished.

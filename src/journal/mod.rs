@@ -9,11 +9,12 @@
 //!    written. A begin that appends events is written only if every stream has the version that it
 //!    expects, and is answered with [`Answer::Appended`]; it is a decision to commit too. A record
 //!    of a deposed owner (another process has a higher epoch) is answered with [`Answer::Deposed`]
-//!    and not written.
+//!    and not written. So is the begin of a call of a workflow's run that another process owns.
 //! 3. Answers are given in the order of the appends. [`Durability::Forced`] is answered when the
 //!    record is on disk; [`Durability::Accepted`] when its position in the order is certain, which
 //!    may be earlier, but never before the check of rule 2; [`Durability::Lazy`] is not answered,
-//!    and reaches the disk with the next commit or after a short while.
+//!    and reaches the disk with the next commit or after a short while. [`Durability::Deferred`]
+//!    may wait as long, and is answered when it is on disk.
 //! 4. **Group commit**: one writer takes everything that waits and commits it once, at once when it
 //!    was idle. Records that come during a commit are in the next one.
 //! 5. When a write fails, waiting begins are answered with [`Answer::Failed`] and dropped. All
@@ -116,7 +117,7 @@ pub enum Answer {
     Exists(Box<StoredCoordination>),
     /// The coordination has a decision already.
     Decided(Decision),
-    /// Another process owns the coordination now, with a higher epoch.
+    /// Another process owns the coordination now, with a higher epoch, or the run that calls it.
     Deposed,
     /// It was not written, and will not be.
     Failed(JournalError),
@@ -444,6 +445,9 @@ pub trait Journal: Send + Sync {
 
     /// Finds a coordination, open or finished. Covers every record that was appended before.
     fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>);
+
+    /// As [`Journal::find`] for several ids at once. Answers those that exist, in no order.
+    fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>);
 
     /// Lists coordinations, the latest first. Covers every record that was appended before.
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>);

@@ -32,6 +32,11 @@ impl Pending {
     pub(super) fn is_awaited(&self) -> bool {
         !self.is_answered && self.append.durability != Durability::Lazy
     }
+
+    /// Whether it starts a commit, instead of waiting for the next one.
+    fn is_urgent(&self) -> bool {
+        self.is_awaited() && self.append.durability != Durability::Deferred
+    }
 }
 
 /// A query, or other work than an append. Each journal has its own kinds.
@@ -67,8 +72,8 @@ impl<R: Request> Work<R> {
 /// The content of a queue.
 pub(super) struct QueuedWork<R> {
     pub(super) appends: VecDeque<Pending>,
-    /// How many of the appends a caller waits for.
-    pub(super) awaited: usize,
+    /// How many of the appends start a commit.
+    pub(super) urgent: usize,
     /// When the first of the appends came.
     pub(super) oldest: Option<Instant>,
     queued_count: u64,
@@ -83,7 +88,7 @@ impl<R> Default for QueuedWork<R> {
     fn default() -> Self {
         Self {
             appends: VecDeque::new(),
-            awaited: 0,
+            urgent: 0,
             oldest: None,
             queued_count: 0,
             taken_count: 0,
@@ -112,7 +117,7 @@ impl<R> QueuedWork<R> {
 
     fn push_pending(&mut self, pending: Pending) {
         self.queued_count += 1;
-        self.awaited += usize::from(pending.is_awaited());
+        self.urgent += usize::from(pending.is_urgent());
         self.appends.push_back(pending);
     }
 
@@ -122,7 +127,7 @@ impl<R> QueuedWork<R> {
 
     /// Whether there are records to be written now.
     pub(super) fn is_ready(&self, batch_max: usize) -> bool {
-        self.awaited > 0 || self.appends.len() >= batch_max
+        self.urgent > 0 || self.appends.len() >= batch_max
     }
 
     /// Whether no request waits and the queue is open.
@@ -135,7 +140,7 @@ impl<R> QueuedWork<R> {
         // The queue keeps its capacity, because callers fill it again.
         let count = self.appends.len().min(batch_max);
         let batch: Vec<Pending> = self.appends.drain(..count).collect();
-        self.awaited -= batch.iter().filter(|pending| pending.is_awaited()).count();
+        self.urgent -= batch.iter().filter(|pending| pending.is_urgent()).count();
         self.taken_count += batch.len() as u64;
         if self.appends.is_empty() {
             self.oldest = None;

@@ -14,11 +14,12 @@ use unanimity::journal::{
     StoredCoordination,
 };
 use unanimity::model::ids::{CoordinationId, StoreName, StreamId};
+use unanimity::model::notes::RUN_KEY;
 use unanimity::model::outcome::{
     Decision, Outcome as Ending, OutcomeKind, StoreSummary, TransactionState,
 };
 use unanimity::model::record::{Reason, Record};
-use unanimity::model::request::{CoordinationRequest, RequestParts};
+use unanimity::model::request::{CoordinationRequest, CoordinationType, RequestParts};
 use unanimity::model::stream::StreamEvent;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
@@ -193,6 +194,18 @@ pub(crate) fn request(name: &str) -> Arc<CoordinationRequest> {
 pub(crate) fn begin(journal: &(impl Journal + ?Sized), name: &str) -> Record {
     let owner = journal.instance().clone();
     Record::Begin { request: request(name), owner, epoch: 1, locks: Vec::new() }
+}
+
+/// The begin of something that belongs to a run of a workflow.
+pub(crate) fn begin_in_run(
+    journal: &(impl Journal + ?Sized),
+    name: &str,
+    run: &str,
+    kind: CoordinationType,
+) -> Record {
+    let metadata = Value::Map(vec![(RUN_KEY.into(), run.into())]);
+    let request = Arc::new(CoordinationRequest { kind, metadata, ..(*request(name)).clone() });
+    Record::Begin { request, owner: journal.instance().clone(), epoch: 1, locks: Vec::new() }
 }
 
 pub(crate) fn decide(decision: Decision) -> Record {

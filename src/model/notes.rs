@@ -7,8 +7,8 @@
 //! the begin record and never changes; a note of [`is_added_key`] does not count when two requests
 //! are compared.
 
-use super::ids::StoreName;
-use super::request::CoordinationRequest;
+use super::ids::{CoordinationId, StoreName};
+use super::request::{CoordinationRequest, CoordinationType};
 use super::trace::is_trace_key;
 use super::value::Value;
 
@@ -30,6 +30,12 @@ pub const WORKFLOW_KEY: &str = "unanimity.workflow";
 
 /// The key of `metadata` with the id of the run that has called this step.
 pub const RUN_KEY: &str = "unanimity.run";
+
+/// The key of `metadata` with the place of a run's call, and what the function was told before it.
+pub const NOTE_KEY: &str = "unanimity.told";
+
+/// The key of `metadata` with what the function of a transaction has returned.
+pub const ANSWER_KEY: &str = "unanimity.answer";
 
 /// The participant by which a transaction starts runs and sends messages. It stages nothing: its
 /// commit reads the operations from the journal.
@@ -59,6 +65,21 @@ impl CoordinationRequest {
     /// mistake, is no mistake of a caller: a better version may continue it.
     pub fn belongs_to_workflow(&self) -> bool {
         self.is_workflow_run() || self.metadata.get(RUN_KEY).is_some()
+    }
+
+    /// The run whose function has called this. Only the owner of that run may begin it. A message
+    /// belongs to a run too, but comes from anywhere.
+    pub fn calling_run(&self) -> Option<CoordinationId> {
+        let run = self.metadata.get(RUN_KEY)?.as_text()?;
+        let is_message = self.kind == CoordinationType::EventualConsistency;
+        CoordinationId::new(run).ok().filter(|_| !is_message)
+    }
+
+    /// Whether it is a plain step of a run. The function has its result before the decision, and
+    /// usually calls the next step at once.
+    pub fn is_step_of_run(&self) -> bool {
+        let work = self.operations.first().and_then(|operation| operation.body.get("work"));
+        work.and_then(Value::as_text) == Some("step") && self.metadata.get(RUN_KEY).is_some()
     }
 
     /// Whether the caller holds the lock of this resource.
@@ -104,6 +125,20 @@ mod tests {
             metadata: Value::Map(vec![("user".into(), 7.into())]),
         })
         .unwrap()
+    }
+
+    #[test]
+    fn everything_of_a_run_but_a_message_is_called_by_it() {
+        let of_run = |kind| CoordinationRequest {
+            kind,
+            metadata: Value::Map(vec![(RUN_KEY.into(), "order".into())]),
+            ..request()
+        };
+        let run = CoordinationId::new("order").ok();
+        assert_eq!(of_run(CoordinationType::TwoPhaseCommit).calling_run(), run);
+        assert_eq!(of_run(CoordinationType::SagaOrchestration).calling_run(), run);
+        assert_eq!(of_run(CoordinationType::EventualConsistency).calling_run(), None);
+        assert_eq!(request().calling_run(), None);
     }
 
     #[test]

@@ -20,8 +20,17 @@ pub enum Durability {
     Lazy,
     /// Its position in the journal is certain. It may still be lost in a crash.
     Accepted,
+    /// It is on disk. It waits for the next commit as a lazy record does, instead of starting one.
+    Deferred,
     /// It is on disk.
     Forced,
+}
+
+impl Durability {
+    /// Whether the record is on disk when it is answered.
+    pub fn is_on_disk(self) -> bool {
+        self >= Self::Deferred
+    }
 }
 
 /// An entry of the journal.

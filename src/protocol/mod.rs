@@ -8,8 +8,9 @@
 //!
 //! Effects are listed in the order in which they may become visible. No effect behind an
 //! [`Effect::Record`] may leave the process before the record is as durable as it requires
-//! ([`Durability::Forced`]: on disk; [`Durability::Accepted`]: its position in the journal is
-//! certain; [`Durability::Lazy`]: no wait). Between two such records, effects may run in parallel.
+//! ([`Durability::Forced`] and [`Durability::Deferred`]: on disk; [`Durability::Accepted`]: its
+//! position in the journal is certain; [`Durability::Lazy`]: no wait). Between two such records,
+//! effects may run in parallel.
 //!
 //! # The caller's duties
 //!
@@ -39,6 +40,7 @@
 //! [`Acknowledgement::Unknown`]: crate::model::outcome::Acknowledgement::Unknown
 //! [`StepAnswer::Unknown`]: crate::model::step::StepAnswer::Unknown
 //! [`Durability::Forced`]: crate::model::record::Durability::Forced
+//! [`Durability::Deferred`]: crate::model::record::Durability::Deferred
 //! [`Durability::Accepted`]: crate::model::record::Durability::Accepted
 //! [`Durability::Lazy`]: crate::model::record::Durability::Lazy
 

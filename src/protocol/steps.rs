@@ -627,6 +627,15 @@ pub(super) fn tries(count: u32) -> String {
 /// The alert that no process knows an operation.
 pub(super) fn held_words(request: &CoordinationRequest, step: usize, trouble: &str) -> String {
     let operation = &request.operations[step];
+    if request.belongs_to_workflow() {
+        let run = request.calling_run().filter(|_| !request.is_workflow_run());
+        return format!(
+            "the run '{}' of {} waits for other code: {trouble}; start a version that fits it, or \
+             abort the run",
+            run.as_ref().unwrap_or(&request.id),
+            operation.store
+        );
+    }
     format!(
         "coordination '{}' waits for a process that knows operation '{}' (type '{}' of store \
          '{}'): {trouble}; start a version that has it, or resolve the coordination",
@@ -718,7 +727,7 @@ pub(super) fn settle_durability(effects: &mut [Effect]) {
         if needs_disk && !is_covered {
             *durability = Durability::Forced;
         }
-        is_covered |= *durability == Durability::Forced;
+        is_covered |= durability.is_on_disk();
     }
 }
 

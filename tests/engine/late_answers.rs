@@ -101,6 +101,14 @@ impl Journal for LateJournal {
         self.inner.find(id, reply);
     }
 
+    fn find_all(
+        &self,
+        ids: Vec<CoordinationId>,
+        reply: Reply<Result<Vec<StoredCoordination>, JournalError>>,
+    ) {
+        self.inner.find_all(ids, reply);
+    }
+
     fn history(
         &self,
         filter: HistoryFilter,

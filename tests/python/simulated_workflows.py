@@ -16,9 +16,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from unanimity import CoordinationType, Outcome, TransactionState
-from unanimity._workflows.driver import Driver, Ended
+from unanimity._workflows.driver import Driver, Scheduler
+from unanimity._workflows.endings import Ended, Ending, Misfit
 from unanimity._workflows.records import NOTE_KEY, child_id, one_by_one
-from unanimity._workflows.replay import Misfit
 from unanimity._workflows.run import Call
 from unanimity._workflows.values import record_of_error
 
@@ -52,7 +52,8 @@ class SimulatedWorkflows:
             _describe_calls=one_by_one(self.describe),
             abort_coordination=self.abort,
         )
-        self.drivers: dict[str, Driver] = {}
+        self.scheduler = Scheduler(asyncio.get_running_loop())
+        self.outcomes: list[Any] = []
         self._events: list[Callable[[], None]] = []
         self._waiting: dict[str, asyncio.Event] = {}
 
@@ -75,8 +76,11 @@ class SimulatedWorkflows:
         for _ in range(kill_after):
             for _ in range(40):
                 await asyncio.sleep(0)
-                if driver.finished.done():
-                    return await driver.finished
+                if self.outcomes:
+                    (outcome,) = self.outcomes
+                    if isinstance(outcome, Ending):
+                        raise outcome
+                    return outcome
             self.world.seconds += self.world.chance.choice((0.0, 0.001, 0.5))
             if self._events:
                 self._events.pop(self.world.chance.randrange(len(self._events)))()
@@ -207,7 +211,7 @@ async def run_with_kills(
         deployed = edited(current) if life < kills and world.chance.random() < 0.3 else current
         before = len(world.journal)
         process = SimulatedWorkflows(world)
-        driver = Driver(process, deployed, RUN, copy_context())  # type: ignore[arg-type]
+        driver = Driver(process, deployed, RUN, copy_context(), process.outcomes.append)  # type: ignore[arg-type]
         process.recover()
         if world.journal:
             await driver.resume({}, 0)

@@ -85,7 +85,7 @@ async def sleeps(service: CoordinationService, *runs: str) -> None:
         def service_is_empty() -> bool:
             workflows = service._workflows
             assert workflows is not None and service._coordinator is not None
-            return not (workflows.drivers or workflows._sleeping or service._coordinator.active())
+            return not (workflows.executions or service._coordinator.active())
 
         await until(is_asleep)
 

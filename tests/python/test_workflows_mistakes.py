@@ -25,6 +25,7 @@ from unanimity import (
     durable,
     sync,
 )
+from unanimity._workflows import driver
 from unanimity.testing import memory_service, skip_time
 
 done: list[Any] = []
@@ -417,3 +418,110 @@ def test_a_transaction_that_starts_another_run_under_a_used_id_changes_nothing()
             await begin("a")
 
     run(scenario())
+
+
+# ---- values --------------------------------------------------------------------------------------
+
+
+def test_what_a_function_does_to_its_values_changes_no_record() -> None:
+    async def unpack(items, result):
+        done.append(("undo", items, result))
+
+    @durable.step(compensation=unpack)
+    async def pack(items):
+        done.append(list(items))
+        items.pop()
+        if len(done) == 1:
+            raise RuntimeError("try again")
+        return {"boxes": [1, 2]}
+
+    @durable.workflow
+    async def parcel(items):
+        (await pack(items))["boxes"].clear()
+        raise ValueError("no address")
+
+    async def main() -> None:
+        async with memory_service(workflows=[parcel]) as service:
+            with pytest.raises(ValueError, match="no address"):
+                await (await service.start_workflow(parcel, ["lamp", "bulb"])).result()
+
+    run(main())
+    both = ["lamp", "bulb"]
+    assert done == [both, both, ("undo", both, {"boxes": [1, 2]})]
+
+
+def test_a_run_that_changes_its_arguments_is_replayed_with_the_recorded_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
+    monkeypatch.setattr(driver, "_REST_SECONDS", 0.01)
+
+    @sync.durable.workflow
+    def mails(names: list) -> None:
+        while names:
+            note(names.pop())
+            sync.durable.receive("next")
+
+    async def main() -> None:
+        async with memory_service(workflows=[mails]) as service:
+            mailing = await service.start_workflow(mails, ["ann", "bob"], id="mails")
+            while service._workflows.executions["mails"].asleep is None:
+                await asyncio.sleep(0.01)
+            await mailing.send("next")
+            await mailing.send("next")
+            await mailing.result()
+
+    run(main())
+    assert done == ["bob", "ann"]
+
+
+@pytest.mark.parametrize("returned_by", ["step", "workflow"])
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (lambda: b"caf\xe9".decode(errors="surrogateescape"), "lone surrogates"),
+        (lambda: bytes(101 << 20), "the journal keeps up to 100 MiB"),
+    ],
+)
+def test_nothing_follows_from_a_result_that_the_journal_refuses(
+    returned_by: str, make: Callable[[], Any], words: str
+) -> None:
+    @durable.step(name="read_file")
+    async def read() -> Any:
+        done.append("read")
+        return make()
+
+    @durable.workflow
+    async def copy() -> Any:
+        if returned_by == "workflow":
+            await note("read")
+            return make()
+        await read()
+        await note("written")
+
+    async def main() -> None:
+        async with memory_service(workflows=[copy]) as service:
+            with pytest.raises(InvalidRequest, match=words):
+                await (await service.start_workflow(copy)).result()
+            await service.close(0)
+
+    run(main())
+    assert done == ["read"]
+
+
+def test_a_run_leaves_the_memory_with_the_loop_of_a_service_that_nobody_closes() -> None:
+    @durable.workflow
+    async def waits() -> None:
+        try:
+            await note("begun")
+            await durable.receive("never")
+        finally:
+            done.append("left")
+
+    async def main() -> None:
+        await memory_service(workflows=[waits]).start_workflow(waits)
+        while not done:
+            await asyncio.sleep(0.01)
+
+    run(main())
+    assert done == ["begun", "left"]

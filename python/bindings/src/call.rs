@@ -7,7 +7,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use crate::answers::{
 };
 use crate::convert::{Class, Unmade, from_value, object_of};
 use crate::traces::TracedCall;
+use crate::workflows::{LaterAnswer, WorkAnswer};
 use crate::{errors, streams};
 
 /// The Python objects of a request, which its stores get too.
@@ -41,6 +42,8 @@ pub(crate) struct Caller {
     pub(crate) cause: Mutex<Option<Py<PyAny>>>,
     /// What the statements of operations returned.
     pub(crate) results: Mutex<BTreeMap<String, Value>>,
+    /// Whether the participant of a workflow has done the work here, and so knows its result.
+    pub(crate) knows_result: AtomicBool,
 }
 
 impl participants::Caller for Caller {
@@ -51,6 +54,11 @@ impl participants::Caller for Caller {
 }
 
 impl Caller {
+    pub(crate) fn new(context: Py<PyAny>, operations: Vec<Py<PyAny>>) -> Self {
+        let (cause, results, knows_result) = Default::default();
+        Self { context, operations, cause, results, knows_result }
+    }
+
     pub(crate) fn of(attachment: Option<&Attachment>) -> Option<&Self> {
         let caller: &dyn Any = &**attachment?;
         caller.downcast_ref::<Self>()
@@ -61,6 +69,8 @@ impl Caller {
 pub(crate) enum Argument {
     Prepare(Box<PrepareCall>),
     Execute(Box<ExecuteCall>),
+    /// The id, the operation and the attempt, for the participant of a workflow.
+    Work(Box<ExecuteCall>),
     Event(Arc<StreamEvent>),
     Id(CoordinationId),
     Nothing,
@@ -221,7 +231,7 @@ impl Argument {
     fn about(&self) -> Option<&CoordinationId> {
         match self {
             Self::Prepare(call) => Some(call.id()),
-            Self::Execute(call) => Some(call.id()),
+            Self::Execute(call) | Self::Work(call) => Some(call.id()),
             Self::Event(event) => Some(&event.coordination),
             Self::Id(id) | Self::Proposal { id, .. } => Some(id),
             Self::Traced(inner) => inner.1.about(),
@@ -258,6 +268,9 @@ impl Argument {
                 (prepare_request(py, &call, attachment, trace)?,).into_pyobject(py)?
             }
             Self::Execute(call) => (operation_request(py, &call, trace)?,).into_pyobject(py)?,
+            Self::Work(call) => {
+                (call.id().as_str(), operation_of(py, &call)?, call.attempt).into_pyobject(py)?
+            }
             Self::Traced(inner) => return inner.1.make(py, attachment, trace),
             Self::Event(event) => (streams::event(py, &event)?,).into_pyobject(py)?,
             Self::Id(id) => (id.as_str(),).into_pyobject(py)?,
@@ -305,18 +318,22 @@ fn prepare_request<'py>(
     }
 }
 
+/// The operation of a call: the caller's own object, unless it comes from the journal.
+fn operation_of(py: Python<'_>, call: &ExecuteCall) -> PyResult<Py<PyAny>> {
+    let given = Caller::of(call.attachment.as_ref());
+    match given.and_then(|caller| caller.operations.get(call.step)) {
+        Some(original) => Ok(original.clone_ref(py)),
+        None => object_of(py, &call.operation().body, Unmade::Error),
+    }
+}
+
 fn operation_request<'py>(
     py: Python<'py>,
     call: &ExecuteCall,
     trace: Option<&Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyAny>> {
     static CLASS: Class = Class::new("unanimity._stores", "OperationRequest");
-    let operation = call.operation();
-    let given = Caller::of(call.attachment.as_ref());
-    let body = match given.and_then(|caller| caller.operations.get(call.step)) {
-        Some(original) => original.clone_ref(py),
-        None => object_of(py, &operation.body, Unmade::Error)?,
-    };
+    let (operation, body) = (call.operation(), operation_of(py, call)?);
     let earlier = EarlierResults(ExecuteCall { attachment: None, ..call.clone() });
     let context = if call.results().nth(RESULTS_MADE_MAX).is_some() {
         earlier.into_pyobject(py)?.into_any()
@@ -373,6 +390,10 @@ impl PendingCall {
     /// Sends the result to the reply. Fails only with an exception that ends the program, such as
     /// Ctrl-C.
     pub(crate) fn returned(self, answer: &Bound<'_, PyAny>) -> PyResult<()> {
+        if let Ok(later) = answer.cast_exact::<LaterAnswer>() {
+            later.get().keep(self);
+            return Ok(());
+        }
         let origin = || format!("{}: {}()", self.method.owner, self.method.name);
         match self.reply {
             CallReply::Vote(reply) => reply.send(vote_of(answer, origin)),
@@ -380,6 +401,16 @@ impl PendingCall {
                 reply.send(acknowledgement_of(answer, decision, origin));
             }
             CallReply::Step(work, reply) => {
+                if let Some(answer) =
+                    answer.cast_exact::<WorkAnswer>().ok().and_then(|it| it.get().take())
+                {
+                    if let Some(caller) = Caller::of(self.attachment.as_ref()) {
+                        let is_done = matches!(answer, StepAnswer::Done { .. });
+                        caller.knows_result.store(is_done, Ordering::Relaxed);
+                    }
+                    reply.send(answer);
+                    return Ok(());
+                }
                 let (answer, for_the_program) = step_answer_of(answer, work, origin);
                 reply.send(answer);
                 return for_the_program.map_or(Ok(()), Err);

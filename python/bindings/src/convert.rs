@@ -4,6 +4,7 @@
 //! Invariant: the error for an unsupported value has the path to it.
 
 use std::collections::HashMap;
+use std::sync::Mutex;
 
 use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
@@ -410,12 +411,30 @@ pub(crate) fn object_of(py: Python<'_>, value: &Value, unmade: Unmade) -> PyResu
         Value::Map(entries) => {
             let dict = PyDict::new(py);
             for (key, value) in entries {
-                dict.set_item(key.as_str(), object_of(py, value, unmade)?)?;
+                dict.set_item(key_of(py, key), object_of(py, value, unmade)?)?;
             }
             dict.into_any().unbind()
         }
         Value::Typed(typed) => typed_object(py, typed, unmade)?,
     })
+}
+
+/// How many keys of dicts are kept, and the bytes of the longest one.
+const KEYS_KEPT: usize = 256;
+const KEY_BYTES_MAX: usize = 24;
+
+/// The `str` for a key. Rows and records repeat a few keys, which are made and hashed only once.
+fn key_of<'py>(py: Python<'py>, key: &Text) -> Bound<'py, PyString> {
+    type Kept = Option<(Text, Py<PyString>)>;
+    static KEYS: Mutex<[Kept; KEYS_KEPT]> = Mutex::new([const { None }; KEYS_KEPT]);
+    let Some(mut keys) = KEYS.try_lock().ok().filter(|_| key.len() <= KEY_BYTES_MAX) else {
+        return PyString::new(py, key);
+    };
+    let hash = key.bytes().fold(0_usize, |hash, byte| hash.wrapping_mul(31) ^ usize::from(byte));
+    let kept = &mut keys[hash % KEYS_KEPT];
+    kept.take_if(|(known, _)| known != key);
+    let (_, made) = kept.get_or_insert_with(|| (key.clone(), PyString::new(py, key).unbind()));
+    made.bind(py).clone()
 }
 
 fn typed_object(py: Python<'_>, typed: &Typed, unmade: Unmade) -> PyResult<Py<PyAny>> {

@@ -3,8 +3,10 @@
 //! Invariant: the future of a call is always completed, unless the loop is closed before. The file
 //! is long because all requests of a service are methods of one class.
 
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use unanimity::model::value::Value;
 use unanimity::observe::{AlertCounters, Observer, Tally};
 use unanimity::participants::Attachment;
 
-use crate::bridge::{Bridge, Shared};
+use crate::bridge::{Bridge, Item, Shared};
 use crate::budget::{Budget, Excess};
 use crate::call::Caller;
 use crate::convert::{Class, from_value, to_value};
@@ -40,6 +42,7 @@ use crate::runtime::Engine;
 use crate::start::{self, StartArguments};
 use crate::streams::Streams;
 use crate::traces::Tracer;
+use crate::workflows::{self, WorkAnswer};
 use crate::{consensus, errors, explain, locks, records, runtime, traces, watch, whole_reads};
 
 /// The name of a store, and the method that commits an enlisted transaction for it.
@@ -98,6 +101,12 @@ fn result_to(bridge: &Arc<Shared>, future: Py<PyAny>) -> Waiter {
     answer_to(bridge, future, move |py, result: CoordinationResult| {
         result_to_python(py, &result, None)
     })
+}
+
+fn count_if_refused(tally: &Tally, result: &CoordinationResult) {
+    if result.outcome.kind == OutcomeKind::Refused {
+        tally.note_refused(result.outcome.code.as_deref().unwrap_or("request.refused"));
+    }
 }
 
 fn result_to_python(
@@ -231,6 +240,33 @@ impl Coordinator {
                 Some(large) => submit_in_thread(slf, large),
             }
         })
+    }
+
+    /// Submits a run of a workflow or a step of one, which needs no place. `work.over` gets its
+    /// result or error, unless the work is done here. False if it needs `coordinate` instead.
+    fn submit_work(
+        &self,
+        id: &str,
+        operation: &Bound<'_, PyAny>,
+        metadata: &Bound<'_, PyAny>,
+        context: Py<PyAny>,
+        work: Py<PyAny>,
+    ) -> PyResult<bool> {
+        let py = operation.py();
+        errors::guarded(py, || {
+            let Some(parts) = workflows::saga_of(id, operation, metadata)? else {
+                return Ok(false);
+            };
+            let caller = Arc::new(Caller::new(context, vec![operation.clone().unbind()]));
+            let waiter = self.work_waiter(work, Arc::clone(&caller));
+            self.engine(py)?.coordinate_from(parts, Some(caller), waiter, true);
+            Ok(true)
+        })
+    }
+
+    /// The answer of work that is done; raises `InvalidRequest` if its result cannot be recorded.
+    fn work_done(&self, result: &Bound<'_, PyAny>) -> PyResult<WorkAnswer> {
+        WorkAnswer::done(result, self.engine(result.py())?.result_bytes_max())
     }
 
     /// How a request would be coordinated; see `explain.rs`.
@@ -542,18 +578,18 @@ impl Coordinator {
         Ok(())
     }
 
-    /// What a replay needs of these calls of a workflow's run: a list; see [`records::call`].
+    /// What a replay needs of these calls of a workflow's run: a list with a row or `None` for each;
+    /// see [`workflows::call_row`].
     fn describe_calls(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
-        let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
-        let reply = answer_to(&self.bridge, future, |py, found: Vec<Option<Found>>| {
-            let rows = PyList::empty(py);
-            for one in &found {
-                let row = one.as_ref().map(|found| records::call(py, &found.stored)).transpose()?;
-                rows.append(row)?;
-            }
-            Ok(rows.into_any().unbind())
+        let asked = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
+        let reply = answer_to(&self.bridge, future, move |py, found: Vec<StoredCoordination>| {
+            let found: HashMap<_, _> =
+                found.iter().map(|it| (it.request.id.as_str(), it)).collect();
+            let row = |id: &String| found.get(id.as_str()).map(|it| workflows::call_row(py, it));
+            let rows = ids.iter().map(|id| row(id).transpose()).collect::<PyResult<Vec<_>>>()?;
+            Ok(PyList::new(py, rows)?.into_any().unbind())
         });
-        self.engine(py)?.describe_all(ids, reply);
+        self.engine(py)?.describe_all(asked, reply);
         Ok(())
     }
 
@@ -646,9 +682,7 @@ impl Coordinator {
             traces::put_notes(&mut parts.metadata, trace);
         }
         let is_nested = is_in_step(context.bind(py))?;
-        let caller =
-            Caller { context, operations, cause: Mutex::default(), results: Mutex::default() };
-        let attachment: Attachment = Arc::new(caller);
+        let attachment: Attachment = Arc::new(Caller::new(context, operations));
         let waiter = self.counted(future, Some(Arc::clone(&attachment)));
         let Some((store, callable)) = enlisted else {
             budget.without_python(py, || {
@@ -697,10 +731,28 @@ impl Coordinator {
     fn counted(&self, future: Py<PyAny>, attachment: Option<Attachment>) -> Waiter {
         let tally = Arc::clone(&self.numbers.tally);
         answer_to(&self.bridge, future, move |py, result: CoordinationResult| {
-            if result.outcome.kind == OutcomeKind::Refused {
-                tally.note_refused(result.outcome.code.as_deref().unwrap_or("request.refused"));
-            }
+            count_if_refused(&tally, &result);
             result_to_python(py, &result, attachment.as_ref())
+        })
+    }
+
+    /// As [`Self::counted`] for `submit_work`.
+    fn work_waiter(&self, work: Py<PyAny>, caller: Arc<Caller>) -> Waiter {
+        let (bridge, tally) = (Arc::clone(&self.bridge), Arc::clone(&self.numbers.tally));
+        Reply::new(move |answer: Result<CoordinationResult, EngineError>| {
+            if caller.knows_result.load(Ordering::Relaxed) {
+                return;
+            }
+            bridge.push(Item::Run(Box::new(move |py| {
+                let over = match answer {
+                    Ok(result) => {
+                        count_if_refused(&tally, &result);
+                        result_to_python(py, &result, Some(&(caller as Attachment)))?
+                    }
+                    Err(error) => errors::of_engine(py, &error).into_value(py).into_any(),
+                };
+                work.call_method1(py, pyo3::intern!(py, "over"), (over,)).map(drop)
+            })));
         })
     }
 

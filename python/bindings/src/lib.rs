@@ -41,6 +41,7 @@ mod value_json;
 mod wake;
 mod watch;
 mod whole_reads;
+mod workflows;
 
 use pyo3::prelude::*;
 
@@ -84,5 +85,6 @@ fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     private::register(module)?;
     stores::register(module)?;
     value_json::register(module)?;
+    workflows::register(module)?;
     runtime::register(module)
 }

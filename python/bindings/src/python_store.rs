@@ -44,6 +44,8 @@ pub(crate) struct PythonStore {
     compensable: HashSet<String>,
     /// Types that a `compensation` may have, `None` for any.
     compensation_types: Option<HashSet<String>>,
+    /// Whether it executes by [`Argument::Work`].
+    runs_workflow: bool,
 }
 
 impl PythonStore {
@@ -82,6 +84,7 @@ impl PythonStore {
             cancel,
             compensable: adapter.getattr("compensable")?.extract()?,
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
+            runs_workflow: adapter.getattr("runs_workflow")?.extract()?,
             name,
         })
     }
@@ -209,6 +212,8 @@ impl Participant for PythonStore {
             return reply.send(StepAnswer::Failed { message, retryable: false });
         };
         let (request, step, work) = (Arc::clone(&call.request), call.step, call.work);
+        let is_short = self.runs_workflow && work == Work::Execute;
+        let argument = if is_short { Argument::Work } else { Argument::Execute };
         self.bridge.push(Item::Call(Call {
             method: Arc::clone(method),
             attachment: call.attachment.clone(),
@@ -217,7 +222,7 @@ impl Participant for PythonStore {
                 &request.id,
                 work.into(),
                 Some(&request.operations[step].id),
-                Argument::Execute(Box::new(call)),
+                argument(Box::new(call)),
             ),
             reply: CallReply::Step(work, reply),
         }));

@@ -14,7 +14,6 @@ use unanimity::model::outcome::{
 use unanimity::model::request::CoordinationType;
 use unanimity::model::step::StepSummary;
 use unanimity::model::time::Timestamp;
-use unanimity::model::value::Value;
 
 use crate::convert::{Class, from_value};
 
@@ -126,21 +125,6 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     dict.set_item("updated_at", stored.updated_at.0)?;
     dict.set_item("completed_at", stored.completed_at.map(|at| at.0))?;
     Ok(dict.into_any().unbind())
-}
-
-/// A call of a workflow's run, as a tuple: its metadata, the module and the arguments of its first
-/// operation, the result of that, and whether it has committed. Costs a tenth of [`stored`].
-pub(crate) fn call(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py<PyAny>> {
-    let made = |value: Option<&Value>| value.map(|value| from_value(py, value)).transpose();
-    let field = |name| made(stored.request.operations.first().and_then(|it| it.body.get(name)));
-    let row = (
-        from_value(py, &stored.request.metadata)?,
-        field("module")?,
-        field("arguments")?,
-        made(stored.steps.first().and_then(|step| step.result.as_ref()))?,
-        stored.decision == Some(Decision::Commit),
-    );
-    Ok(row.into_pyobject(py)?.into_any().unbind())
 }
 
 fn outcome<'py>(py: Python<'py>, outcome: &Outcome) -> PyResult<Bound<'py, PyDict>> {

@@ -418,7 +418,9 @@ class CoordinationService(
         loop = asyncio.get_running_loop()
         self._pid = os.getpid()
         self._loop = loop
-        native = {name: store_for_engine(name, it) for name, it in self._participants().items()}
+        native = {name: store_for_engine(name, it) for name, it in self.stores.items()}
+        if self._workflows is not None:
+            native |= self._workflows.for_engine()
         register(self)
         consensus = consensus_for_engine(self.consensus)
         is_node = isinstance(consensus, _engine.RaftNode)
@@ -441,6 +443,8 @@ class CoordinationService(
             tracer=None if self._tracing is None else self._tracing.native,
         )
         self._engine_metrics.source = self._coordinator
+        if self._workflows is not None:
+            self._workflows.coordinator = self._coordinator
         started: asyncio.Future[None] = loop.create_future()
         self._started = started
         open_when_started(self, started)

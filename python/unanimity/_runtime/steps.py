@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextvars import Context, ContextVar
+from operator import attrgetter
 from typing import Any
 
 __all__ = ["AbandonedStep", "CancellableSteps", "as_step", "may_cancel", "waiting_for_thread"]
@@ -110,17 +111,24 @@ class CancellableSteps:
 
     def __init__(self) -> None:
         """Begin without steps."""
-        self._running: dict[tuple[str, str], RunningStep] = {}
+        self._running: dict[Hashable, RunningStep] = {}
 
-    def wrap(self, method: Callable[[Any], Awaitable[Any]]) -> Callable[[Any], Awaitable[Any]]:
-        """Return an async function that runs `method` as a step that can be cancelled."""
+    def wrap(
+        self,
+        method: Callable[..., Awaitable[Any]],
+        key_of: Callable[[Any], Hashable] = attrgetter("transaction_id", "operation_id"),
+    ) -> Callable[..., Awaitable[Any]]:
+        """Return an async function that runs `method` as a step that can be cancelled.
 
-        async def call(request: Any) -> Any:
-            key = request.transaction_id, request.operation_id
+        `key_of` finds the step's key in the first argument.
+        """
+
+        async def call(*arguments: Any) -> Any:
+            key = key_of(arguments[0])
             step = self._running[key] = RunningStep()
             CURRENT.set(step)
             try:
-                return await method(request)
+                return await method(*arguments)
             except asyncio.CancelledError as error:
                 if step.end():
                     raise AbandonedStep("its saga is aborted") from error
@@ -134,6 +142,10 @@ class CancellableSteps:
 
     def cancel(self, transaction_id: str, operation_id: str) -> None:
         """Cancel a step if it runs."""
-        step = self._running.get((transaction_id, operation_id))
+        self.cancel_by_key((transaction_id, operation_id))
+
+    def cancel_by_key(self, key: Hashable) -> None:
+        """Cancel the step with this key if it runs."""
+        step = self._running.get(key)
         if step is not None:
             step.cancel()

@@ -349,6 +349,8 @@ class PythonStore:
     compensable: set[str]
     compensation_types: set[str] | None
     list_is_exclusive: bool
+    runs_workflow: bool = False
+    """Whether `execute_operation` takes the id, the operation and the attempt, not a request."""
 
     @classmethod
     def adapt(cls, name: str, store: object) -> PythonStore:

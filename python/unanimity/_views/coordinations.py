@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import fields
 from typing import TYPE_CHECKING
 
+from .._workflows.names import sleep_of
 from .formatting import count_of
 from .model import Facts, Section, State, Steps, Table, View
 
@@ -51,7 +52,7 @@ def history_view(records: Sequence[CoordinationRecord]) -> View:
             len(record.operations),
             record.created_at,
             None if record.duration is None else round(record.duration.total_seconds() * 1000, 1),
-            record.error_message,
+            record.error_message or sleep_of(record.owner),
         )
         for record in records
     ]

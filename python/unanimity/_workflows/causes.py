@@ -9,27 +9,33 @@ from __future__ import annotations
 from .._coordination.attempts import COMMITTED_BEFORE
 from .._engine import is_cut_off
 from .._exceptions import ConfigError, InvalidUse, UnanimityError
+from .endings import Ending, Interrupted, Overtaken, TakenOver
 
 __all__ = [
-    "JOURNAL_OUTAGES",
     "MISTAKES",
+    "PAUSE_SECONDS",
+    "ending_for",
     "is_journal_outage",
     "is_mistake",
     "is_temporary",
     "stops_run",
 ]
 
+# How often a parked step is looked at, or a journal that is away.
+PAUSE_SECONDS = (0.1, 2.0)
 MISTAKES = (
     *(NameError, AttributeError, TypeError, ImportError, SyntaxError, NotImplementedError),
     *(ConfigError, InvalidUse),
 )
-JOURNAL_OUTAGES = frozenset(
+_JOURNAL_OUTAGES = frozenset(
     ("journal.unavailable", "journal.unconfirmed", "request.journal_unavailable")
 )
+_PAUSED = "store.paused"
+_TAKEN_OVER = "journal.deposed"
 # Another attempt of a transaction succeeds when these are over.
 _TEMPORARY = frozenset(
     (
-        *("store.paused", "lock.unavailable", "lock.lost", "lock.deadlock", "lock.being_delivered"),
+        *(_PAUSED, "lock.unavailable", "lock.lost", "lock.deadlock", "lock.being_delivered"),
         *(f"transaction.aborted.{why}" for why in ("recovery", "elsewhere", "consensus")),
         *(f"transaction.aborted.{why}" for why in ("lock_timeout", "deadlock", "lock_lost")),
         "transaction.aborted.locks_unavailable",
@@ -47,12 +53,22 @@ def is_mistake(error: BaseException) -> bool:
 
 def is_journal_outage(error: BaseException) -> bool:
     """Whether the journal cannot be read or written for the moment."""
-    return _code_of(error) in JOURNAL_OUTAGES
+    return _code_of(error) in _JOURNAL_OUTAGES
 
 
 def stops_run(error: BaseException) -> bool:
     """Whether the function must not get the error of a transaction, which may not have failed."""
-    return is_mistake(error) or is_journal_outage(error) or _code_of(error) == COMMITTED_BEFORE
+    is_unknown = _code_of(error) in (COMMITTED_BEFORE, _TAKEN_OVER)
+    return is_unknown or is_mistake(error) or is_journal_outage(error)
+
+
+def ending_for(code: str | None, message: str) -> Ending | None:
+    """How a driver ends whose request has failed with this code; None if the code is to blame."""
+    if code == "request.conflict":
+        return Overtaken(message)
+    if code == _TAKEN_OVER:
+        return TakenOver(message)
+    return Interrupted(message) if code in _JOURNAL_OUTAGES or code == _PAUSED else None
 
 
 def is_temporary(error: BaseException) -> bool:

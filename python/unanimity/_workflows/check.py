@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._history.records import ALL, CoordinationRecord, history_filter
+from .endings import Misfit
 from .loop import NeverRests
 from .records import (
     WORKFLOW_KEY,
@@ -18,10 +19,10 @@ from .records import (
     child_id,
     one_by_one,
     read_history,
-    read_message,
+    read_messages,
     result_in,
 )
-from .replay import Misfit, Recording, replay
+from .replay import Recording, replay
 from .run import Run
 
 if TYPE_CHECKING:
@@ -96,9 +97,8 @@ async def read_recording(
 ) -> Recording:
     """Read everything that a run has recorded."""
     history = await read_history(describe_calls or one_by_one(describe), run_id)
-    recording = Recording(arguments, history)
-    while (found := await read_message(describe, run_id, len(recording.messages))) is not None:
-        recording.messages[str(found[0].number)] = found
+    messages = {str(it[0].number): it for it in await read_messages(describe, run_id)}
+    recording = Recording(arguments, history, messages)
     unknown = [it for it in history.started if it.result is None and not it.is_undo]
     told = {it[1] for it in history.told if it[0] == "result" and len(it) == 3} if unknown else ()
     for started in unknown:

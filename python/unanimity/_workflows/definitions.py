@@ -18,9 +18,9 @@ from .._exceptions import ConfigError, InvalidUse
 from .._runtime.bridge import in_step_thread
 from .._stores import is_async
 from .._values import module_of
-from .run import CallWork, Run, run_here
-from .turns import awaited, is_plain
-from .values import Shape
+from .names import store_name
+from .run import run_here
+from .values import Shape, plain
 
 if TYPE_CHECKING:
     from .transactions import TransactionFunction
@@ -30,7 +30,6 @@ __all__ = [
     "StepFunction",
     "StepOptions",
     "WorkflowFunction",
-    "called_by",
     "checked_name",
     "compensation_arguments",
     "known_step",
@@ -162,8 +161,8 @@ class StepFunction(Generic[_Parameters, _Result]):
             return self.run(*args, **kwargs)
         if _STEPS[self.name][self.module] is not self:
             self._check_name()
-        arguments = self.shape.bind(args, kwargs, f"the call of {self.name}()")
-        return called_by(run, self.name, arguments, self.options, self)
+        arguments = self.shape.bind(args, kwargs, self.name)
+        return run.later(self.name, arguments, self.options, self)
 
     def _check_name(self) -> None:
         """Refuse a step whose name finds another one, which a restart would call instead."""
@@ -226,6 +225,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         self.function = function
         self.is_async = is_async(function)
         self.name = checked_name(function, name)
+        self.store_name = store_name(self.name)
         self.module = module_of(function.__module__)
         self.shape = Shape(function)
         look_like(self, function)
@@ -236,8 +236,8 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         """Run it as a part of the workflow that calls it, and return its result."""
         run = run_here()
         if run is not None:
-            arguments = self.shape.bind(args, kwargs, f"the call of {self.name}()")
-            return called_by(run, self.name, arguments, _PART, self)
+            arguments = self.shape.bind(args, kwargs, self.name)
+            return run.later(self.name, arguments, _PART, self)
         # Called like this, it would not survive a restart.
         raise InvalidUse(
             f"{self.name}() is a workflow, which a service runs: "
@@ -275,15 +275,6 @@ def look_like(wrapper: Any, function: Callable[..., Any]) -> None:
     wrapper.__defaults__ = wrapper.__kwdefaults__ = None
 
 
-def called_by(
-    run: Run, name: str, arguments: Any, options: StepOptions, work: CallWork
-) -> Coroutine[Any, Any, Any]:
-    """Return what a call in a workflow returns: a coroutine, or the result in a plain function."""
-    if is_plain():
-        return awaited(partial(run.call, name, arguments, options, work))  # type: ignore[no-any-return]
-    return run.later(name, arguments, options, work)
-
-
 def compensation_arguments(
     compensation: Shape, step: Shape, arguments: dict[str, Any], result: Any
 ) -> dict[str, Any]:
@@ -291,7 +282,7 @@ def compensation_arguments(
     wanted = compensation.names
     given = {name: value for name, value in step.by_name(arguments).items() if name in wanted}
     if "result" in wanted:
-        given["result"] = None if result is None else step.result(result)
+        given["result"] = None if result is None else step.result(plain(result))
     return given
 
 

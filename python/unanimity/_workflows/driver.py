@@ -20,10 +20,12 @@ from typing import TYPE_CHECKING, Any
 from .._exceptions import ServiceClosed, UnanimityError
 from .._observe.log import logger
 from .._types import CoordinationResult, Outcome
-from .causes import JOURNAL_OUTAGES, MISTAKES, is_journal_outage, is_mistake
+from .causes import MISTAKES, ending_for, is_journal_outage, is_mistake
 from .check import read_recording
 from .definitions import CallKind, known_step
+from .endings import Asleep, Ended, Ending, Misfit
 from .loop import NeverRests
+from .mailbox import Message
 from .records import (
     NOTE_KEY,
     RUN_KEY,
@@ -34,8 +36,8 @@ from .records import (
     read_history,
     read_message,
 )
-from .replay import Misfit, Overtaken, Recording, has_raised, outcome_of, replay
-from .run import Call, Message, Run, Told
+from .replay import Recording, has_raised, replay
+from .run import Call, Run, Told
 from .transactions import recorded_block
 from .values import plain, record_of_error
 
@@ -43,7 +45,7 @@ if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["LOOK_SECONDS", "Asleep", "Driver", "Ended", "Interrupted"]
+__all__ = ["LOOK_SECONDS", "Driver", "Scheduler"]
 
 _logger = logger("unanimity.workflows")
 
@@ -62,41 +64,50 @@ _REST_SECONDS_PER_CALL = 0.01
 # How long it stays if somebody needs it.
 _STAY_SECONDS = 60.0
 _END = object()
-_PAUSED = "store.paused"
 _GIVEN_UP = "does not wait for it"
 _NEVER_RESTS = "the function goes round in a circle: it waits for no step, timer or message"
 
 
-class Ended(Exception):
-    """The run is over, with the error of its function, after everything was undone."""
+class Scheduler:
+    """Gives the drivers of a service their turns, in one callback for all that are ready."""
 
-    def __init__(self, record: dict[str, Any]) -> None:
-        """Keep the error as it is recorded."""
-        super().__init__(record["text"] or record["type"])
-        self.record = record
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Begin without drivers."""
+        self.loop = loop
+        self._ready: deque[Driver] = deque()
+        self._is_scheduled = False
+        self._context = Context()
 
+    def add(self, driver: Driver) -> None:
+        """Give a driver a turn soon."""
+        self._ready.append(driver)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.loop.call_soon(self._give_turns, context=self._context)
 
-class Interrupted(Exception):
-    """The journal is away, or an operator has paused the workflow. The run is replayed later."""
-
-
-class Asleep(Exception):
-    """The run waits for long, and has left the memory meanwhile."""
-
-    def __init__(
-        self, due: float | None, next_message: int, activity: str, epoch: int | None
-    ) -> None:
-        """Note until when it sleeps, and which message wakes it."""
-        super().__init__(activity)
-        self.due, self.next_message, self.activity = due, next_message, activity
-        self.epoch = epoch
-        """Its epoch in the journal if it sleeps without a process; None if it is still here."""
-        self.has_news = False
-        """Whether something has come while it fell asleep."""
+    def _give_turns(self) -> None:
+        ready = self._ready
+        try:
+            # Those that come meanwhile wait until the loop has done its other work.
+            for _ in range(len(ready)):
+                ready.popleft().turn()
+        finally:
+            self._is_scheduled = bool(ready)
+            if ready:
+                self.loop.call_soon(self._give_turns, context=self._context)
 
 
 class Driver:
     """Drives one run in this process."""
+
+    __slots__ = (
+        *("_due", "_has_news", "_inbox", "_is_ending", "_is_looking", "_is_noting", "_is_resting"),
+        *("_is_scheduled", "_is_settling", "_is_stopped", "_is_time_untold", "_look"),
+        *("_look_pause", "_loop", "_next_number", "_note", "_noted_topics", "_on_end", "_recorded"),
+        *("_replaying", "_rest", "_service", "_tasks", "_timer", "_told", "_told_from"),
+        *("_transactions", "_undone", "_workflows"),
+        *("context", "next_message", "run", "run_id", "workflow"),
+    )
 
     def __init__(
         self,
@@ -104,22 +115,23 @@ class Driver:
         workflow: WorkflowFunction[..., Any],
         run_id: str,
         context: Context,
+        on_end: Callable[[Any], object],
     ) -> None:
-        """Prepare; `start` begins."""
+        """Prepare; `start` begins. `on_end` gets the function's result, plain, or an `Ending`."""
         self.run_id = run_id
         self.workflow = workflow
         self.run: Run | None = None
         self._workflows = workflows
         self._service = workflows.service
         self.context = context
-        self._loop = asyncio.get_running_loop()
-        self.finished: asyncio.Future[Any] = self._loop.create_future()
-        """The result, plain; or `Ended`, or `Misfit` if the run has to wait for other code."""
+        self._loop = workflows.scheduler.loop
+        self._on_end = on_end
         self._replaying: Iterator[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         # What the function is told next.
         self._inbox: deque[Callable[[Run], None]] = deque()
         self._is_scheduled = self._is_settling = self._is_ending = False
+        self._is_resting = self._is_stopped = False
         self._timer: asyncio.TimerHandle | None = None
         self._due: float | None = None
         self._rest: asyncio.TimerHandle | None = None
@@ -128,6 +140,8 @@ class Driver:
         self._told: list[Told] = []
         self._told_from = 0
         self._is_noting = False
+        # The topics that the function waits for, by the latest record.
+        self._noted_topics: list[str] | None = None
         self._next_number = 0
         # The highest number that is recorded for certain.
         self._recorded = -1
@@ -145,8 +159,8 @@ class Driver:
     def start(self, arguments: dict[str, Any], began_at: int) -> None:
         """Call the function of a new run. Messages of other processes need `look_later`."""
         self._is_looking = False
-        self._replaying = _first_call(self._new_run(began_at), arguments)
-        self._schedule()
+        self._new_run(began_at)
+        self._tell(partial(Run.begin, arguments=arguments))
 
     async def resume(self, arguments: dict[str, Any], began_at: int) -> None:
         """Read what is recorded, and go on from there."""
@@ -167,6 +181,7 @@ class Driver:
         self._next_number = history.next_number
         self._recorded = history.next_number - 1
         self._told_from = len(history.told)
+        self._noted_topics = history.topics
         self._undone = {started.place: started for started in history.started if started.is_undo}
 
     def _replay(self, run: Run, recording: Recording) -> Iterator[None]:
@@ -202,31 +217,27 @@ class Driver:
     def step_over(self, call: Call, number: int, result: CoordinationResult) -> None:
         """Tell the function of a step that has ended without an answer, maybe by an operator."""
         if result.outcome is Outcome.REFUSED:
-            self._end(_refusal(result))
+            words = result.error_message or ""
+            self._end(ending_for(result.code, words) or Misfit(f"it cannot go on now: {words}"))
         elif not call.is_over:
             self._spawn(self._await_call(call, number))
 
     def answered(self, call: Call, recorded: dict[str, Any]) -> None:
         """Tell the function how a call has ended, unless it knows."""
         self._transactions.pop(call.place, None)
-        self._tell(partial(self._tell_result, call, recorded))
-
-    def step_answered(self, call: Call, recorded: dict[str, Any]) -> None:
-        """As `answered`, in a callback of the loop: the function goes on at once."""
         self._inbox.append(partial(self._tell_result, call, recorded))
-        self._turn()
+        self._schedule()
 
     def _tell_result(self, call: Call, recorded: dict[str, Any], run: Run) -> None:
         if call.is_over or call.future.done():
             return
-        result, error = outcome_of(call, recorded)
         at = self._now()
-        told: Told = ["result", call.place, at]
-        if error is not None and call.options.is_transaction:
+        run.tell_result(call, at, recorded)
+        told = ["result", call.place, at]
+        if "error" in recorded and call.options.is_transaction:
             # The journal has the errors of steps, but not those of transactions.
             told.append(recorded["error"])
         self._told.append(told)
-        run.tell_result(call, at, result, error)
 
     def _hand_over(self, message: Message, sent_at: int) -> None:
         self._tell(partial(self._tell_message, message, sent_at))
@@ -244,7 +255,7 @@ class Driver:
     def time_came(self) -> None:
         """Let the function go on if a timer is due."""
         self._timer = self._due = None
-        if self.run is not None and self.run.waits_for:
+        if self.run is not None and self.run.awaited_topics():
             # Another process may have sent a message in time.
             self._is_time_untold = True
             self.look()
@@ -265,7 +276,7 @@ class Driver:
         """Whether the function waits for nothing but timers, messages and so many other runs."""
         run = self.run
         is_busy = self._is_scheduled or self._is_settling or self._is_looking or self._inbox
-        if run is None or is_busy:
+        if run is None or is_busy or self._is_stopped:
             return False
         return run.open_calls == parts and run.threads_working == 0
 
@@ -279,25 +290,25 @@ class Driver:
     # ---- the turns ---------------------------------------------------------------------------
 
     def _schedule(self) -> None:
-        if not self._is_scheduled and not self.finished.done():
+        if not self._is_scheduled and not self._is_stopped:
             self._is_scheduled = True
-            self._loop.call_soon(self._turn, context=self.context)
+            self._workflows.scheduler.add(self)
 
     def _schedule_from_thread(self) -> None:
         self._loop.call_soon_threadsafe(self._schedule)
 
-    def _turn(self) -> None:
+    def turn(self) -> None:
         """Tell the function what has happened, and do what it wants then."""
         self._is_scheduled = False
         if self._rest is not None:
             self._rest.cancel()
             self._rest = None
         run = self.run
-        if run is None or run.is_leaving or self.finished.done():
+        if run is None or self._is_stopped:
             return
-        until = monotonic() + _TURN_SECONDS
+        until, ready = monotonic() + _TURN_SECONDS, run.loop.ready
         try:
-            while run.work(until):
+            while not (ready or run.threads_working) or run.work(until):
                 if self._replaying is not None:
                     if next(self._replaying, _END) is _END:
                         self._replaying = None
@@ -322,17 +333,18 @@ class Driver:
         if run.trouble is not None:
             raise Misfit(run.trouble)
         task = run.task
-        if self._is_settling or self._next_number - self._recorded > WINDOW:
+        if self._is_settling or self._is_resting or self._next_number - self._recorded > WINDOW:
             return
         assert task is not None, "it has begun"
-        if task.done() and run.end_rest():
+        has_ended = task.done()
+        if has_ended and run.end_rest():
             # As asyncio.run() does it.
             return self._schedule()
         if run.cut_off or run.to_undo:
             self._is_settling = True
             self._spawn(self._settle(run))
             return
-        if task.done():
+        if has_ended:
             forgotten = run.forgotten()
             if forgotten is not None and not has_raised(task):
                 raise Misfit(f"{forgotten}() was not done, because its `await` is missing")
@@ -384,21 +396,30 @@ class Driver:
         """Take a function from the memory that waits; it is called again when it goes on."""
         self._rest = None
         run = self.run
-        if run is not None and self.is_waiting() and not self._told:
-            self._spawn(self._leave(run))
-        else:
+        if run is None or not self.is_waiting() or self._told:
             # It looks for messages just now, or records what it was told.
             self._rest_after(_REST_SECONDS)
+        elif run.awaited_topics() == self._noted_topics:
+            self._spawn(self._leave(run))
+        else:
+            # So that `show` can name them while no process has the run.
+            self._note_told()
 
     async def _leave(self, run: Run) -> None:
-        asleep = Asleep(run.next_timer(), self.next_message, run.activity(), None)
+        asleep = Asleep(run.next_timer(), self.next_message, run.activity())
+        # Nothing starts meanwhile, because the journal refuses the calls of a run that sleeps.
+        self._is_resting = True
         asleep.epoch = await self._workflows.rest(self.run_id, asleep.due)
+        self._is_resting = False
         is_waiting = self.is_waiting() and self.next_message == asleep.next_message
+        is_waiting = is_waiting and not self._told
         asleep.has_news = not is_waiting
         if asleep.epoch is not None or (is_waiting and not self.workflow.is_async):
             self._end(asleep)
-        elif self._rest is None:
-            self._rest_after(_STAY_SECONDS if is_waiting else _REST_SECONDS)
+        elif is_waiting:
+            self._rest_after(_STAY_SECONDS)
+        else:
+            self._schedule()
 
     def _set_timer(self, run: Run) -> None:
         due = run.next_timer()
@@ -435,6 +456,8 @@ class Driver:
                 note["reads"] = True
             if call.options.is_pivot:
                 note["pivot"] = True
+        elif self.run is not None and (topics := self.run.awaited_topics()):
+            note["topics"] = topics
         if self.run is not None and self.run.patches:
             note["patches"] = sorted(name for name, is_on in self.run.patches.items() if is_on)
         return {RUN_KEY: self.run_id, NOTE_KEY: note}
@@ -446,7 +469,7 @@ class Driver:
             del self._told[: through - self._told_from]
             self._told_from = through
         if number > self._recorded:
-            self._recorded = number
+            self._recorded, self._noted_topics = number, note.get("topics")
         if self.run is not None and self.run.new:
             self._schedule()
 
@@ -463,7 +486,7 @@ class Driver:
                 await asyncio.gather(*(self._spawn(self._cut(run, call)) for call in calls))
                 run.to_undo.extend(call for call in calls if call.has_effect)
             else:
-                await self._undo(run.to_undo.popleft())
+                await self._undo(run.to_undo.pop(0))
         self._is_settling = False
         self._schedule()
 
@@ -486,7 +509,7 @@ class Driver:
                 "let the function wait for it"
             )
         if call.options.compensation is not None:
-            _take_effect(call, recorded)
+            call.take_effect(recorded)
 
     async def _cut_transaction(self, place: str, child: str) -> dict[str, Any]:
         """End a transaction, whose function may not have come to its end; returns its result."""
@@ -536,7 +559,7 @@ class Driver:
                 continue
             future: asyncio.Future[Any] = self._loop.create_future()
             call = Call(started.place, started.name, started.arguments, work.options, future, work)
-            _take_effect(call, recorded)
+            call.take_effect(recorded)
             await self._undo(call)
 
     async def _end_of(self, started: Started) -> dict[str, Any]:
@@ -574,27 +597,28 @@ class Driver:
 
     def _end(self, outcome: Any) -> None:
         """End the work of this process on the run."""
-        self.stop()
-        if self.finished.done():
-            return
-        if isinstance(outcome, Exception):
-            self.finished.set_exception(outcome)
-        else:
-            self.finished.set_result(outcome)
+        if not self._is_stopped:
+            on_end = self._on_end
+            self.stop()
+            on_end(outcome)
 
     def stop(self) -> None:
         """Let go of the run; another driver can continue it."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        # A circle of references less.
+        del self._on_end
         for timer in (self._timer, self._look, self._rest, self._note):
             if timer is not None:
                 timer.cancel()
         self._inbox.clear()
-        self._is_settling = True
         for task in self._tasks:
             # Not the one that ends the work.
             if task is not _current_task():
                 task.cancel()
         run = self.run
-        if run is None or run.is_leaving:
+        if run is None:
             return
         if run.task is not None and run.task.done():
             run.forgotten()
@@ -642,7 +666,7 @@ class Driver:
 
     def look_later(self) -> None:
         """Look for messages of other processes after a pause, which grows while there are none."""
-        if self.finished.done():
+        if self._is_stopped:
             return
         if self._look is not None:
             self._look.cancel()
@@ -650,7 +674,7 @@ class Driver:
         self._look = self._loop.call_later(pause, self._look_again, context=self.context)
 
     def _look_again(self) -> None:
-        if not self._is_looking and not self.finished.done():
+        if not self._is_looking and not self._is_stopped:
             self._is_looking = True
             self._spawn(self._look_for_messages())
 
@@ -662,16 +686,16 @@ class Driver:
         def ended(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             error = None if task.cancelled() else task.exception()
-            if error is None or self.finished.done():
+            if error is None or self._is_stopped:
                 return
             if isinstance(error, ServiceClosed):
                 # The next process goes on.
                 return self.stop()
-            if isinstance(error, Overtaken):
+            if isinstance(error, Ending):
                 return self._end(error)
-            if is_journal_outage(error) or getattr(error, "code", None) == _PAUSED:
-                return self._end(Interrupted(str(error)))
-            if not isinstance(error, (UnanimityError, Misfit, *MISTAKES)):
+            if isinstance(error, UnanimityError) and (ending := ending_for(error.code, str(error))):
+                return self._end(ending)
+            if not isinstance(error, (UnanimityError, *MISTAKES)):
                 _logger.error("the run %s cannot go on", self.run_id, exc_info=error)
             self._end(Misfit(f"it cannot go on now: {_words(error)}"))
 
@@ -681,31 +705,9 @@ class Driver:
         return task
 
 
-def _first_call(run: Run, arguments: dict[str, Any]) -> Iterator[None]:
-    """The replay of a run that has recorded nothing."""
-    run.begin(arguments)
-    yield
-
-
 def _is_due(run: Run, at: int) -> bool:
     due = run.next_timer()
     return due is not None and due <= at / 1e6 + 1e-6
-
-
-def _take_effect(call: Call, recorded: dict[str, Any]) -> None:
-    """Note what has to be undone of a call whose result the function was not told."""
-    call.recorded = recorded.get("value")
-    is_refused = call.options.is_transaction or recorded.get("refused", False)
-    call.has_effect = "value" in recorded or not is_refused
-
-
-def _refusal(result: CoordinationResult) -> Exception:
-    """Why a step could not begin."""
-    if result.code == "request.conflict":
-        return Overtaken(result.coordination_id)
-    if result.code in JOURNAL_OUTAGES or result.code == _PAUSED:
-        return Interrupted(result.error_message)
-    return Misfit(f"it cannot go on now: {result.error_message}")
 
 
 def _current_task() -> asyncio.Task[Any] | None:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from .._exceptions import InvalidRequest, TransactionFailed
 from .._types import CoordinationResult, Outcome
 from .errors import WorkflowCancelled
-from .names import workflows_in
 from .records import LAST, child_id
 from .values import error_from_record
 
@@ -45,9 +44,8 @@ class WorkflowRun(Generic[_Result]):
         """
         service = self._workflows.service
         ended, returned = await self._workflows.returned_by(self.id, timeout)
-        if returned and ended.success:
-            (name,) = workflows_in(ended.participating_stores)
-            return cast(_Result, self._workflows.known[name].shape.result(returned[0]))
+        if returned:
+            return cast(_Result, returned[0])
         record = await service.describe(self.id)
         if ended.outcome is Outcome.COMMITTED and record is not None:
             recorded = record.steps[0].result

@@ -88,7 +88,7 @@ def operation_to_start(
     run_id: str,
 ) -> tuple[str, str, dict[str, Any]]:
     """The operation by which a transaction starts a run."""
-    arguments = workflow.shape.bind(args, kwargs, f"the call of {workflow.name}()")
+    arguments = workflow.shape.bind(args, kwargs, workflow.name)
     fields = {"workflow": workflow.name, "run": checked_id(run_id), "arguments": arguments}
     # The key is locked, so that two transactions cannot both find the id free.
     return Inbox.store_name, "start", {**fields, "key": run_id}

@@ -42,10 +42,14 @@ class RunTask(asyncio.Task[Any]):
     from the id of the run and the number of the task.
     """
 
+    __slots__ = ("_hash", "calls", "children", "is_eager", "place")
+
     _hash: int
     place: str
     children: int
     calls: int
+    is_eager: bool
+    """Whether it began inside of the task that has created it."""
 
     def __init__(self, coro: Any, *, loop: RunLoop, **options: Any) -> None:
         """Take the next place below the task that creates it."""
@@ -60,6 +64,7 @@ class RunTask(asyncio.Task[Any]):
             parent.children += 1
             self.place = f"{parent.place}.{parent.children}"
         self.children = self.calls = 0
+        self.is_eager = bool(options.get("eager_start"))
         super().__init__(coro, loop=loop, **options)
         run.add_task(self)
 
@@ -81,7 +86,9 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Begin with nothing to do."""
         self.run_of_workflow = run
         self.ready: deque[events.Handle] = deque()
-        self._is_running = False
+        # Until which time of `monotonic` it may work.
+        self._until = 0.0
+        # The thread that lets it work just now.
         self._thread: int | None = None
         # The callbacks since it last had nothing to do.
         self._worked = 0
@@ -114,7 +121,7 @@ class RunLoop(_Base):  # type: ignore[misc]
     ) -> events.TimerHandle:
         """Call it at that time of the run, which a restart does not change."""
         handle = events.TimerHandle(when, callback, args, self, context)
-        self.run_of_workflow.set_timer(handle)
+        self.run_of_workflow.timers.add(handle)
         return handle
 
     def call_later(
@@ -128,7 +135,7 @@ class RunLoop(_Base):  # type: ignore[misc]
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def _timer_handle_cancelled(self, handle: events.TimerHandle) -> None:
-        self.run_of_workflow.drop_timer(handle)
+        self.run_of_workflow.timers.note_cancelled()
 
     def time(self) -> float:
         """The time of the last result, in seconds since 1970."""
@@ -148,8 +155,12 @@ class RunLoop(_Base):  # type: ignore[misc]
 
     def current_task(self) -> RunTask | None:
         """The task that runs now."""
-        task = asyncio.current_task(self) if self._is_running else None
+        task = asyncio.current_task(self) if self._thread is not None else None
         return task if isinstance(task, RunTask) else None
+
+    def rests_after(self, task: RunTask | None) -> bool:
+        """Whether it has nothing left to do when this task waits, and still has time."""
+        return task is not None and not (task.is_eager or self.ready) and monotonic() < self._until
 
     def run_in_executor(
         self, executor: Any, func: Callable[..., Any], *args: Any
@@ -162,13 +173,13 @@ class RunLoop(_Base):  # type: ignore[misc]
             future.set_exception(error)
         return future
 
-    def get_debug(self) -> bool:
-        """No: the checks of asyncio's debug mode need clocks."""
-        return False
+    # No: the checks of asyncio's debug mode need clocks. Each future, task and callback asks, and
+    # this answers without a frame.
+    get_debug = bool
 
     def is_running(self) -> bool:
         """Whether it works now."""
-        return self._is_running
+        return self._thread is not None
 
     def is_closed(self) -> bool:
         """It has nothing to close."""
@@ -198,9 +209,10 @@ class RunLoop(_Base):  # type: ignore[misc]
 
     def refuse(self, what: str) -> NoReturn:
         """Raise the error for something that belongs into a step."""
+        name = self.run_of_workflow.workflow.name
         raise InvalidUse(
-            f"the workflow '{self.run_of_workflow.name}' uses {what} outside of a step, which "
-            f"could not be repeated after a restart; {_STEP_HINT}"
+            f"the workflow '{name}' uses {what} outside of a step, which could not be repeated "
+            f"after a restart; {_STEP_HINT}"
         )
 
     # ---- the work --------------------------------------------------------------------------------
@@ -209,23 +221,21 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Run what is ready, until that time of `monotonic`; returns whether nothing is left."""
         before = events._get_running_loop()
         events._set_running_loop(self)
-        self._is_running = True
-        self._thread = get_ident()
+        self._thread, self._until, ready = get_ident(), until, self.ready
         try:
-            while self.ready:
+            while ready:
                 self._worked += 1
                 if not self._worked % _LOOKS_AT_CLOCK:
                     if self._worked > _CALLBACKS_MAX:
                         raise NeverRests
                     if monotonic() > until:
                         return False
-                handle = self.ready.popleft()
+                handle = ready.popleft()
                 if not handle.cancelled():
                     handle._run()
             self._worked = 0
             return True
         finally:
-            self._is_running = False
             self._thread = None
             events._set_running_loop(before)
 

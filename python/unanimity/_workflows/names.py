@@ -5,8 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-__all__ = ["is_asleep", "is_run_of_workflow", "sleep_of", "store_name", "workflows_in"]
+__all__ = [
+    "NOBODY",
+    "is_asleep",
+    "is_run_of_workflow",
+    "sleep_of",
+    "store_name",
+    "waiting_words",
+    "workflows_in",
+]
 
+NOBODY = "nobody"
+"""The owner of what a process has offered to the others: see `src/engine/handover.rs`."""
 _PREFIX = "workflow "
 # The owner of a run that sleeps is no process: see `src/model/sleep.rs`.
 _ASLEEP, _UNTIL = "asleep, ", " until "
@@ -22,15 +32,23 @@ def is_asleep(owner: str) -> bool:
     return owner.startswith(_ASLEEP)
 
 
-def sleep_of(owner: str) -> str | None:
-    """What such a run does, in words."""
+def sleep_of(owner: str, topics: Collection[str] | None = None) -> str | None:
+    """What such a run does, in words. Only its records have the topics that it waits for."""
     if not is_asleep(owner):
         return None
     until = owner.rpartition(_UNTIL)[2]
-    if not until[:1].isdigit():
-        return "waits for a message"
     # It is woken some seconds before its time.
-    return f"waits until about {until[:16].replace('T', ' ')} UTC"
+    about = f"about {until[:16].replace('T', ' ')}" if until[:1].isdigit() else None
+    if topics:
+        return waiting_words(topics, about)
+    return "waits for a message" if about is None else f"waits until {about} UTC"
+
+
+def waiting_words(topics: Collection[str] | None, until: str | None) -> str:
+    """What a run waits for, in words; `until` is a time in UTC."""
+    time = "" if until is None else f" until {until} UTC"
+    named = ", ".join(f"'{topic}'" for topic in topics or ())
+    return f"waits for a message {named}{time}" if named else f"sleeps{time}"
 
 
 def workflows_in(stores: Collection[str]) -> list[str]:

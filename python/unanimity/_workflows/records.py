@@ -14,10 +14,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from .._batches import batches
 from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._types import CoordinationType, TransactionState
 from .errors import StepFailed
-from .run import Message, Told
+from .mailbox import Message
+from .run import Told
 from .values import record_of_error
 
 if TYPE_CHECKING:
@@ -38,14 +40,15 @@ __all__ = [
     "one_by_one",
     "read_history",
     "read_message",
+    "read_messages",
     "result_in",
     "run_of",
 ]
 
 Describe: TypeAlias = "Callable[[str], Awaitable[CoordinationRecord | None]]"
 """Reads the record of a coordination."""
-CallRow: TypeAlias = "tuple[dict[str, Any], str | None, Any, Any, bool]"
-"""Of a call: its metadata, module, arguments, the result of a step, and whether it committed."""
+CallRow: TypeAlias = "tuple[dict[str, Any], str | None, Any, Any]"
+"""Of a call: its note, module and arguments, and its result if that is recorded."""
 DescribeCalls: TypeAlias = "Callable[[list[str]], Awaitable[list[CallRow | None]]]"
 """Reads several calls at once."""
 
@@ -57,8 +60,9 @@ NOTE_KEY = "unanimity.told"
 # A transaction has no record while its function works or it waits for a lock, and none at all if
 # its function raises. A reader stops after so many missing numbers in a row.
 WINDOW = 32
-# The most calls that are read at once.
-_PORTION = 500
+# Calls are read in portions, so that the journal reads one while another is taken apart here.
+_PORTION = 250
+_READ_AHEAD_MAX = 2000
 LAST = "end"
 
 
@@ -104,28 +108,38 @@ class History:
     patches: dict[str, bool] = field(default_factory=dict)
     next_number: int = 0
     """The number of what is started next."""
+    topics: list[str] | None = None
+    """Those that the function waited for at its latest record."""
 
     def add(self, number: int, row: CallRow) -> None:
         """Take the next record."""
-        metadata, module, arguments, result, has_committed = row
-        note = metadata[NOTE_KEY]
+        note, module, arguments, result = row
         known = len(self.told) - note["from"]
         if known >= 0:
-            self.told += note["told"][known:]
+            # Tuples, because the collector does not visit those of strings and numbers again.
+            self.told += map(tuple, note["told"][known:])
         if "patches" in note:
             self.patches.update(dict.fromkeys(note["patches"], True))
-        self.next_number = number + 1
+        self.next_number, self.topics = number + 1, note.get("topics")
         if "place" not in note:
             # It only records what the function was told.
             return
         if "arguments" in note:
             # The operations of a transaction are those of its stores.
             module, arguments = note.get("module"), note["arguments"]
-            result = metadata.get(ANSWER_KEY) if has_committed else None
-        result = result if type(result) is dict else None
-        what = number, note["place"], note["name"], module or "", arguments
-        how = "undoes" in note, "reads" in note, "pivot" in note, note.get("undoing")
-        self.started.append(Started(*what, *how, result))
+        started = Started(
+            number,
+            note["place"],
+            note["name"],
+            module or "",
+            arguments,
+            "undoes" in note,
+            "reads" in note,
+            "pivot" in note,
+            note.get("undoing"),
+            result if type(result) is dict else None,
+        )
+        self.started.append(started)
 
 
 def one_by_one(describe: Describe) -> DescribeCalls:
@@ -140,9 +154,9 @@ def one_by_one(describe: Describe) -> DescribeCalls:
 
 def _row_of(record: CoordinationRecord) -> CallRow:
     first = record.operations[0] if record.operations else {}
-    result = record.steps[0].result if record.steps else None
-    has_committed = record.decision == "COMMIT"
-    return record.metadata, first.get("module"), first.get("arguments"), result, has_committed
+    answer = record.metadata.get(ANSWER_KEY) if record.decision == "COMMIT" else None
+    result = record.steps[0].result if record.steps else answer
+    return record.metadata[NOTE_KEY], first.get("module"), first.get("arguments"), result
 
 
 async def read_history(describe_calls: DescribeCalls, run_id: str) -> History:
@@ -150,12 +164,20 @@ async def read_history(describe_calls: DescribeCalls, run_id: str) -> History:
     history, first = History(), 0
     while first < history.next_number + WINDOW:
         # The longer a run is, the more is read ahead.
-        numbers = range(first, history.next_number + WINDOW + min(history.next_number, _PORTION))
-        rows = await describe_calls([child_id(run_id, number) for number in numbers])
-        for number, row in zip(numbers, rows, strict=True):
-            if row is not None:
-                history.add(number, row)
-        first = numbers.stop
+        stop = history.next_number + WINDOW + min(history.next_number, _READ_AHEAD_MAX)
+        ids = [child_id(run_id, number) for number in range(first, stop)]
+        portions = [asyncio.ensure_future(describe_calls(it)) for it in batches(ids, _PORTION)]
+        try:
+            while portions:
+                for row in await portions.pop(0):
+                    if row is not None:
+                        history.add(first, row)
+                    first += 1
+        finally:
+            for portion in portions:
+                if not portion.cancel():
+                    # Its error is that of the one before.
+                    portion.exception()
     return history
 
 
@@ -167,6 +189,17 @@ async def read_message(describe: Describe, run_id: str, number: int) -> tuple[Me
     body = record.operations[0]
     at = int(record.created_at.timestamp() * 1e6)
     return Message(number, body["message_id"], body["topic"], body["value"]), at
+
+
+async def read_messages(describe: Describe, run_id: str) -> list[tuple[Message, int]]:
+    """Read all messages of a run, in their order."""
+    messages: list[tuple[Message, int]] = []
+    while True:
+        numbers = range(len(messages), len(messages) + 1 + min(len(messages), _PORTION))
+        for found in await asyncio.gather(*(read_message(describe, run_id, it) for it in numbers)):
+            if found is None:
+                return messages
+            messages.append(found)
 
 
 async def result_in(describe: Describe, record: CoordinationRecord) -> dict[str, Any] | None:

@@ -9,21 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
+from .endings import Misfit
+from .mailbox import Message
 from .records import History, Started
-from .run import Call, Message, Run, Told
-from .values import error_from_record, is_same
+from .run import Call, Run, Told
+from .values import is_same
 
-__all__ = ["Misfit", "Overtaken", "Recording", "has_raised", "outcome_of", "replay"]
-
-
-class Misfit(Exception):
-    """The code does not do what the run has recorded."""
-
-
-class Overtaken(Exception):
-    """Another process has continued the run, and started something else with the same number."""
+__all__ = ["Recording", "has_raised", "replay"]
 
 
 @dataclass
@@ -46,9 +41,11 @@ def replay(run: Run, recording: Recording) -> Iterator[None]:
     run.patches = dict(history.patches)
     run.expected = set(calls)
     run.left = len(history.told)
+    run.tell_if_next = partial(_tell_if_next, run, history.told, calls)
     run.begin(recording.arguments)
     yield
-    for told in history.told:
+    while run.left:
+        told = history.told[-run.left]
         run.left -= 1
         kind = told[0]
         if kind == "result":
@@ -60,6 +57,7 @@ def replay(run: Run, recording: Recording) -> Iterator[None]:
         else:
             raise Misfit(f"the message {told[1]} is no longer in the journal")
         yield
+    run.tell_if_next = None
     for place, started in calls.items():
         _match(run, started, run.calls.get(place))
     _check_undone(run, history)
@@ -95,20 +93,26 @@ def _tell_result(run: Run, told: Told, started: Started | None) -> None:
     recorded = {"error": told[3]} if len(told) > 3 else started and started.result
     if not recorded:
         raise Misfit(f"the result of {call.name}() is not in the journal")
-    result, error = outcome_of(call, recorded)
-    run.tell_result(call, told[2], result, error)
+    run.tell_result(call, told[2], recorded)
 
 
-def outcome_of(call: Call, recorded: dict[str, Any]) -> tuple[Any, BaseException | None]:
-    """Build the recorded result of a call again, or its error."""
-    if "error" in recorded:
-        call.was_refused = call.options.is_transaction or recorded.get("refused", False)
-        return None, error_from_record(recorded["error"])
-    call.recorded = recorded["value"]
+def _tell_if_next(run: Run, all_told: list[Told], calls: dict[str, Started], call: Call) -> None:
+    """As `_tell_result`, inside of the function, which must not see a `Misfit`."""
+    if not run.left:
+        return
+    told, started = all_told[-run.left], calls.get(call.place)
+    if told[1] != call.place or len(told) > 3 or started is None or not started.result:
+        return
+    if started.name != call.name or not is_same(started.arguments, call.arguments):
+        return
     try:
-        return call.work.result(call.recorded), None
-    except Exception as problem:
-        raise Misfit(f"the result of {call.name}() does not fit: {problem}") from problem
+        run.tell_result(call, told[2], started.result)
+    except Misfit:
+        # `_tell_result` meets it again.
+        return
+    call.number = started.number
+    del calls[call.place]
+    run.left -= 1
 
 
 def _match(run: Run, started: Started, call: Call | None) -> Call:

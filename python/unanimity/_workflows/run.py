@@ -8,13 +8,11 @@ place in each replay; the function is told one thing at a time, when it has noth
 from __future__ import annotations
 
 import asyncio
-import heapq
 import random
-from asyncio import events
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextvars import Context, ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timezone
 from functools import cached_property, partial
 from inspect import CORO_CREATED, getcoroutinestate
@@ -27,24 +25,29 @@ from zlib import crc32
 
 from .._exceptions import InvalidUse
 from .._observe.log import logger
-from .loop import RunLoop
-from .turns import BLOCKS, run_in_turns
-from .values import message_as
+from .endings import Misfit
+from .loop import RunLoop, RunTask
+from .mailbox import CANCEL_TOPIC, Mailbox, Message
+from .names import waiting_words
+from .timers import Timers
+from .turns import BLOCKS, TURNS, run_in_turns
+from .values import error_from_record, message_as, plain
 
 if TYPE_CHECKING:
     from .definitions import StepOptions, WorkflowFunction
 
-__all__ = ["CANCEL_TOPIC", "Call", "Message", "Run", "Told", "current_run", "run_here"]
+__all__ = ["Call", "Run", "Told", "current_run", "run_here"]
 
 _logger = logger("unanimity.workflows")
 
-CANCEL_TOPIC = "unanimity.cancel"
 # A function that does not end when it is cancelled is left alone.
 _LEAVING_SECONDS = 0.1
-# Tasks that have ended, and timers that were cancelled, are dropped from so many on.
-_TASKS_KEPT = _TIMERS_KEPT = 64
+# Tasks that have ended are dropped from so many on.
+_TASKS_KEPT = 64
 
 _RUN: ContextVar[Run | None] = ContextVar("unanimity_run", default=None)
+run_here = _RUN.get
+"""Returns the run whose function calls this; None outside of one."""
 
 
 class CallWork(Protocol):
@@ -73,28 +76,21 @@ class Call:
     blocks: tuple[int, ...] = ()
     number: int | None = None
     """Its number in the journal, once it was started."""
-    on_end: Callable[[asyncio.Future[Any]], None] | None = None
-    """What the future calls if the function gives the call up."""
     is_over: bool = False
     has_effect: bool = False
     """Whether something may have to be undone."""
-    was_refused: bool = False
-    """Whether it has failed for certain, without an effect."""
     recorded: Any = None
-    """Its result, plain."""
+    """Its result, plain, for its compensation."""
+
+    def take_effect(self, recorded: dict[str, Any]) -> None:
+        """Note what has to be undone of it, by how it has ended."""
+        # A copy, because the function may change the result that it gets.
+        self.recorded = plain(recorded.get("value"))
+        is_refused = self.options.is_transaction or recorded.get("refused", False)
+        self.has_effect = "value" in recorded or not is_refused
 
 
-@dataclass(frozen=True)
-class Message:
-    """A message for a run."""
-
-    number: int
-    id: str
-    topic: str
-    value: Any
-
-
-Told: TypeAlias = "list[Any]"
+Told: TypeAlias = "Sequence[Any]"
 """Something that the function was told, as the journal keeps it.
 
 First "result", "message" or "time"; then the place of the call, or the number of the message; then
@@ -102,14 +98,18 @@ when it was told, in microseconds since 1970. The error of a transaction follows
 """
 
 
-@dataclass
-class _Topic:
-    messages: deque[Any] = field(default_factory=deque)
-    receivers: deque[asyncio.Future[Any]] = field(default_factory=deque)
-
-
 class Run:
     """A call of a workflow's function, with its own event loop."""
+
+    # What few functions need is made when they do, and kept in the `__dict__`.
+    __slots__ = (
+        *("__dict__", "_began_at", "_blocks", "_calls_outside", "_cancel_after_pivot"),
+        *("_failed_blocks", "_finished", "_has_ended_rest", "_made", "_made_count", "_tasks"),
+        *("_tasks_max", "_timers", "calls", "cancelled_because", "cut_off", "expected", "id"),
+        *("is_leaving", "is_past_pivot", "last_hash", "left", "loop", "new", "now", "on_thread"),
+        *("open_calls", "patches", "roots", "stores", "task", "tell_if_next", "threads_working"),
+        *("to_undo", "trouble", "workflow"),
+    )
 
     def __init__(
         self,
@@ -121,7 +121,6 @@ class Run:
         """Prepare the call; `begin` makes it. `stores` are those of the service."""
         self.workflow = workflow
         self.stores = stores
-        self.name = workflow.name
         self.id = id
         self.now = began_at / 1e6
         self._began_at = began_at
@@ -130,8 +129,10 @@ class Run:
         self.roots = self._calls_outside = 0
         self.left = 0
         """How much of what is recorded it was not told yet."""
-        self.expected: set[str] = set()
+        self.expected: set[str] | None = None
         """The places of the recorded calls that it has not made yet."""
+        self.tell_if_next: Callable[[Call], None] | None = None
+        """Tells a call its recorded result, if that is what the function was told next."""
         self.cancelled_because: str | None = None
         self._cancel_after_pivot: str | None = None
         self.is_past_pivot = False
@@ -143,26 +144,21 @@ class Run:
         """Called by a thread when the run has to go on; without it, `work` waits for threads."""
         self.threads_working = 0
         """How many threads of the function work. Nothing is told to it meanwhile."""
-        self._handed: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._tasks: list[asyncio.Task[Any]] = []
         self._tasks_max = _TASKS_KEPT
         self.calls: dict[str, Call] = {}
         self.open_calls = 0
         self.new: deque[Call] = deque()
         """Calls that were not started yet."""
-        self.cut_off: deque[Call] = deque()
+        self.cut_off: list[Call] = []
         """Calls for which the function waits no more, though they had begun."""
-        self.to_undo: deque[Call] = deque()
+        self.to_undo: list[Call] = []
         self.patches: dict[str, bool] = {}
-        self.waits_for: set[str] = set()
         self._finished: list[Call] = []
         self._made: dict[int, CoroutineType[Any, Any, Any]] = {}
         self._made_count = 0
-        self._timers: list[tuple[float, int, events.TimerHandle]] = []
-        self._timer_count = self._timers_cancelled = 0
-        self._topics: dict[str, _Topic] = {}
-        self._known_messages: set[str] = set()
-        self._loop = RunLoop(self)
+        self._timers: Timers | None = None
+        self.loop = RunLoop(self)
         self._blocks = 0
         self._failed_blocks: set[int] = set()
         self._has_ended_rest = False
@@ -170,8 +166,25 @@ class Run:
 
     @cached_property
     def random(self) -> random.Random:
-        """Random numbers that are the same in each replay. Few functions need them."""
+        """Random numbers that are the same in each replay."""
         return random.Random(f"{self.id} {self._began_at}")
+
+    @cached_property
+    def mailbox(self) -> Mailbox:
+        """The messages that it was told."""
+        return Mailbox()
+
+    @cached_property
+    def handed(self) -> SimpleQueue[Callable[[], object]]:
+        """What continues the function after each turn of one of its threads."""
+        return SimpleQueue()
+
+    @property
+    def timers(self) -> Timers:
+        """The timers of its event loop."""
+        if self._timers is None:
+            self._timers = Timers()
+        return self._timers
 
     @property
     def is_replaying(self) -> bool:
@@ -184,82 +197,73 @@ class Run:
         """Have the function called with recorded arguments when the run works next."""
         args, kwargs = self.workflow.shape.arguments(arguments)
         # A replay has no context of a caller, so the first time has none either.
-        context = Context()
-        context.run(_RUN.set, self)
-        self._loop.call_soon(self._start, args, kwargs, context=context)
+        Context().run(self._start, args, kwargs)
 
     def _start(self, args: list[Any], kwargs: dict[str, Any]) -> None:
+        _RUN.set(self)
         function: Any = self.workflow.function
         if self.workflow.is_async:
             coroutine = function(*args, **kwargs)
         else:
             coroutine = run_in_turns(self, partial(function, *args, **kwargs))
-        self.task = self._loop.create_task(coroutine)
+        self.task = RunTask(coroutine, loop=self.loop)
 
     def work(self, until: float = inf) -> bool:
         """Let the function work, until that time of `monotonic`; returns whether it waits again."""
         while True:
-            while self.threads_working and not (self.on_thread and self._handed.empty()):
-                self._handed.get()()
+            while self.threads_working and not (self.on_thread and self.handed.empty()):
+                self.handed.get()()
                 self.threads_working -= 1
-            is_at_rest = not self._loop.ready or self._loop.work(until)
+            is_at_rest = not self.loop.ready or self.loop.work(until)
             if not self.threads_working:
                 return is_at_rest
-            if self.on_thread is not None and self._handed.empty():
+            if self.on_thread is not None and self.handed.empty():
                 return False
 
-    def hand_over(self, resume: Callable[[], object]) -> None:
-        """Called by a thread of the function: it has ended, or waits for something."""
-        self._handed.put(resume)
-        if self.on_thread is not None:
-            self.on_thread()
+    def tell_result(self, call: Call, at: int, recorded: dict[str, Any]) -> None:
+        """Tell the function how a call has ended for which it waits, from its record.
 
-    def tell_result(self, call: Call, at: int, result: Any, error: BaseException | None) -> None:
-        """Tell the function how a call has ended."""
-        self._move_clock(at)
+        Raises `Misfit`, and changes nothing, if the result is not of the type that it expects.
+        """
+        options, has_failed = call.options, "error" in recorded
+        try:
+            result = None if has_failed else call.work.result(recorded["value"])
+        except Exception as problem:
+            raise Misfit(f"the result of {call.name}() does not fit: {problem}") from problem
+        if at / 1e6 > self.now:
+            self.now = at / 1e6
         call.is_over = True
-        options, future = call.options, call.future
+        self.open_calls -= 1
         if options.compensation is None:
             # Nothing asks for it any more.
             del self.calls[call.place]
         else:
             self._finished.append(call)
-            call.has_effect = error is None or not call.was_refused
-            if error is not None and call.has_effect:
-                self.to_undo.append(call)
-        if error is None and options.is_pivot:
+            call.take_effect(recorded)
+        if has_failed:
+            return self._tell_error(call, error_from_record(recorded["error"]))
+        if options.is_pivot:
             self.is_past_pivot = True
-        if future.done():
-            return
-        assert call.on_end is not None, "the function has made the call"
-        # The same as `_ended`, without a turn of the loop.
-        future.remove_done_callback(call.on_end)
-        call.on_end = None
-        self.open_calls -= 1
-        if error is None:
-            future.set_result(result)
-        else:
-            future.set_exception(error)
-            if options.is_pivot and (reason := self._cancel_after_pivot) is not None:
-                self._cancel_after_pivot = None
-                # Behind the error, which the function may catch.
-                self._loop.call_soon(self._cancel, reason)
+        call.future.set_result(result)
+
+    def _tell_error(self, call: Call, error: BaseException) -> None:
+        if call.has_effect:
+            self.to_undo.append(call)
+        call.future.set_exception(error)
+        if call.options.is_pivot and (reason := self._cancel_after_pivot) is not None:
+            self._cancel_after_pivot = None
+            # Behind the error, which the function may catch.
+            self.loop.call_soon(self._cancel, reason)
 
     def tell_message(self, message: Message, at: int) -> None:
         """Hand over a message; one with a known id is ignored."""
-        self._move_clock(at)
-        if message.id in self._known_messages:
+        self.now = max(self.now, at / 1e6)
+        if not self.mailbox.is_new(message):
             return
-        self._known_messages.add(message.id)
         if message.topic == CANCEL_TOPIC:
             self._cancel(str(message.value))
         else:
-            topic = self._topics.setdefault(message.topic, _Topic())
-            receiver = _next_waiting(topic.receivers)
-            if receiver is None:
-                topic.messages.append(message.value)
-            else:
-                receiver.set_result(message.value)
+            self.mailbox.put(message)
 
     def _cancel(self, reason: str) -> None:
         """Cancel the function, unless it is past its pivot. A pivot that runs decides first."""
@@ -274,17 +278,13 @@ class Run:
 
     def tell_time(self, at: int) -> None:
         """Move the clock, and call what was due until then."""
-        self._move_clock(at)
-        while self._timers and self._timers[0][0] <= self.now + 1e-6:
-            _, _, handle = heapq.heappop(self._timers)
-            if not handle.cancelled():
-                self._loop.call_soon(handle._run)
+        self.now = max(self.now, at / 1e6)
+        for handle in self.timers.take_due(self.now):
+            self.loop.call_soon(handle._run)
 
     def next_timer(self) -> float | None:
         """When the next timer is due, in seconds since 1970."""
-        while self._timers and self._timers[0][2].cancelled():
-            heapq.heappop(self._timers)
-        return self._timers[0][0] if self._timers else None
+        return None if self._timers is None else self._timers.next_due()
 
     def activity(self) -> str:
         """What the function waits for, in words."""
@@ -292,10 +292,14 @@ class Run:
         if running:
             return f"runs {', '.join(f'{name}()' for name in sorted(running)[:5])}"
         due = self.next_timer()
-        until = None if due is None else datetime.fromtimestamp(due, timezone.utc)
-        time = "" if until is None else f" until {until:%Y-%m-%d %H:%M:%S} UTC"
-        topics = ", ".join(f"'{topic}'" for topic in sorted(self.waits_for))
-        return f"waits for a message {topics}{time}" if topics else f"sleeps{time}"
+        if due is None:
+            return waiting_words(self.awaited_topics(), None)
+        until = datetime.fromtimestamp(due, timezone.utc)
+        return waiting_words(self.awaited_topics(), f"{until:%Y-%m-%d %H:%M:%S}")
+
+    def awaited_topics(self) -> list[str] | None:
+        """The topics of the messages that the function waits for; None if there are none."""
+        return sorted(self.mailbox.awaited) or None
 
     def undo_all(self) -> None:
         """Undo every step that has an effect, the last one first."""
@@ -303,7 +307,7 @@ class Run:
 
     def has_rest(self) -> bool:
         """Whether a task or a call of the function has not ended."""
-        return self.open_calls > 0 or not all(task.done() for task in self._tasks)
+        return self.open_calls > 0 or not all(map(RunTask.done, self._tasks))
 
     def end_rest(self) -> bool:
         """Cancel what still runs when the function has returned; returns whether there was any."""
@@ -331,9 +335,9 @@ class Run:
     def close(self) -> None:
         """Drop the references in circles when the function has ended, to spare the collector."""
         self.is_leaving = True
-        self.task = self.on_thread = None
+        self.task = self.on_thread = self.tell_if_next = None
         self._tasks.clear()
-        del self._loop
+        del self.loop
 
     # ---- what the function does ------------------------------------------------------------------
 
@@ -347,18 +351,18 @@ class Run:
     def later(
         self, name: str, arguments: Any, options: StepOptions, work: CallWork
     ) -> Coroutine[Any, Any, Any]:
-        """Return a coroutine that makes a call when it is awaited, as any `async` function does."""
-        self._made_count += 1
-        made: Any = self._call_now(self._made_count, name, arguments, options, work)
-        made.__name__ = made.__qualname__ = name
-        self._made[self._made_count] = made
-        return made  # type: ignore[no-any-return]
+        """Return a coroutine that makes a call when it is awaited, as any `async` function does.
 
-    async def _call_now(
-        self, number: int, name: str, arguments: Any, options: StepOptions, work: CallWork
-    ) -> Any:
-        self._made.pop(number, None)
-        return await self.call(name, arguments, options, work)
+        In a plain function, make the call and return its result.
+        """
+        turns = TURNS.get()
+        if turns is not None:
+            return turns.wait(partial(self.call, name, arguments, options, work))  # type: ignore[no-any-return]
+        count = self._made_count = self._made_count + 1
+        made: Any = self.call(name, arguments, options, work, count)
+        made.__name__ = made.__qualname__ = name
+        self._made[count] = made
+        return made  # type: ignore[no-any-return]
 
     def forgotten(self) -> str | None:
         """The name of a call that was never awaited, and so was not done; None if there is none."""
@@ -370,32 +374,43 @@ class Run:
         self._made.clear()
         return found
 
-    def call(self, name: str, arguments: Any, options: StepOptions, work: CallWork) -> Any:
-        """Call a step, and return the future of its result."""
+    async def call(
+        self, name: str, arguments: Any, options: StepOptions, work: CallWork, made: int = 0
+    ) -> Any:
+        """Make a call, and return its result. `made` is its key among those of `later`."""
+        self._made.pop(made, None)
         if self.is_leaving:
             raise asyncio.CancelledError("the run leaves the memory")
-        blocks = BLOCKS.get()
+        blocks, loop = BLOCKS.get(), self.loop
         if blocks and not self._failed_blocks.isdisjoint(blocks):
             raise asyncio.CancelledError("an error has left the durable.saga() around it")
-        task = self._loop.current_task()
+        task = loop.current_task()
         if task is None:
             self._calls_outside += 1
             place = f"0/{self._calls_outside}"
         else:
             task.calls += 1
             place = f"{task.place}/{task.calls}"
-        future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
+        future: asyncio.Future[Any] = asyncio.Future(loop=loop)
         call = self.calls[place] = Call(place, name, arguments, options, future, work, blocks)
-        call.on_end = partial(self._ended, call)
-        future.add_done_callback(call.on_end)
         self.open_calls += 1
-        self.expected.discard(place)
-        self.new.append(call)
-        return future
+        if self.expected:
+            self.expected.discard(place)
+        if self.tell_if_next is not None and not self.threads_working and loop.rests_after(task):
+            # It need not be suspended to be told.
+            self.tell_if_next(call)
+        if not call.is_over:
+            self.new.append(call)
+        try:
+            return await future
+        except asyncio.CancelledError:
+            if not call.is_over:
+                self._give_up(call)
+            raise
 
-    def _ended(self, call: Call, future: asyncio.Future[Any]) -> None:
+    def _give_up(self, call: Call) -> None:
         self.open_calls -= 1
-        if future.cancelled() and not call.is_over and not self.is_leaving:
+        if not self.is_leaving:
             self.cut_off.append(call)
 
     async def receive(self, topic: str, kind: Any, timeout_seconds: float | None) -> Any:
@@ -403,7 +418,7 @@ class Run:
         until = None if timeout_seconds is None else self.now + timeout_seconds
         while True:
             try:
-                value = await self._next_message(topic, None if until is None else until - self.now)
+                value = await self.mailbox.take(topic, None if until is None else until - self.now)
             except asyncio.TimeoutError:
                 raise TimeoutError(f"no message '{topic}' within {timeout_seconds:g} s") from None
             try:
@@ -412,19 +427,6 @@ class Run:
                 # It is the sender's mistake, and must neither undo the run nor stop it.
                 if not self.is_replaying:
                     _logger.warning("the run %s skips a message '%s': %s", self.id, topic, problem)
-
-    async def _next_message(self, topic: str, timeout_seconds: float | None) -> Any:
-        found = self._topics.setdefault(topic, _Topic())
-        if found.messages:
-            return found.messages.popleft()
-        future = self._loop.create_future()
-        found.receivers.append(future)
-        self.waits_for.add(topic)
-        try:
-            return await asyncio.wait_for(future, timeout_seconds)
-        finally:
-            if not any(not one.done() for one in found.receivers):
-                self.waits_for.discard(topic)
 
     def begin_block(self) -> int:
         """Begin a block whose steps are undone together."""
@@ -454,19 +456,6 @@ class Run:
             self.patches[name] = not self.is_replaying
         return self.patches[name]
 
-    def set_timer(self, handle: events.TimerHandle) -> None:
-        """Remember a timer."""
-        self._timer_count += 1
-        heapq.heappush(self._timers, (handle.when(), self._timer_count, handle))
-
-    def drop_timer(self, handle: events.TimerHandle) -> None:
-        """Forget cancelled timers, when they are many."""
-        self._timers_cancelled += 1
-        if self._timers_cancelled > _TIMERS_KEPT + len(self._timers) // 2:
-            self._timers = [timer for timer in self._timers if not timer[2].cancelled()]
-            heapq.heapify(self._timers)
-            self._timers_cancelled = 0
-
     def touched_by_thread(self) -> None:
         """A thread wants to continue the function, at a moment that no replay can repeat."""
         self.trouble = (
@@ -484,26 +473,9 @@ class Run:
         if not is_harmless and self.trouble is None:
             self.trouble = f"{type(error).__name__}: {error}"
 
-    def _move_clock(self, at: int) -> None:
-        if at / 1e6 > self.now:
-            self.now = at / 1e6
-
 
 def _ignore() -> None:
     """Nobody waits for the threads of a run that leaves the memory."""
-
-
-def _next_waiting(receivers: deque[asyncio.Future[Any]]) -> asyncio.Future[Any] | None:
-    while receivers:
-        receiver = receivers.popleft()
-        if not receiver.done():
-            return receiver
-    return None
-
-
-def run_here() -> Run | None:
-    """The run whose function calls this; None outside of one."""
-    return _RUN.get()
 
 
 def current_run(what: str) -> Run:

@@ -9,47 +9,38 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from contextvars import Context
 from dataclasses import dataclass
 from functools import cached_property, partial
-from math import inf
 from time import time
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
 from .._arguments import checked_text
 from .._coordination.ids import mint
-from .._exceptions import ConfigError, InvalidRequest, TransactionFailed, UnanimityError
+from .._exceptions import ConfigError, InvalidRequest
 from .._observe.log import logger
-from .._runtime.steps import CURRENT
-from .._stores import OperationRequest, OperationResult, UnknownOperationResult
+from .._runtime.steps import CURRENT, AbandonedStep
+from .._stores import PythonStore
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
-from .causes import is_journal_outage
+from .causes import PAUSE_SECONDS
 from .definitions import WorkflowFunction
-from .driver import LOOK_SECONDS, Asleep, Driver, Ended, Interrupted
+from .driver import LOOK_SECONDS, Driver, Scheduler
 from .errors import StepFailed
+from .execution import Execution
 from .handle import WorkflowRun
 from .inbox import Inbox, checked_id, operation_to_start, send
+from .mailbox import CANCEL_TOPIC
 from .names import store_name
-from .records import (
-    LAST,
-    NOTE_KEY,
-    RUN_KEY,
-    WORKFLOW_KEY,
-    child_id,
-    inbox_id,
-    result_in,
-    run_of,
-)
-from .replay import Misfit, Overtaken
-from .run import CANCEL_TOPIC, Call
+from .records import LAST, NOTE_KEY, RUN_KEY, WORKFLOW_KEY, child_id, result_in, run_of
+from .run import Call
 from .store import WorkflowStore, key_of
 from .transactions import run_transaction
 from .values import is_same, record_of_error
 
 if TYPE_CHECKING:
     from .._coordination.service import CoordinationService
+    from .._engine import Coordinator, LaterAnswer
     from .definitions import StepFunction
 
 __all__ = ["Workflows"]
@@ -61,8 +52,6 @@ _FOR_EVER = 10**10
 _SAGA = CoordinationType.SAGA_ORCHESTRATION
 # A compensation is tried for some minutes, then an operator is asked.
 _UNDO_RETRIES = 12
-# How often a parked step is looked at, or a journal that is away.
-_PAUSE_SECONDS = (0.1, 2.0)
 # A run that waits for less does not leave its process.
 _REST_MIN = 60.0
 
@@ -83,34 +72,70 @@ class _AlwaysRunning:
 
 _OF_RUNS = Context()
 _OF_RUNS.run(CURRENT.set, _AlwaysRunning())  # type: ignore[arg-type]
-_Result: TypeAlias = "asyncio.Future[CoordinationResult]"
+
+
+class _Work(Protocol):
+    """Something that was submitted to the engine."""
+
+    def over(self, result: CoordinationResult | BaseException) -> None:
+        """Take its result. The engine may leave this out if the work was done here."""
 
 
 @dataclass(slots=True)
 class _Start:
     """A run that was submitted here, and whose function was not called yet."""
 
-    request: CoordinationRequest
-    result: _Result
-    on_result: Callable[[_Result], None]
-    waiters: list[asyncio.Future[None]]
+    workflows: Workflows
+    run_id: str
+    operation: dict[str, Any]
+    began_at: int
+    waiters: list[asyncio.Future[CoordinationResult | BaseException | None]]
     """Those who wait until it is recorded, or refused."""
+
+    def over(self, result: CoordinationResult | BaseException | None) -> None:
+        """The engine knew the run before, or has refused it. None: it has begun here."""
+        starts = self.workflows.starts
+        if starts.get(self.run_id) is not self:
+            return
+        del starts[self.run_id]
+        if isinstance(result, CoordinationResult):
+            self.workflows.service._refusals.note(result)
+        for waiter in self.waiters:
+            if not waiter.done():
+                waiter.set_result(result)
 
 
 @dataclass(slots=True)
 class _OpenCall:
     """A step or a part that a driver here waits for."""
 
+    workflows: Workflows
+    child: str
     driver: Driver
     call: Call
     number: int
     note: dict[str, Any]
-    result: _Result
-    on_result: Callable[[_Result], None]
+    start: _Start | None = None
+    """That of a part."""
+
+    def over(self, result: CoordinationResult | BaseException) -> None:
+        """The engine has answered a call whose result its driver has not got by `step_ended`."""
+        if self.start is not None:
+            self.start.over(result)
+        calls = self.workflows.open_calls
+        if calls.get(self.child) is not self:
+            return
+        del calls[self.child]
+        if isinstance(result, CoordinationResult):
+            self.workflows.service._refusals.note(result)
+            self.driver.step_over(self.call, self.number, result)
 
 
 class Workflows:
     """The runs of one service."""
+
+    coordinator: Coordinator
+    """That of the service, from its start on."""
 
     def __init__(
         self, service: CoordinationService, workflows: Iterable[WorkflowFunction[..., Any]]
@@ -123,26 +148,36 @@ class Workflows:
                 raise ConfigError(
                     f"workflows need the name of the store '{name}'; give the store another one"
                 )
-        self.drivers: dict[str, Driver] = {}
+        self.executions: dict[str, Execution] = {}
+        self.starts: dict[str, _Start] = {}
+        self.open_calls: dict[str, _OpenCall] = {}
         self.skipped_seconds = 0.0
         """By how much tests have moved the clock."""
-        self._starts: dict[str, _Start] = {}
         # New runs that have not looked for messages of other processes yet. They share a timer.
-        self._young: set[Driver] = set()
+        self._young: set[Execution] = set()
         self._young_timer: asyncio.TimerHandle | None = None
-        # What functions have returned here for whose end somebody waits.
-        self._awaited: dict[str, list[Any]] = {}
-        self._sleeping: dict[str, tuple[Asleep, asyncio.Event]] = {}
-        self._waking: set[str] = set()
         self._mistakes: dict[str, asyncio.Future[BaseException]] = {}
-        self._steps: dict[str, _OpenCall] = {}
+        self._loop_watch: asyncio.Task[None] | None = None
 
     @cached_property
-    def stores(self) -> Mapping[str, Any]:
-        """The participants that run the workflows, for the engine."""
+    def stores(self) -> Mapping[str, WorkflowStore | Inbox]:
+        """The participants that run the workflows."""
+        runners = (WorkflowStore(workflow, self) for workflow in self.known.values())
+        return {**{it.store_name: it for it in runners}, Inbox.store_name: Inbox(self)}
+
+    def for_engine(self) -> dict[str, PythonStore]:
+        """Begin on the running event loop; returns the adapters of the participants."""
+        self.loop = asyncio.get_running_loop()
+        self.scheduler = Scheduler(self.loop)
         return {
-            store_name(name): WorkflowStore(workflow, self) for name, workflow in self.known.items()
-        } | {Inbox.store_name: Inbox(self)}
+            name: it.for_engine() if isinstance(it, WorkflowStore) else PythonStore.adapt(name, it)
+            for name, it in self.stores.items()
+        }
+
+    @property
+    def drivers(self) -> dict[str, Driver]:
+        """The drivers of the runs that are in memory."""
+        return {id: it.driver for id, it in self.executions.items() if it.driver is not None}
 
     def time(self) -> float:
         """The time of all runs, in seconds since 1970."""
@@ -150,34 +185,40 @@ class Workflows:
 
     def is_waiting(self) -> bool:
         """Whether every run here waits for a timer or a message."""
-        if self._starts or self._waking:
+        if self.starts:
             return False
         # A run may also wait for workflows that are parts of it, and wait themselves.
-        parts = Counter(run_of(part) for part in (*self.drivers, *self._sleeping))
-        return all(driver.is_waiting(parts[run_id]) for run_id, driver in self.drivers.items())
+        parts = Counter(map(run_of, self.executions))
+        return all(
+            it.asleep is not None or (it.driver is not None and it.driver.is_waiting(parts[id]))
+            for id, it in self.executions.items()
+        )
 
     def next_timer(self) -> float | None:
         """When the next timer of a run here is due, in seconds since 1970."""
         due = [driver.run.next_timer() for driver in self.drivers.values() if driver.run]
-        due += [asleep.due for asleep, _ in self._sleeping.values()]
+        due += [it.asleep.due for it in self.executions.values() if it.asleep is not None]
         return min((at for at in due if at is not None), default=None)
 
     def skip_to(self, at: float) -> None:
         """Move the clock of all runs, for tests."""
         self.skipped_seconds += max(0.0, at - self.time())
-        for driver in list(self.drivers.values()):
-            driver.time_came()
-        for run_id, (asleep, woken) in self._sleeping.items():
-            if asleep.due is not None and asleep.due <= self.time():
-                self._waking.add(run_id)
-                woken.set()
+        for execution in list(self.executions.values()):
+            due = None if execution.asleep is None else execution.asleep.due
+            if execution.driver is not None:
+                execution.driver.time_came()
+            elif due is not None and due <= self.time():
+                execution.look()
 
     def activity_of(self, run_id: str) -> str | None:
         """What a run does now, in words; None if it is not here."""
-        if run_id in self._sleeping:
-            return self._sleeping[run_id][0].activity
-        driver = self.drivers.get(run_id)
-        return None if driver is None or driver.run is None else driver.run.activity()
+        execution = self.executions.get(run_id)
+        if execution is None:
+            return None
+        if execution.asleep is not None:
+            return execution.asleep.activity
+        run = None if execution.driver is None else execution.driver.run
+        return None if run is None else run.activity()
 
     # ---- runs --------------------------------------------------------------------------------
 
@@ -191,86 +232,53 @@ class Workflows:
         """Start a run, or find the one with this id; returns when it is recorded."""
         known = self._checked(workflow)
         run_id = mint() if run_id is None else checked_id(run_id)
-        arguments = known.shape.bind(args, kwargs, f"the call of {known.name}()")
+        arguments = known.shape.bind(args, kwargs, known.name)
         await self._start(known.name, arguments, run_id)
         return WorkflowRun(self, run_id)
 
     async def _start(self, name: str, arguments: dict[str, Any], run_id: str) -> None:
         if self.service._coordinator_if_ready() is None:
             await self.service._ready()
-        loop = asyncio.get_running_loop()
-        while (earlier := self._starts.get(run_id)) is not None:
+        while (earlier := self.starts.get(run_id)) is not None:
             # The engine answers the next start at once if this one is recorded.
-            earlier.waiters.append(loop.create_future())
+            earlier.waiters.append(self.loop.create_future())
             await earlier.waiters[-1]
-        request = self._run_request(run_id, name, arguments, {})
-        result = self._context().run(self._submit, request)
-        begun = loop.create_future()
-        self._await_start(request, result, [begun])
-        await begun
-        if result.done() and not result.cancelled():
-            _raise_unless_recorded(result.result())
+        start, begun = self._new_start(run_id, name, arguments), self.loop.create_future()
+        self._submit(run_id, start.operation, {WORKFLOW_KEY: start.began_at}, self.context(), start)
+        self.starts[run_id] = start
+        start.waiters.append(begun)
+        result = await begun
+        if isinstance(result, BaseException):
+            raise result
+        if result is not None:
+            _raise_unless_recorded(result)
 
     def run_of(self, run_id: str) -> WorkflowRun[Any]:
         """The handle of a run."""
         return WorkflowRun(self, checked_id(run_id))
 
-    def _run_request(
-        self, run_id: str, name: str, arguments: dict[str, Any], metadata: dict[str, Any]
-    ) -> CoordinationRequest:
-        """The saga that is a run."""
-        metadata[WORKFLOW_KEY] = int(self.time() * 1e6)
+    def _new_start(self, run_id: str, name: str, arguments: dict[str, Any]) -> _Start:
         operation = {"store": store_name(name), "type": name, "work": "run", "arguments": arguments}
-        return _request(run_id, operation, metadata)
+        return _Start(self, run_id, operation, int(self.time() * 1e6), [])
 
-    def _await_start(
-        self, request: CoordinationRequest, result: _Result, waiters: list[asyncio.Future[None]]
+    def _submit(
+        self,
+        id: str,
+        operation: dict[str, Any],
+        metadata: dict[str, Any],
+        context: Context,
+        work: _Work,
     ) -> None:
-        on_result = partial(self._start_over, request.coordination_id)
-        result.add_done_callback(on_result)
-        self._starts[request.coordination_id] = _Start(request, result, on_result, waiters)
+        """Submit the saga of a run or a step, by the short path if it is small and not traced."""
+        is_short = self.service._tracing is None
+        if not (is_short and self.coordinator.submit_work(id, operation, metadata, context, work)):
+            self._submit_request(_request(id, operation, metadata), context, work)
 
-    def _start_over(self, run_id: str, result: _Result) -> None:
-        """The engine has answered a start: it knew the run before, or has refused it."""
-        if not result.cancelled() and result.exception() is None:
-            self.service._refusals.note(result.result())
-        start = self._starts.get(run_id)
-        if start is not None and start.result is result:
-            self._end_start(run_id)
-
-    def _end_start(self, run_id: str) -> None:
-        for waiter in self._starts.pop(run_id).waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-
-    def _take_start(self, request: OperationRequest) -> int | None:
-        """When a run has begun that has recorded nothing yet; None if it may have."""
-        run_id = request.transaction_id
-        start = self._starts.get(run_id)
-        # A run that is continued has an operation from the journal, whoever starts it again.
-        if start is None or start.request.operations[0] is not request.operation:
-            return None
-        self._end_start(run_id)
-        start.result.remove_done_callback(start.on_result)
-        if self.step_began(run_id) is None:
-            self._drop(start.result)
-        began_at: int = start.request.metadata[WORKFLOW_KEY]
-        return began_at
-
-    def _submit(self, request: CoordinationRequest) -> _Result:
-        """Submit a request in the current context, which is one of `_context`."""
-        service = self.service
-        assert service._coordinator is not None, "a run needs a started service"
-        future, active_id = service._submit(service._coordinator, request, None)
-        service._forget(active_id)
-        return future
-
-    def _drop(self, result: _Result) -> None:
-        """Spare the engine a result that nobody reads, unless it ends a span."""
-        if self.service._tracing is None:
-            result.cancel()
-        else:
-            result.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    def _submit_request(self, request: CoordinationRequest, context: Context, work: _Work) -> None:
+        submit = partial(self.service._submit, self.coordinator, request, None)
+        result, active_id = context.copy().run(submit)
+        self.service._forget(active_id)
+        result.add_done_callback(lambda ended: work.over(ended.exception() or ended.result()))
 
     def _checked(self, workflow: Any) -> WorkflowFunction[..., Any]:
         name = workflow.name if isinstance(workflow, WorkflowFunction) else workflow
@@ -283,7 +291,7 @@ class Workflows:
             )
         return known
 
-    def _context(self) -> Context:
+    def context(self) -> Context:
         """The context of what a run requests: it needs no place, as a step needs none.
 
         It has nothing of the caller but the trace. A replay would lack the rest, and the run must
@@ -294,111 +302,49 @@ class Workflows:
             self.service._tracing.carry_into(context)
         return context
 
-    async def run(
-        self, workflow: WorkflowFunction[..., Any], request: OperationRequest
-    ) -> OperationResult:
+    def execute(
+        self, workflow: WorkflowFunction[..., Any], run_id: str, operation: dict[str, Any]
+    ) -> LaterAnswer:
         """Call the function of a run, which may have begun in another process."""
-        run_id, store = request.transaction_id, store_name(workflow.name)
-        arguments, began_at = request.operation["arguments"], self._take_start(request)
-        pause = _PAUSE_SECONDS[0]
-        while True:
-            try:
-                ended = await self._drive(workflow, run_id, arguments, began_at)
-                if ended is not None:
-                    return ended
-            except (Interrupted, UnanimityError) as error:
-                # The engine would count it against the run, and undo it after a few.
-                if not (isinstance(error, Interrupted) or is_journal_outage(error)):
-                    raise
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _PAUSE_SECONDS[1])
-            except Misfit as misfit:
-                self.found_mistake(run_id, misfit.__cause__ or TransactionFailed(str(misfit)))
-                return UnknownOperationResult(store, "FAILED", None, str(misfit), retryable=False)
-            began_at = None
+        if (earlier := self.executions.get(run_id)) is not None:
+            # The run has slept, or another process has had it meanwhile.
+            earlier.give_up(AbandonedStep("the engine has begun another attempt"))
+        if self._loop_watch is None:
+            self._watch_loop()
+        execution = Execution(self, workflow, run_id, operation["arguments"])
+        self.executions[run_id] = execution
+        start = self.starts.get(run_id)
+        # A run that is continued has an operation from the journal, whoever starts it again.
+        if start is None or start.operation is not operation:
+            execution.resume()
+        else:
+            start.over(None)
+            self.step_began(run_id)
+            execution.start(start.began_at)
+            self._look_soon(execution)
+        return execution.answer
 
-    async def _drive(
-        self,
-        workflow: WorkflowFunction[..., Any],
-        run_id: str,
-        arguments: dict[str, Any],
-        began_at: int | None,
-    ) -> OperationResult | None:
-        """Call the function once; a new run has `began_at`. None if it has to be replayed."""
-        store = store_name(workflow.name)
-        driver = self.drivers[run_id] = Driver(self, workflow, run_id, self._context())
-        self._waking.discard(run_id)
-        try:
-            try:
-                if began_at is None:
-                    record = await self.service.describe(run_id)
-                    began_at = 0 if record is None else int(record.metadata[WORKFLOW_KEY])
-                    await driver.resume(arguments, began_at)
-                else:
-                    driver.start(arguments, began_at)
-                    self._look_soon(driver)
-                result = await driver.finished
-            finally:
-                self._let_go(driver)
-        except Overtaken:
-            # What is recorded counts.
-            await driver.stopped()
-            return None
-        except (Interrupted, Misfit):
-            await driver.stopped()
-            raise
-        except Ended as ended:
-            await self._note_error(store, run_id, ended.record)
-            return OperationResult(store, "FAILED", None, str(ended), retryable=False)
-        except Asleep as asleep:
-            if asleep.epoch is None:
-                await self._sleep(run_id, asleep)
-                return None
-            await self._let_sleep(store, run_id, asleep, asleep.epoch)
-            # Nobody hears this: whoever wakes the run calls its function again.
-            return OperationResult(store, "SUCCESS")
-        if (returned := self._awaited.get(run_id)) is not None:
-            returned[:] = [result]
-        return OperationResult(store, "SUCCESS", {"value": result})
+    def forget(self, execution: Execution) -> None:
+        """Forget an execution that is over."""
+        self._young.discard(execution)
+        if self.executions.get(execution.run_id) is execution:
+            del self.executions[execution.run_id]
 
-    def _let_go(self, driver: Driver) -> None:
-        driver.stop()
-        self._young.discard(driver)
-        if self.drivers.get(driver.run_id) is driver:
-            del self.drivers[driver.run_id]
-
-    def _look_soon(self, driver: Driver) -> None:
+    def _look_soon(self, execution: Execution) -> None:
         """Have a new run look for messages in a moment. Most have ended by then."""
-        self._young.add(driver)
+        self._young.add(execution)
         if self._young_timer is None:
-            loop = asyncio.get_running_loop()
-            self._young_timer = loop.call_later(LOOK_SECONDS[0], self._look_now, context=Context())
+            timer = self.loop.call_later(LOOK_SECONDS[0], self._look_now, context=Context())
+            self._young_timer = timer
 
     def _look_now(self) -> None:
         self._young_timer = None
         young, self._young = self._young, set()
-        for driver in young:
-            driver.look_later()
+        for execution in young:
+            if execution.driver is not None:
+                execution.driver.look_later()
 
-    async def _sleep(self, run_id: str, asleep: Asleep) -> None:
-        """Wait until a run that has left the memory has something to do."""
-        woken = asyncio.Event()
-        self._sleeping[run_id] = asleep, woken
-        message, pause = inbox_id(run_id, asleep.next_message), LOOK_SECONDS[0]
-        try:
-            while not woken.is_set():
-                left = inf if asleep.due is None else asleep.due - self.time()
-                if left <= 0 or await self.service.describe(message) is not None:
-                    return
-                with suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(woken.wait(), min(left, pause))
-                pause = min(2 * pause, LOOK_SECONDS[1])
-        finally:
-            # Until the function is called again, the run counts as busy.
-            self._waking.add(run_id)
-            del self._sleeping[run_id]
-
-    async def _note_error(self, store: str, run_id: str, record: dict[str, Any]) -> None:
+    async def note_error(self, store: str, run_id: str, record: dict[str, Any]) -> None:
         """Record the error, so that every process can raise it."""
         operation = {
             "store": store,
@@ -417,13 +363,13 @@ class Workflows:
         record = await self.service.describe(run_id)
         if record is None:
             return
-        driver = Driver(self, workflow, run_id, self._context())
+        driver = Driver(self, workflow, run_id, self.context(), lambda outcome: None)
         await driver.undo_recorded()
 
     # ---- steps -----------------------------------------------------------------------------------
 
     def start_step(self, driver: Driver, call: Call, number: int) -> None:
-        """Start a step, in the driver's context; `step_ended` tells how it has ended."""
+        """Start a step; `step_ended` tells how it has ended."""
         operation = _operation(driver, call, "step")
         retries = call.options.max_retries
         if driver.is_past_pivot():
@@ -436,64 +382,45 @@ class Workflows:
             retries = None if retries is None else retries + 2
         if retries is not None:
             operation["max_retries"] = retries
-        request = _request(child_id(driver.run_id, number), operation, driver.note_for(call))
-        self._submit_call(driver, call, number, request)
+        child, metadata = child_id(driver.run_id, number), driver.note_for(call)
+        work = self.open_calls[child] = _OpenCall(
+            self, child, driver, call, number, metadata[NOTE_KEY]
+        )
+        self._submit(child, operation, metadata, driver.context, work)
 
     def start_part(self, driver: Driver, call: Call, number: int) -> None:
         """Start another workflow as a part of a run."""
-        part = child_id(driver.run_id, number)
-        request = self._run_request(part, call.name, call.arguments, driver.note_for(call))
-        self._await_start(request, self._submit_call(driver, call, number, request), [])
-
-    def _submit_call(
-        self, driver: Driver, call: Call, number: int, request: CoordinationRequest
-    ) -> _Result:
-        child, result = request.coordination_id, self._submit(request)
-        on_result = partial(self._call_over, child)
-        result.add_done_callback(on_result)
-        note = request.metadata[NOTE_KEY]
-        self._steps[child] = _OpenCall(driver, call, number, note, result, on_result)
-        return result
-
-    def _call_over(self, child: str, result: _Result) -> None:
-        """The engine has answered a call whose result its driver has not got from `step_ended`."""
-        known = self._steps.get(child)
-        has_failed = result.cancelled() or result.exception() is not None
-        if known is None or known.result is not result:
-            return
-        del self._steps[child]
-        if not has_failed:
-            self.service._refusals.note(result.result())
-            known.driver.step_over(known.call, known.number, result.result())
+        part, metadata = child_id(driver.run_id, number), driver.note_for(call)
+        start = self.starts[part] = self._new_start(part, call.name, call.arguments)
+        metadata[WORKFLOW_KEY] = start.began_at
+        work = _OpenCall(self, part, driver, call, number, metadata[NOTE_KEY], start)
+        self.open_calls[part] = work
+        self._submit_request(_request(part, start.operation, metadata), driver.context, work)
 
     def step_began(self, child: str) -> Any:
         """Note that the start of a call is on disk, because it runs; returns its work, if known."""
-        known = self._steps.get(child)
+        known = self.open_calls.get(child)
         if known is None:
             return None
         known.driver.noted(known.number, known.note)
         return known.call.work
 
     def step_ended(self, child: str, ended: dict[str, Any]) -> None:
-        """Tell a run how one of its steps has ended, if it is here."""
-        known = self._steps.pop(child, None)
+        """Tell a run how one of its steps has ended, if it is here.
+
+        Its turn comes behind the answer to the engine, so that the result is recorded first.
+        """
+        known = self.open_calls.pop(child, None)
         if known is not None:
-            known.result.remove_done_callback(known.on_result)
-            self._drop(known.result)
-            # Behind the answer to the engine, so that its record is written first.
-            driver, loop = known.driver, known.result.get_loop()
-            loop.call_soon(driver.step_answered, known.call, ended, context=driver.context)
+            known.driver.answered(known.call, ended)
 
     async def note(self, driver: Driver, number: int) -> None:
         """Record what a function was told, before anything follows from it."""
-        store = store_name(driver.workflow.name)
+        store = driver.workflow.store_name
         operation = {"store": store, "type": "note", "work": "note", "compensation": None}
         metadata = driver.note_for(None)
         request = _request(child_id(driver.run_id, number), operation, metadata)
-        result = await self.submitted(request)
-        if result.code == "request.conflict":
-            raise Overtaken(request.coordination_id)
-        result.raise_for_state()
+        (await self.submitted(request)).raise_for_state()
         driver.noted(number, metadata[NOTE_KEY])
 
     async def undo_step(self, driver: Driver, call: Call, number: int) -> None:
@@ -503,8 +430,6 @@ class Workflows:
         child, metadata = child_id(driver.run_id, number), driver.note_for(call, undoes=True)
         request = _request(child, _operation(driver, call, "undo") | more, metadata)
         result = await self.submitted(request)
-        if result.code == "request.conflict":
-            raise Overtaken(child)
         _raise_unless_recorded(result)
         driver.noted(number, metadata[NOTE_KEY])
         if result.outcome is not Outcome.COMMITTED:
@@ -529,27 +454,24 @@ class Workflows:
     async def returned_by(
         self, run_id: str, timeout: float | None
     ) -> tuple[CoordinationResult, list[Any]]:
-        """Wait for the end of a run, and return what its function has returned, plain.
+        """Wait for the end of a run, and return what its function has returned.
 
         The list is empty if that was not in this process, or another caller has it.
         """
         service = self.service
-        returned = self._awaited.setdefault(run_id, [])
-        try:
-            if service._coordinator_if_ready() is None:
-                await service._ready()
-            if service._journal_location() is None:
-                ended = await self._end_or_mistake(run_id, timeout)
-            elif timeout is None and run_id in self.drivers:
-                ended = await service._end_of(run_id)
-            else:
-                ended = await service.wait_for(run_id, timeout)
-        finally:
-            if self._awaited.get(run_id) is returned:
-                del self._awaited[run_id]
-        taken = returned[:]
-        returned.clear()
-        return ended, taken
+        coordinator = service._coordinator_if_ready() or await service._ready()
+        execution = self.executions.get(run_id)
+        if service._journal_location() is None:
+            ended = await self._end_or_mistake(run_id, timeout)
+        elif timeout is None and execution is not None:
+            future: asyncio.Future[CoordinationResult] = self.loop.create_future()
+            coordinator.wait_for(run_id, future)
+            ended = await future
+        else:
+            ended = await service.wait_for(run_id, timeout)
+        if execution is None or not (execution.returned and ended.success):
+            return ended, []
+        return ended, [execution.workflow.shape.result(execution.returned.pop())]
 
     async def _end_or_mistake(self, run_id: str, timeout: float | None) -> CoordinationResult:
         """Wait for the end of a run. A mistake in the code is raised, as nobody can mend it."""
@@ -566,7 +488,7 @@ class Workflows:
 
     async def end_of(self, child: str) -> dict[str, Any]:
         """Wait until a call is over, also for an operator, and return its recorded result."""
-        pause = _PAUSE_SECONDS[0]
+        pause = PAUSE_SECONDS[0]
         while True:
             await self.service.wait_for(child)
             record = await self.service.describe(child)
@@ -574,7 +496,7 @@ class Workflows:
                 break
             # It is parked. Nobody tells when an operator has mended it.
             await asyncio.sleep(pause)
-            pause = min(2 * pause, _PAUSE_SECONDS[1])
+            pause = min(2 * pause, PAUSE_SECONDS[1])
         found = None if record is None else await result_in(self.service.describe, record)
         return found or {"error": record_of_error(StepFailed(f"{child} has left no result"))}
 
@@ -590,13 +512,13 @@ class Workflows:
 
     def next_message_of(self, run_id: str) -> int:
         """The lowest number that the next message of a run may have."""
-        driver = self.drivers.get(run_id)
-        return 0 if driver is None else driver.next_message
+        execution = self.executions.get(run_id)
+        return 0 if execution is None or execution.driver is None else execution.driver.next_message
 
     async def submitted(self, request: CoordinationRequest) -> CoordinationResult:
         """Submit a request that needs no place, and wait for its result."""
         await self.service._ready()
-        return await self._context().run(self.service._submitted, request, None)
+        return await self.context().run(self.service._submitted, request, None)
 
     def operation_to_start(
         self, workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any], run_id: str
@@ -642,14 +564,8 @@ class Workflows:
 
     def look(self, run_id: str) -> bool:
         """Tell a run that there is a message; returns whether it is here."""
-        driver = self.drivers.get(run_id)
-        if driver is not None:
-            driver.look()
-        elif run_id in self._sleeping:
-            self._sleeping[run_id][1].set()
-        else:
-            return False
-        return True
+        execution = self.executions.get(run_id)
+        return execution is not None and execution.look()
 
     # ---- runs that sleep without a process -----------------------------------------------------
 
@@ -657,7 +573,7 @@ class Workflows:
         """Let a run sleep for a moment, without a process; returns its epoch, or None if it stays.
 
         It stays if it goes on soon, if somebody here waits for its end, if it is a part of another
-        run, and with a journal in memory or in a cluster.
+        run, and with a journal in memory.
         """
         is_soon = due is not None and due - self.time() < _REST_MIN
         if is_soon or self.skipped_seconds or run_of(run_id):
@@ -666,43 +582,51 @@ class Workflows:
             lambda coordinator, future: coordinator.rest(run_id, _micros(due), future)
         )
 
-    async def _let_sleep(self, store: str, run_id: str, asleep: Asleep, epoch: int) -> None:
-        """Let it sleep on, unless something has come meanwhile."""
-        message = inbox_id(run_id, asleep.next_message)
-        try:
-            if asleep.has_news or await self.service.describe(message) is not None:
-                return await self.wake(run_id)
-        except UnanimityError as error:
-            if not is_journal_outage(error):
-                raise
-            # It is no longer this process's, and wakes by itself in a moment.
-            return
-        coordinator = await self.service._ready()
-        coordinator.sleep_until(run_id, store, epoch, _micros(asleep.due))
+    def sleep_until(self, run_id: str, store: str, epoch: int, due: float | None) -> None:
+        """Let a run sleep on that `rest` has let sleep for a moment."""
+        self.coordinator.sleep_until(run_id, store, epoch, _micros(due))
 
     async def wake(self, run_id: str) -> None:
         """Have a run continued that sleeps without a process."""
-        # Also while the service closes, which waits for the delivery of its messages.
-        coordinator = self.service._coordinator
-        assert coordinator is not None, "the engine has asked for it"
-        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        coordinator.wake(run_id, woken)
+        woken: asyncio.Future[None] = self.loop.create_future()
+        self.coordinator.wake(run_id, woken)
         await woken
 
     # ---- the end ---------------------------------------------------------------------------------
+
+    def _watch_loop(self) -> None:
+        """Have the runs leave the memory when the loop cancels its tasks; they have none there."""
+
+        async def wait_for_cancel() -> None:
+            await self.loop.create_future()
+
+        def cancelled(watch: asyncio.Task[None]) -> None:
+            self._loop_watch = None
+            self._give_up_all()
+
+        watch = self._loop_watch = Context().run(self.loop.create_task, wait_for_cancel())
+        watch.add_done_callback(cancelled, context=Context())
+        # It is pending when a loop is discarded; that is no error.
+        with contextlib.suppress(AttributeError):
+            watch._log_destroy_pending = False  # type: ignore[attr-defined]
+
+    def _give_up_all(self) -> None:
+        for execution in list(self.executions.values()):
+            execution.give_up(asyncio.CancelledError())
 
     def stop(self) -> None:
         """Start nothing more. The next process continues the runs."""
         if self._young_timer is not None:
             self._young_timer.cancel()
-        for driver in list(self.drivers.values()):
+        for driver in self.drivers.values():
             driver.stop()
 
     async def close(self) -> None:
         """Let go of everything, when the engine has ended."""
         self.stop()
-        for driver in list(self.drivers.values()):
-            driver.finished.cancel()
+        if self._loop_watch is not None:
+            self._loop_watch.cancel()
+            await asyncio.wait([self._loop_watch])
 
 
 def _micros(seconds: float | None) -> int | None:
@@ -719,7 +643,7 @@ def _operation(driver: Driver, call: Call, work: str) -> dict[str, Any]:
     """The operation that does a step, or undoes it."""
     step: StepFunction[..., Any] = call.work  # type: ignore[assignment]
     return {
-        "store": store_name(driver.workflow.name),
+        "store": driver.workflow.store_name,
         "type": call.name,
         "work": work,
         "module": step.module,

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .._engine import is_cut_off
+from .._engine import WorkAnswer, is_cut_off
 from .._exceptions import InvalidRequest, Permanent
-from .._runtime.steps import waiting_for_thread
+from .._runtime.steps import AbandonedStep, CancellableSteps, waiting_for_thread
 from .._stores import (
     AbortResult,
     CommitResult,
@@ -22,11 +23,11 @@ from .._stores import (
     OperationResult,
     PrepareRequest,
     PrepareResult,
+    PythonStore,
     UnknownOperationResult,
 )
 from .causes import is_mistake
 from .definitions import MAX_RETRIES, StepFunction, WorkflowFunction, known_step
-from .names import store_name
 from .records import run_of
 from .values import plain, record_of_error
 
@@ -54,23 +55,41 @@ class WorkflowStore(IStorageStore):
 
     def __init__(self, workflow: WorkflowFunction[..., Any], workflows: Workflows) -> None:
         """Serve the workflow for the service of `workflows`."""
-        self.store_name = store_name(workflow.name)
+        self.store_name = workflow.store_name
         self.workflow = workflow
         # Steps have no compensation in the engine: the run undoes them itself.
         self.compensable_operations = [workflow.name]
         self._workflows = workflows
         # How many attempts of a step have met an outage, by its id.
         self._outages: dict[str, int] = {}
+        self._running = CancellableSteps()
+        self._execute_step = self._running.wrap(self._step_or_undo, str)
 
-    async def execute_operation(self, request: OperationRequest) -> OperationResult:
+    def for_engine(self) -> PythonStore:
+        """Its adapter, by which the engine calls `execute` without an `OperationRequest`."""
+        adapter = PythonStore.adapt(self.store_name, self)
+        methods = {**adapter.methods, "execute_operation": (self.execute, True)}
+        return replace(adapter, methods=methods, cancel=self._cancel, runs_workflow=True)
+
+    def execute(self, id: str, operation: dict[str, Any], attempt: int) -> Any:
         """Do the work of one coordination: run the function, or one of its steps."""
-        operation = request.operation
         work = operation["work"]
         if work == "run":
-            return await self._workflows.run(self.workflow, request)
+            return self._workflows.execute(self.workflow, id, operation)
         if work == "note":
             return OperationResult(self.store_name, "SUCCESS")
-        found = self._workflows.step_began(request.transaction_id) or known_step(
+        return self._execute_step(id, operation, attempt)
+
+    def _cancel(self, id: str, operation_id: str) -> None:
+        self._running.cancel_by_key(id)
+        execution = self._workflows.executions.get(id)
+        if execution is not None:
+            execution.give_up(AbandonedStep("its saga is aborted"))
+
+    async def _step_or_undo(
+        self, child: str, operation: dict[str, Any], attempt: int
+    ) -> WorkAnswer | OperationResult:
+        found = self._workflows.step_began(child) or known_step(
             operation["type"], operation["module"], self.workflow.module
         )
         if not isinstance(found, StepFunction):
@@ -80,76 +99,70 @@ class WorkflowStore(IStorageStore):
             )
         # Each call has a context of its own.
         CURRENT_KEY.set(operation["key"])
-        if work == "undo":
-            return await self._undo(found, request)
-        return await self._step(found, request)
-
-    async def _step(
-        self, found: StepFunction[..., Any], request: OperationRequest
-    ) -> OperationResult:
-        child, seconds = request.transaction_id, found.options.timeout_seconds
+        if operation["work"] == "undo":
+            return await self._undo(found, operation)
         outages = self._outages.pop(child, 0)
         try:
-            args, kwargs = found.shape.arguments(request.operation["arguments"])
-            if not found.is_async:
-                # A thread cannot be stopped. Nothing may follow before it has ended.
-                with waiting_for_thread():
-                    result = await found.run(*args, **kwargs)
-            elif seconds is None:
+            args, kwargs = found.shape.arguments(operation["arguments"])
+            if found.is_async and found.options.timeout_seconds is None:
                 result = await found.function(*args, **kwargs)
             else:
-                # A timer of its own, because the function gets the error.
-                result = await asyncio.wait_for(found.run(*args, **kwargs), seconds)
+                result = await _limited(found, args, kwargs)
         except Exception as error:
             if is_mistake(error):
                 self._workflows.found_mistake(run_of(child), error)
                 return self._wait(f"{found.name}() has a mistake: {type(error).__name__}: {error}")
             is_final = isinstance(error, (Permanent, *found.options.permanent))
-            if not is_final and self._is_retried(found, request, error, outages):
+            if not is_final and self._is_retried(
+                found, (child, operation, attempt), error, outages
+            ):
                 raise
-            if isinstance(error, asyncio.TimeoutError) and not error.args:
-                error = TimeoutError(f"{found.name}() took more than {seconds} s")
-            ended: dict[str, Any] = {"error": record_of_error(error)}
-            if is_final:
-                # It says that it had no effect.
-                ended["refused"] = True
-        else:
-            try:
-                ended = {"value": plain(result, f"the result of {found.name}()")}
-            except InvalidRequest as problem:
-                self._workflows.found_mistake(run_of(child), problem)
-                return self._wait(str(problem))
+            return self._ended(found, child, _failure(found, error, is_final))
+        return self._ended(found, child, {"value": result})
+
+    def _ended(
+        self, found: StepFunction[..., Any], child: str, ended: dict[str, Any]
+    ) -> WorkAnswer | OperationResult:
+        """Tell the engine and the function how a step has ended, if that can be recorded."""
+        try:
+            ended = plain(ended, "it")
+            answer = self._workflows.coordinator.work_done(ended)
+        except InvalidRequest as problem:
+            mistake = InvalidRequest(f"the result of {found.name}() cannot be recorded: {problem}")
+            self._workflows.found_mistake(run_of(child), mistake)
+            return self._wait(str(mistake))
         # The function goes on while the result is being recorded: the record of its next step is
         # written behind it.
         self._workflows.step_ended(child, ended)
-        return OperationResult(self.store_name, "SUCCESS", ended)
+        return answer
 
     def _is_retried(
         self,
         found: StepFunction[..., Any],
-        request: OperationRequest,
+        call: tuple[str, dict[str, Any], int],
         error: Exception,
         outages: int,
     ) -> bool:
         """Whether the engine gets the error of an attempt. Otherwise the function gets it."""
-        if request.operation.get("pivot") is True:
+        child, operation, attempt = call
+        if operation.get("pivot") is True:
             return True
         most = found.options.max_retries
         if most is not None:
-            return request.attempt <= most
+            return attempt <= most
         is_outage = is_cut_off(error)
-        if is_outage or request.attempt - outages <= MAX_RETRIES:
-            self._outages[request.transaction_id] = outages + is_outage
+        if is_outage or attempt - outages <= MAX_RETRIES:
+            self._outages[child] = outages + is_outage
             return True
         return False
 
     async def _undo(
-        self, found: StepFunction[..., Any], request: OperationRequest
+        self, found: StepFunction[..., Any], operation: dict[str, Any]
     ) -> OperationResult:
         if found.options.compensation is None:
             return self._wait(f"{found.name}() has no compensation any more")
         try:
-            await found.undo(request.operation["arguments"], request.operation["result"])
+            await found.undo(operation["arguments"], operation["result"])
         except Exception as error:
             if not is_mistake(error):
                 raise
@@ -179,3 +192,24 @@ class WorkflowStore(IStorageStore):
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Have nothing to do."""
         return AbortResult(self.store_name, "SUCCESS")
+
+
+async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Call a step that is plain, or has a timeout."""
+    if not step.is_async:
+        # A thread cannot be stopped. Nothing may follow before it has ended.
+        with waiting_for_thread():
+            return await step.run(*args, **kwargs)
+    # A timer of its own, because the function gets the error.
+    return await asyncio.wait_for(step.run(*args, **kwargs), step.options.timeout_seconds)
+
+
+def _failure(step: StepFunction[..., Any], error: Exception, is_final: bool) -> dict[str, Any]:
+    """The record of a step whose error the function gets."""
+    if isinstance(error, asyncio.TimeoutError) and not error.args:
+        error = TimeoutError(f"{step.name}() took more than {step.options.timeout_seconds} s")
+    failure: dict[str, Any] = {"error": record_of_error(error)}
+    if is_final:
+        # It says that it had no effect.
+        failure["refused"] = True
+    return failure

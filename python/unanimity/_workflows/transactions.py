@@ -32,17 +32,15 @@ from .causes import is_temporary, stops_run
 from .definitions import (
     CallKind,
     StepOptions,
-    called_by,
     check_compensation,
     checked_name,
     compensation_arguments,
     look_like,
     register,
 )
+from .endings import Overtaken
 from .inbox import operation_to_send, operation_to_start
-from .names import store_name
 from .records import NOTE_KEY, Started, child_id
-from .replay import Overtaken
 from .run import Call, current_run, run_here
 from .store import CURRENT_KEY, key_of
 from .turns import awaited, is_plain
@@ -257,8 +255,8 @@ class TransactionFunction(Generic[_Parameters, _Result]):
                 f"{self.name}() is a transaction of a workflow; elsewhere, "
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...)) runs it"
             )
-        arguments = self.shape.bind(args, kwargs, f"the call of {self.name}()")
-        return called_by(run, self.name, arguments, self.options, self)
+        arguments = self.shape.bind(args, kwargs, self.name)
+        return run.later(self.name, arguments, self.options, self)
 
     def note(self) -> dict[str, Any]:
         """What is recorded to find its compensation without the function of the workflow."""
@@ -321,7 +319,7 @@ async def run_transaction(
     def record(tx: Transaction, result: Any) -> None:
         if not tx._request.operations and tx._enlisted is None:
             # A transaction that changes nothing records its result all the same.
-            add_to(tx._request, store_name(driver.workflow.name), "note", {})
+            add_to(tx._request, driver.workflow.store_name, "note", {})
         value = None if undoes else plain(result, f"the result of {call.name}()")
         tries.record(tx, {"value": value})
 

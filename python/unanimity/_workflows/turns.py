@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .run import Run
 
-__all__ = ["Leaving", "awaited", "is_plain", "run_in_turns"]
+__all__ = ["BLOCKS", "TURNS", "Leaving", "awaited", "is_plain", "run_in_turns"]
 
 # The blocks of `durable.saga()` around a call, the outermost first.
 BLOCKS: ContextVar[tuple[int, ...]] = ContextVar("unanimity_saga_blocks", default=())
@@ -49,6 +49,8 @@ class _Turns:
 
     def __init__(self, run: Run) -> None:
         self._run = run
+        # Made here, before the thread and the loop both need it.
+        self._handed = run.handed
         self._answers: SimpleQueue[_Over] = SimpleQueue()
 
     def work(self, function: Callable[[], Any]) -> None:
@@ -76,7 +78,10 @@ class _Turns:
             if not future.done():
                 future.set_result(wanted)
 
-        self._run.hand_over(resume)
+        self._handed.put(resume)
+        on_thread = self._run.on_thread
+        if on_thread is not None:
+            on_thread()
 
     async def serve(self, thread: Thread) -> Any:
         """Take turns with the thread until its function has ended, on the loop."""
@@ -112,25 +117,25 @@ class _Turns:
             BLOCKS.reset(token)
 
 
-_TURNS: ContextVar[_Turns | None] = ContextVar("unanimity_turns", default=None)
+TURNS: ContextVar[_Turns | None] = ContextVar("unanimity_turns", default=None)
 
 
 def awaited(begin: Callable[[], Any]) -> Any:
     """Return something to await; in a plain function of a workflow, wait and return its result."""
-    turns = _TURNS.get()
+    turns = TURNS.get()
     return begin() if turns is None else turns.wait(begin)
 
 
 def is_plain() -> bool:
     """Whether a plain function of a workflow calls this."""
-    return _TURNS.get() is not None
+    return TURNS.get() is not None
 
 
 async def run_in_turns(run: Run, function: Callable[[], Any]) -> Any:
     """Call a plain function of a workflow."""
     turns = _Turns(run)
     context = copy_context()
-    context.run(_TURNS.set, turns)
+    context.run(TURNS.set, turns)
     thread = Thread(
         target=context.run, args=(turns.work, function), name=f"workflow {run.id}", daemon=True
     )

@@ -17,6 +17,7 @@ from inspect import Parameter, Signature, signature
 from types import UnionType
 from typing import Annotated, Any, get_origin
 
+from .._engine import plain_copy
 from .._exceptions import InvalidRequest
 from .._rebuilt import hints_of, rebuilt
 from .._values import encode
@@ -24,25 +25,22 @@ from .errors import StepFailed
 
 __all__ = ["Shape", "error_from_record", "is_same", "message_as", "plain", "record_of_error"]
 
-_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 # An error that a step raises is recorded with at most so many characters.
 _MESSAGE_MAX = 10_000
 
 
 def plain(value: Any, what: str = "a value") -> Any:
-    """Take a value apart, as the journal keeps it."""
+    """Take a value apart, as the journal keeps it. The result shares no list or dict with it."""
+    copy = plain_copy(value)
+    return _taken_apart(value, what) if copy is NotImplemented else copy
+
+
+def _taken_apart(value: Any, what: str) -> Any:
     kind = type(value)
-    if kind in _SCALARS:
-        return value
     if kind is list or kind is tuple:
-        return [item if type(item) in _SCALARS else plain(item, what) for item in value]
+        return [plain(item, what) for item in value]
     if kind is dict or (isinstance(value, abc.Mapping) and encode(value) is None):
-        return {
-            name if type(name) is str else _key(name, what): (
-                item if type(item) in _SCALARS else plain(item, what)
-            )
-            for name, item in value.items()
-        }
+        return {_key(name, what): plain(item, what) for name, item in value.items()}
     if kind is set or kind is frozenset:
         # The order of a set differs between processes.
         return sorted((plain(item, what) for item in value), key=repr)
@@ -61,10 +59,12 @@ def plain(value: Any, what: str = "a value") -> Any:
 
 def is_same(one: Any, other: Any) -> bool:
     """Whether two values that were taken apart are the same, also with arrays and NaN in them."""
-    with suppress(ValueError):
-        # An array of several numbers is neither true nor false.
+    try:
         if one == other:
             return True
+    except ValueError:
+        # An array of several numbers is neither true nor false.
+        pass
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
@@ -116,23 +116,25 @@ class Shape:
         """The names of its parameters."""
         return frozenset(self._signature.parameters)
 
-    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], what: str) -> dict[str, Any]:
-        """Take the arguments of a call apart, by name, with the defaults of the moment."""
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
+        """Take the arguments of a call of `name` apart, with the defaults of the moment."""
         if self._simple is not None and not kwargs and len(args) == len(self._simple):
-            named = dict(zip(self._simple, args, strict=False))
-            for name, value in named.items():
-                if type(value) not in _SCALARS:
-                    named[name] = plain(value, f"{what}, {name}")
-            return named
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return {name: plain(value, f"{what}, {name}") for name, value in bound.arguments.items()}
+            named = dict(zip(self._simple, args))  # noqa: B905 (a keyword doubles its time)
+        else:
+            bound = self._signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            named = bound.arguments
+        copy: dict[str, Any] = plain_copy(named)
+        if copy is not NotImplemented:
+            return copy
+        return {key: plain(value, f"the call of {name}(), {key}") for key, value in named.items()}
 
     def arguments(self, recorded: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Build recorded arguments again. New parameters get their defaults."""
-        hints = self._hints
+        # The function may change what it gets, and may be called again.
+        hints, recorded = self._hints, plain(recorded)
         if tuple(recorded) == self._simple:
-            return [rebuilt(value, hints.get(name, Any)) for name, value in recorded.items()], {}
+            return list(map(rebuilt, recorded.values(), map(hints.get, recorded))), {}
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         for name, parameter in self._signature.parameters.items():
@@ -164,13 +166,13 @@ class Shape:
         """
         try:
             args, kwargs = self.arguments(recorded)
-            return is_same(self.bind(tuple(args), kwargs, "a recorded call"), called)
+            return is_same(self.bind(tuple(args), kwargs, ""), called)
         except Exception:
             return False
 
     def result(self, recorded: Any) -> Any:
         """Build a recorded result again."""
-        return rebuilt(recorded, self._hints.get("return", Any))
+        return rebuilt(recorded, self._hints.get("return"))
 
 
 def record_of_error(error: BaseException) -> dict[str, Any]:

@@ -11,7 +11,6 @@ from argparse import Namespace
 from .._history.records import CoordinationRecord
 from .._views.formatting import plain
 from .._views.text import text_table
-from .._workflows.names import sleep_of
 from .._workflows.view import is_run, steps_table
 from .journal import open_reader, print_record, short_record, unknown_id
 from .output import print_json, say
@@ -42,10 +41,10 @@ def show(arguments: Namespace) -> int:
             work = find_open_work(
                 reader, AFTER_SECONDS, alive, processes, lambda: services, only=record
             )
-        table = None if not is_run(record) else steps_table(reader, record)
+        table, sleep = steps_table(reader, record) if is_run(record) else (None, None)
     print_record(row, arguments)
     if table is not None:
-        activity = row.get("activity") or sleep_of(row["owner"])
+        activity = row.get("activity") or sleep
         say(f"\n{table.title}" + (f", which now {plain(activity)}" if activity else ""))
         say(text_table(table.columns, table.rows) if table.rows else table.empty)
     if work is not None:

@@ -263,7 +263,12 @@ impl Journal for PostgresJournal {
     }
 
     fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
-        self.inner.queue.submit(Request::Find(id, reply));
+        let only = |found: Result<Vec<_>, _>| found.map(|mut found| found.pop());
+        self.find_all(vec![id], reply.from_answer(only));
+    }
+
+    fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.inner.queue.submit(Request::Find(ids, reply));
     }
 
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {

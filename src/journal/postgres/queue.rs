@@ -25,7 +25,7 @@ pub(super) type Work = queue::Work<Request>;
 
 /// A query, or other work than an append.
 pub(super) enum Request {
-    Find(CoordinationId, JournalReply<Option<StoredCoordination>>),
+    Find(Vec<CoordinationId>, JournalReply<Vec<StoredCoordination>>),
     UnknownOf(Vec<CoordinationId>, JournalReply<Vec<CoordinationId>>),
     History(HistoryFilter, JournalReply<Vec<StoredCoordination>>),
     Status(JournalReply<JournalStatus>),
@@ -56,9 +56,8 @@ pub(super) struct Removal {
 impl queue::Request for Request {
     fn fail(self, error: JournalError) {
         match self {
-            Self::Find(_, reply) => reply.send(Err(error)),
             Self::UnknownOf(_, reply) => reply.send(Err(error)),
-            Self::History(_, reply) => reply.send(Err(error)),
+            Self::Find(_, reply) | Self::History(_, reply) => reply.send(Err(error)),
             Self::Status(reply) => reply.send(Err(error)),
             Self::Adopt(_, reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),

@@ -101,9 +101,9 @@ impl Reader<'_> {
 
     async fn serve(&self, request: Request) {
         match request {
-            Request::Find(id, reply) => {
+            Request::Find(ids, reply) => {
                 let found =
-                    self.with_retries(async |connection, _| find(connection, &id).await).await;
+                    self.with_retries(async |connection, _| find(connection, &ids).await).await;
                 reply.send(found);
             }
             Request::UnknownOf(ids, reply) => {
@@ -229,9 +229,10 @@ pub(super) async fn with_retries<T>(
     }
 }
 
-async fn find(connection: &Connection, id: &CoordinationId) -> Result<Option<StoredCoordination>> {
-    let found = table::find(connection, &[id.as_str()]).await?;
-    Ok(found.into_iter().next().map(|found| found.stored))
+async fn find(connection: &Connection, ids: &[CoordinationId]) -> Result<Vec<StoredCoordination>> {
+    let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
+    let found = table::find(connection, &names).await?;
+    Ok(found.into_iter().map(|found| found.stored).collect())
 }
 
 async fn find_unknown(

@@ -2,7 +2,8 @@
 //!
 //! Invariants: the first begin, the first decision and the highest epoch win; a change names the
 //! number of records that its coordination had before it, so that the server refuses the change as
-//! a whole when another process has added some.
+//! a whole when another process has added some. The begin of a call comes with a change of its run
+//! that adds no record, so that the server refuses it when the run was taken over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -111,7 +112,7 @@ impl<'a> Validator<'a> {
 
     fn validate_begin(&mut self, pending: &Pending) -> Answer {
         let append = &pending.append;
-        let Record::Begin { owner, epoch, .. } = &append.record else {
+        let Record::Begin { request, owner, epoch, .. } = &append.record else {
             return self.failed("it is no begin".to_owned());
         };
         if let Some(existing) = self.existing(&append.id) {
@@ -122,6 +123,12 @@ impl<'a> Validator<'a> {
                 Answer::Exists(Box::new(existing.clone()))
             };
         }
+        if let Some(run) = request.calling_run() {
+            if self.existing(&run).is_some_and(|run| run.owner != *owner) {
+                return Answer::Deposed;
+            }
+            self.change_of(&run);
+        }
         if let Some(stored) = fold::from_begin(append.at, &append.record) {
             self.by_id.insert(append.id.clone(), self.changes.len());
             self.changes.push(RowChange::begin(stored));
@@ -129,19 +136,22 @@ impl<'a> Validator<'a> {
         Answer::Recorded
     }
 
+    /// The change of a coordination in this batch; `None` if the coordination is not known.
+    fn change_of(&mut self, id: &CoordinationId) -> Option<&mut RowChange> {
+        if let Some(index) = self.by_id.get(id) {
+            return self.changes.get_mut(*index);
+        }
+        let change = RowChange::of_existing(self.view.get(id)?);
+        self.by_id.insert(id.clone(), self.changes.len());
+        self.changes.push(change);
+        self.changes.last_mut()
+    }
+
     fn add(&mut self, append: &Append) -> Answer {
-        let index = match self.by_id.get(&append.id) {
-            Some(index) => *index,
-            None => {
-                let Some(existing) = self.view.get(&append.id) else {
-                    return self.failed(format!("'{}' is not known", append.id));
-                };
-                self.by_id.insert(append.id.clone(), self.changes.len());
-                self.changes.push(RowChange::of_existing(existing));
-                self.changes.len() - 1
-            }
+        let Some(change) = self.change_of(&append.id) else {
+            return self.failed(format!("'{}' is not known", append.id));
         };
-        match self.changes[index].add(append) {
+        match change.add(append) {
             Ok(()) => Answer::Recorded,
             Err(error) => self.failed(format!("the record cannot be written: {error}")),
         }

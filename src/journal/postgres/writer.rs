@@ -22,7 +22,7 @@ use super::{BYTES_AT_ONCE, adopt, batch, reader, table};
 use crate::base::failpoint;
 use crate::journal::queue::{Pending, Request as _};
 use crate::journal::{
-    Answer, Durability, HistoryFilter, JournalError, JournalReply, OpenCoordination,
+    Answer, Append, Durability, HistoryFilter, JournalError, JournalReply, OpenCoordination,
     StoredCoordination, count_within,
 };
 use crate::model::ids::{CoordinationId, StoreName};
@@ -312,14 +312,14 @@ impl<'a> Writer<'a> {
         let mut ids: Vec<CoordinationId> = Vec::new();
         let mut begun = HashSet::new();
         for pending in batch {
-            let id = &pending.append.id;
-            let is_begin = matches!(pending.append.record, Record::Begin { .. });
-            if is_begin {
-                begun.insert(id);
+            if matches!(pending.append.record, Record::Begin { .. }) {
+                begun.insert(&pending.append.id);
             }
-            let is_missing = !self.view.contains_key(id) && !begun.contains(id);
-            if (is_missing || self.stale.contains(id)) && !ids.contains(id) {
-                ids.push(id.clone());
+            for id in ids_of(&pending.append) {
+                let is_missing = !self.view.contains_key(&id) && !begun.contains(&id);
+                if (is_missing || self.stale.contains(&id)) && !ids.contains(&id) {
+                    ids.push(id);
+                }
             }
         }
         let Some((connection, _)) = &self.connection else { return Ok(()) };
@@ -349,14 +349,13 @@ impl<'a> Writer<'a> {
 
     /// Removes coordinations from the view that have ended or belong to another process.
     fn remove_finished(&mut self, batch: &[&Pending]) {
-        for pending in batch {
-            let id = &pending.append.id;
+        for id in batch.iter().flat_map(|pending| ids_of(&pending.append)) {
             let is_finished =
-                self.view.get(id).is_some_and(|CachedCoordination { stored, .. }| {
+                self.view.get(&id).is_some_and(|CachedCoordination { stored, .. }| {
                     stored.completed_at.is_some() || stored.owner != self.inner.own
                 });
             if is_finished {
-                self.view.remove(id);
+                self.view.remove(&id);
             }
         }
     }
@@ -493,6 +492,15 @@ impl Drop for Writer<'_> {
             request.fail(error.clone());
         }
     }
+}
+
+/// The coordinations whose rows decide whether a record is written: its own, and the calling run.
+fn ids_of(append: &Append) -> impl Iterator<Item = CoordinationId> {
+    let run = match &append.record {
+        Record::Begin { request, .. } => request.calling_run(),
+        _ => None,
+    };
+    std::iter::once(append.id.clone()).chain(run)
 }
 
 /// Answers a begin with events by what the server found. If it is refused, so are the records after

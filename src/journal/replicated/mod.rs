@@ -231,6 +231,12 @@ impl Journal for ReplicatedJournal {
         self.query(reply, move |replica| replica.coordination(&id).and_then(|it| folded(&it)));
     }
 
+    fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.query(reply, move |replica| {
+            ids.iter().filter_map(|id| folded(&*replica.coordination(id)?)).collect()
+        });
+    }
+
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query_aside(reply, move |replica| history(replica, &filter));
     }

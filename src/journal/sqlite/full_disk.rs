@@ -128,6 +128,10 @@ impl Journal for FullDiskJournal {
         reply.send(self.reader.answer(|tables| table::find(tables, &id)));
     }
 
+    fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        reply.send(self.reader.answer(|tables| table::find_all(tables, &ids)));
+    }
+
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         reply.send(self.reader.answer(|tables| Ahead::default().history(tables, &filter)));
     }

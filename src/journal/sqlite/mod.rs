@@ -399,6 +399,10 @@ impl Journal for SqliteJournal {
         self.submit(reply, move |writer, reply| writer.find(id, reply));
     }
 
+    fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.submit(reply, move |writer, reply| writer.find_all(ids, reply));
+    }
+
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query(reply, move |connection, ahead| ahead.history(connection, &filter));
     }

@@ -14,7 +14,7 @@ use super::portion::Projected;
 use super::spin::AdaptiveSpin;
 use super::writer::Writer;
 use crate::journal::queue::{self, Listener, Pending, QueuedWork};
-use crate::journal::{Append, Durability, JournalError, JournalReply, Meter};
+use crate::journal::{Append, JournalError, JournalReply, Meter};
 
 /// Up to this number of queued records a caller writes them itself. More records mean many callers,
 /// and a thread that all of them wait for should not write for the others.
@@ -138,30 +138,30 @@ impl Queue {
     /// caller's thread may wait for the disk.
     pub(super) fn append_inline(&self, batch: &mut Vec<Append>, can_wait: bool) -> bool {
         let mut state = self.lock();
-        let is_idle = state.is_asleep && state.waiting.awaited == 0 && state.has_only_records();
+        let is_idle = state.is_asleep && state.waiting.urgent == 0 && state.has_only_records();
         let is_short = state.waiting.appends.len() <= INLINE_MAX;
-        let needs_no_disk = || batch.iter().all(|append| append.durability != Durability::Forced);
+        let needs_no_disk = || !batch.iter().any(|append| append.durability.is_on_disk());
         if !is_idle || !is_short || !(can_wait || needs_no_disk()) {
             drop(state);
             self.append(batch);
             return false;
         }
         self.push(&mut state, |waiting| waiting.push(batch));
-        state.waiting.awaited > 0
+        state.waiting.urgent > 0
     }
 
     /// Queues records. Returns whether the writer has to be woken: for the first record that a
     /// caller waits for, or to start the clock of the others.
     fn push(&self, state: &mut QueueState, add: impl FnOnce(&mut QueuedWork<Request>)) -> bool {
-        let was_awake = state.waiting.awaited > 0;
+        let was_awake = state.waiting.urgent > 0;
         add(&mut state.waiting);
-        let is_awaited = state.waiting.awaited > 0;
-        if is_awaited {
+        let is_urgent = state.waiting.urgent > 0;
+        if is_urgent {
             state.arrivals += 1;
             self.arrivals.store(state.arrivals, Ordering::Relaxed);
         }
         let is_due = || state.lazy_due().is_some_and(|due| state.sleeps_beyond(due));
-        state.is_asleep && !was_awake && (is_awaited || is_due())
+        state.is_asleep && !was_awake && (is_urgent || is_due())
     }
 
     /// Wakes the writer's thread.
@@ -228,7 +228,7 @@ impl Queue {
     pub(super) fn wait(&self, wait: &Wait) {
         let mut state = self.lock();
         state.lazy_max = wait.lazy_max;
-        if !wait.is_pause && state.has_only_records() && state.waiting.awaited == 0 {
+        if !wait.is_pause && state.has_only_records() && state.waiting.urgent == 0 {
             state = self.spin(state);
         }
         while state.inline_runs == wait.inline_runs && state.has_only_records() {
@@ -256,8 +256,7 @@ impl Queue {
     pub(super) fn take_inline(&self, batch_max: usize, can_wait: bool) -> Option<Vec<Pending>> {
         let mut state = self.lock();
         let appends = &state.waiting.appends;
-        let is_forced = |pending: &Pending| pending.append.durability == Durability::Forced;
-        let needs_no_disk = || !appends.iter().any(is_forced);
+        let needs_no_disk = || !appends.iter().any(|it| it.append.durability.is_on_disk());
         let is_short = state.has_only_records() && appends.len() <= batch_max;
         let may_take = is_short && (can_wait || needs_no_disk());
         may_take.then(|| state.waiting.take_appends(batch_max))
@@ -294,7 +293,7 @@ impl Queue {
     pub(super) fn take_records(&self, wait: Duration, room: usize) -> Vec<Pending> {
         let until = Instant::now() + wait;
         let is_idle =
-            |state: &QueueState| state.waiting.awaited == 0 && state.waiting.shut.is_none();
+            |state: &QueueState| state.waiting.urgent == 0 && state.waiting.shut.is_none();
         let mut state = self.lock();
         if is_idle(&state) && !wait.is_zero() {
             state = self.spin(state);

@@ -126,6 +126,27 @@ impl Writer {
         }
     }
 
+    pub(super) fn find_all(
+        &mut self,
+        mut ids: Vec<CoordinationId>,
+        reply: JournalReply<Vec<StoredCoordination>>,
+    ) {
+        if let Err(error) = self.catch_up() {
+            return reply.send(Err(error.at(&self.path)));
+        }
+        let mut recent = Vec::new();
+        ids.retain(|id| {
+            let cached = self.view.get(id);
+            recent.extend(cached.map(|cached| cached.summary.get().into_owned()));
+            cached.is_none()
+        });
+        self.query(reply, move |connection| {
+            let mut found = table::find_all(connection, &ids)?;
+            found.append(&mut recent);
+            Ok(found)
+        });
+    }
+
     pub(super) fn open_requests(&mut self) -> Result<Vec<Arc<CoordinationRequest>>, JournalError> {
         self.catch_up().map_err(|error| error.at(&self.path))?;
         let open = self.view.open();

@@ -48,6 +48,20 @@ pub(super) fn find(
         .transpose()
 }
 
+/// The rows of these ids. One statement, because each takes the file's locks anew.
+pub(super) fn find_all(
+    connection: &Connection,
+    ids: &[CoordinationId],
+) -> Result<Vec<StoredCoordination>> {
+    let ids =
+        serde_json::to_string(ids).map_err(|error| StorageError::Corrupt(error.to_string()))?;
+    let sql = format!(
+        "SELECT {COLUMNS} FROM json_each(?1) CROSS JOIN coordination_transactions \
+         ON coordination_id = value"
+    );
+    connection.prepare_cached(&sql)?.query_and_then([ids], read)?.collect()
+}
+
 /// Makes the index by which [`due_sleepers`] finds runs, for the first one that sleeps. Most
 /// journals have none, and need not be read for it.
 pub(super) fn index_sleepers(connection: &Connection) -> Result<()> {

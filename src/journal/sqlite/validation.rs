@@ -14,6 +14,7 @@ use crate::journal::queue::Pending;
 use crate::journal::{Answer, JournalError, StoredCoordination, rules};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
+use crate::model::request::CoordinationRequest;
 
 /// Whether a record is written.
 pub(super) enum Verdict {
@@ -33,11 +34,14 @@ pub(super) fn validate(
     context: &Context<'_>,
 ) -> Result<Verdict> {
     let id = &pending.append.id;
-    if let Record::Begin { owner, epoch, .. } = &pending.append.record {
+    if let Record::Begin { request, owner, epoch, .. } = &pending.append.record {
         if let Some(error) = context.overload {
             return Ok(Verdict::Reject(Answer::Failed(error.clone())));
         }
         return match existing_begin(connection, view, id)? {
+            None if is_deposed_from_run(connection, view, request, owner)? => {
+                Ok(Verdict::Reject(Answer::Deposed))
+            }
             None => validate_events(connection, view, pending, context),
             Some(existing)
                 if pending.is_retry && existing.owner == *owner && existing.epoch == *epoch =>
@@ -71,6 +75,20 @@ fn existing_begin(
         None if view.is_newer_than_tables(id) || !table::exists(connection, id)? => Ok(None),
         None => table::find(connection, id),
     }
+}
+
+/// Whether the request is a call of a run that has another owner, or sleeps.
+fn is_deposed_from_run(
+    connection: &Connection,
+    view: &View,
+    request: &CoordinationRequest,
+    owner: &InstanceId,
+) -> Result<bool> {
+    let Some(run) = request.calling_run() else { return Ok(false) };
+    Ok(match view.get(&run) {
+        Some(cached) => cached.summary.get().owner != *owner,
+        None => table::find(connection, &run)?.is_some_and(|stored| stored.owner != *owner),
+    })
 }
 
 /// Validates a new begin. One that appends events needs streams of the versions that it expects.

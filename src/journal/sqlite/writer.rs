@@ -427,7 +427,9 @@ impl Writer {
                 _ if pending.is_answered => {}
                 Durability::Lazy => {}
                 Durability::Accepted if !pending.is_refused => early.push((append.token, answer)),
-                Durability::Accepted | Durability::Forced => late.push((append.token, answer)),
+                Durability::Accepted | Durability::Deferred | Durability::Forced => {
+                    late.push((append.token, answer));
+                }
             }
         }
         Ok(early)

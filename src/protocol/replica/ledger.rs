@@ -4,7 +4,7 @@
 //!
 //! - The first decision on an id wins, whether a record of the journal or a proposal made it.
 //! - A record under a lower epoch than the current one is refused, so a deposed owner writes
-//!   nothing.
+//!   nothing. It cannot begin a call of its run either.
 //! - A repeated append, equal in time and content, gets its first answer again, so a caller that
 //!   lost the answer may ask again.
 //! - Open coordinations are never forgotten. Before [`super::Rules::EVENTS`], at most
@@ -200,6 +200,13 @@ impl Ledger {
         });
         self.decisions.insert(id.clone(), Arc::clone(&made));
         made
+    }
+
+    /// Whether the record begins a new call of a run that has another owner, or sleeps.
+    pub(super) fn is_deposed_from_run(&self, id: &CoordinationId, record: &Record) -> bool {
+        let Record::Begin { request, owner, .. } = record else { return false };
+        let run = request.calling_run().and_then(|run| self.coordination(&run));
+        run.is_some_and(|run| run.owner != *owner) && self.coordination(id).is_none()
     }
 
     /// Adds a record. The events of a begin are appended to `events`, if there are any by the

@@ -161,6 +161,11 @@ impl Replica {
                 self.end_session(instance.clone(), None, effects);
                 Answer::Done
             }
+            Command::Append { id, record, .. }
+                if self.rules >= Rules::SLEEP && self.ledger.is_deposed_from_run(id, record) =>
+            {
+                Answer::Deposed
+            }
             Command::Append { id, epoch, at, record } => {
                 let has_events = self.rules >= Rules::EVENTS;
                 let events = has_events.then_some(&mut self.events);

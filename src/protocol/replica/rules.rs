@@ -18,7 +18,7 @@ impl Rules {
     pub const LEFT_LOCKS: Self = Self(1);
     /// A begin of event sourcing appends its events.
     pub const EVENTS: Self = Self(2);
-    /// Runs of workflows sleep without a process.
+    /// Runs of workflows sleep without a process, and only their owners begin their calls.
     pub const SLEEP: Self = Self(3);
     /// A journal can be moved into the cluster.
     pub const MOVES: Self = Self(4);

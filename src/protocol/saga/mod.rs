@@ -422,7 +422,10 @@ impl Saga {
     ) {
         let before = BeforeDecision { steps: self.steps.clone(), since: Vec::new() };
         self.before_decision = Some(Box::new(before));
-        effects.push(self.lifecycle.decide(decision, reason, Vec::new(), Durability::Forced));
+        // It shares the commit of the run's next record.
+        let can_wait = decision == Decision::Commit && self.lifecycle.request().is_step_of_run();
+        let durability = if can_wait { Durability::Deferred } else { Durability::Forced };
+        effects.push(self.lifecycle.decide(decision, reason, Vec::new(), durability));
         self.follow(now, decision, effects);
     }
 

@@ -146,6 +146,54 @@ pub(super) fn a_deposed_owner_is_told_so(backend: &Backend) {
     assert_eq!((stored.owner, stored.epoch, stored.decision), (other, 2, None));
 }
 
+pub(super) fn only_the_owner_of_a_run_begins_its_calls(backend: &Backend) {
+    let (first, second) = (backend.client(), backend.client());
+    let call = |client: &Client, name: &str, kind: CoordinationType| {
+        client.put(forced(name, 2, begin_in_run(&*client.journal, name, "run", kind)))
+    };
+    let (step, transaction) =
+        (CoordinationType::SagaOrchestration, CoordinationType::TwoPhaseCommit);
+    first.put(forced("run", 1, begin(&*first.journal, "run")));
+    assert!(matches!(call(&first, "run//0", step), Answer::Recorded));
+    assert!(matches!(call(&second, "run//1", step), Answer::Deposed));
+
+    // The first process is not told of this.
+    let adopted = Record::Adopted { owner: second.journal.instance().clone(), epoch: 2 };
+    assert!(matches!(second.put(forced("run", 3, adopted)), Answer::Recorded));
+    for kind in [step, transaction] {
+        assert!(matches!(call(&first, "run//1", kind), Answer::Deposed));
+    }
+    assert_eq!(first.find("run//1"), None);
+    assert!(matches!(call(&second, "run//1", step), Answer::Recorded));
+    let message = CoordinationType::EventualConsistency;
+    assert!(matches!(call(&first, "run//inbox/0", message), Answer::Recorded));
+}
+
+pub(super) fn a_deferred_record_is_answered_without_company_and_in_its_order(backend: &Backend) {
+    let client = backend.client();
+    let deferred = |name| append(name, 2, decide(Decision::Commit), Durability::Deferred);
+    client.put(forced("a", 1, begin(&*client.journal, "a")));
+    client.put(forced("b", 1, begin(&*client.journal, "b")));
+    assert!(matches!(client.put(deferred("a")), Answer::Recorded));
+    let mut batch = vec![deferred("b"), forced("c", 3, begin(&*client.journal, "c"))];
+    let tokens: Vec<u64> = batch.iter().map(|append| append.token).collect();
+    client.journal.append(&mut batch);
+    assert_eq!(vec![client.answer().0, client.answer().0], tokens);
+}
+
+pub(super) fn several_coordinations_are_found_at_once_open_or_not(backend: &Backend) {
+    let client = backend.client();
+    client.whole("old", 1, Decision::Commit);
+    // A journal in a file has it only in its tables after this.
+    wait(|reply| client.journal.count_ended(Duration::ZERO, Removable::All, reply)).unwrap();
+    client.whole("new", 2, Decision::Abort);
+    client.put(forced("open", 3, begin(&*client.journal, "open")));
+    let ids = ["open", "none", "old", "new"].map(id).to_vec();
+    let mut found = wait(|reply| client.journal.find_all(ids, reply)).unwrap();
+    found.sort_by_key(|stored| stored.created_at);
+    assert_eq!(found, ["old", "new", "open"].map(|name| client.find(name).unwrap()));
+}
+
 pub(super) fn only_one_of_two_heirs_adopts(backend: &Backend) {
     let owner = backend.client();
     for index in 0..200 {

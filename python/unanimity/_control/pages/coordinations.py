@@ -21,7 +21,6 @@ from ..._types import CoordinationType, TransactionState
 from ..._views.data import as_json
 from ..._views.formatting import count_of, plain
 from ..._views.model import Facts, Section, Table
-from ..._workflows.names import sleep_of
 from ..._workflows.view import is_run, steps_table
 from ..http_server import Response
 from .actions import actions, for_record, redrive
@@ -305,9 +304,9 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     # Pictures first.
     parts += [_part(part) for part in sorted(found, key=lambda part: isinstance(part, _WORDS))]
     if is_run(record):
-        steps = steps_table(context.reader, record)
+        steps, sleep = steps_table(context.reader, record)
         rows = [[*cells[:-1], link_to(str(cells[-1]))] for cells in steps.rows[:_CELLS_MAX]]
-        activity = row.get("activity") or sleep_of(row["owner"])
+        activity = row.get("activity") or sleep
         now = tag("p", f"Now it {activity}.") if activity else None
         parts.insert(3, section("Steps", now, table(steps.columns, rows, steps.empty)))
     # Before the timeline, which is long.

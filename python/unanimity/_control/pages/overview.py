@@ -13,6 +13,7 @@ from ..._history.latency import Latency
 from ..._history.records import CoordinationRecord, history_filter
 from ..._views.formatting import count_of, duration
 from ..._views.model import Table
+from ..._workflows.names import sleep_of
 from ..http_server import Response
 from .actions import actions
 from .failures import StoreFailures, failures_section, recent_failures
@@ -51,7 +52,7 @@ def coordination_table(
             ", ".join(record.participating_stores),
             time_ago(record.created_at),
             "-" if record.duration is None else duration(record.duration),
-            in_words(record.error_message or ""),
+            in_words(record.error_message or sleep_of(record.owner) or ""),
         )
         for record in records
     ]

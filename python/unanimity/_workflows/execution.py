@@ -1,0 +1,220 @@
+"""Executes the only step of a run's saga: has the function driven until there is an answer.
+
+A new run needs no task. One is started when a driver ends without a result, or has to replay.
+Invariants: a run has one driver here at a time; the engine is answered once; an outage is waited
+out here, because the engine would count it against the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from .._engine import LaterAnswer, WorkAnswer
+from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
+from .._stores import OperationResult, UnknownOperationResult
+from .causes import PAUSE_SECONDS, ending_for, is_journal_outage
+from .driver import LOOK_SECONDS, Driver
+from .endings import Asleep, Ended, Ending, Interrupted, Misfit, TakenOver
+from .records import WORKFLOW_KEY, inbox_id
+
+if TYPE_CHECKING:
+    from .definitions import WorkflowFunction
+    from .runtime import Workflows
+
+__all__ = ["Execution"]
+
+_Answer = WorkAnswer | OperationResult
+
+
+class Execution:
+    """One attempt of the engine at a run, in this process."""
+
+    __slots__ = (
+        *("_arguments", "_context", "_task", "_woken", "_workflows"),
+        *("answer", "asleep", "driver", "returned", "run_id", "workflow"),
+    )
+
+    def __init__(
+        self,
+        workflows: Workflows,
+        workflow: WorkflowFunction[..., Any],
+        run_id: str,
+        arguments: dict[str, Any],
+    ) -> None:
+        """Prepare; `start` or `resume` begins."""
+        self.run_id = run_id
+        self.workflow = workflow
+        self.answer = LaterAnswer()
+        self.driver: Driver | None = None
+        self.asleep: Asleep | None = None
+        """Set while the run waits in this process without a driver."""
+        self.returned: list[Any] = []
+        """What the function has returned, plain, until a caller takes it."""
+        self._workflows = workflows
+        self._arguments = arguments
+        self._context = workflows.context()
+        self._task: asyncio.Task[_Answer] | None = None
+        self._woken: asyncio.Event | None = None
+
+    def start(self, began_at: int) -> None:
+        """Call the function of a run that has recorded nothing."""
+        self._new_driver(self._first_driver_ended).start(self._arguments, began_at)
+
+    def resume(self) -> None:
+        """Continue a run that may have recorded something."""
+        self._spawn(self._until_answered(None))
+
+    def _new_driver(self, on_end: Callable[[Any], object]) -> Driver:
+        self.driver = Driver(self._workflows, self.workflow, self.run_id, self._context, on_end)
+        return self.driver
+
+    def _first_driver_ended(self, outcome: Any) -> None:
+        if not isinstance(outcome, Ending):
+            try:
+                answer = self._answer_with(outcome)
+            except Misfit as misfit:
+                outcome = misfit
+            else:
+                self._let_go()
+                return self.answer.returned(answer)
+        self._spawn(self._until_answered(outcome))
+
+    def _answer_with(self, result: Any) -> WorkAnswer:
+        try:
+            answer = self._workflows.coordinator.work_done({"value": result})
+        except InvalidRequest as problem:
+            words = f"the result of {self.workflow.name}() cannot be recorded: {problem}"
+            raise Misfit(words) from problem
+        self.returned.append(result)
+        return answer
+
+    def give_up(self, error: BaseException) -> None:
+        """Stop, and answer the engine with an error."""
+        if self._task is not None:
+            self._task.cancel()
+        self._let_go()
+        self.answer.raised(error)
+
+    def _let_go(self) -> None:
+        if self.driver is not None:
+            self.driver.stop()
+            self.driver = None
+        self._workflows.forget(self)
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, _Answer]) -> None:
+        self._task = self._context.copy().run(self._workflows.loop.create_task, coroutine)
+        self._task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[_Answer]) -> None:
+        self._task = None
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if error is not None:
+            return self.give_up(error)
+        self._let_go()
+        self.answer.returned(task.result())
+
+    async def _until_answered(self, ending: Ending | None) -> _Answer:
+        """Replay the run as often as needed. `ending` is that of the driver before."""
+        pause = PAUSE_SECONDS[0]
+        while True:
+            try:
+                if ending is None:
+                    return self._answer_with(await self._replay())
+                answer = await self._answer_after(ending, pause)
+                if answer is not None:
+                    return answer
+                if isinstance(ending, Interrupted):
+                    pause = min(2 * pause, PAUSE_SECONDS[1])
+                ending = None
+            except UnanimityError as error:
+                ending = ending_for(error.code, str(error))
+                if ending is None:
+                    raise
+            except Ending as raised:
+                ending = raised
+
+    async def _replay(self) -> Any:
+        """Call the function again; returns its result, or raises why its driver has ended."""
+        record = await self._workflows.service.describe(self.run_id)
+        began_at = 0 if record is None else int(record.metadata[WORKFLOW_KEY])
+        ended: asyncio.Future[Any] = self._workflows.loop.create_future()
+        # If this task is cancelled, the driver is stopped, and so does not end.
+        await self._new_driver(ended.set_result).resume(self._arguments, began_at)
+        outcome = await ended
+        if isinstance(outcome, Ending):
+            raise outcome
+        return outcome
+
+    async def _answer_after(self, ending: Ending, pause: float) -> _Answer | None:
+        """What the engine is told after a driver has ended; None if the run is replayed."""
+        driver, self.driver = self.driver, None
+        if driver is not None:
+            driver.stop()
+            await driver.stopped()
+        store = self.workflow.store_name
+        if isinstance(ending, Ended):
+            await self._workflows.note_error(store, self.run_id, ending.record)
+            return OperationResult(store, "FAILED", None, str(ending), retryable=False)
+        if isinstance(ending, Misfit):
+            mistake = ending.__cause__ or TransactionFailed(str(ending))
+            self._workflows.found_mistake(self.run_id, mistake)
+            return UnknownOperationResult(store, "FAILED", None, str(ending), retryable=False)
+        if isinstance(ending, TakenOver):
+            # The engine learns it with the record of its next attempt.
+            return WorkAnswer.postponed(str(ending))
+        if isinstance(ending, Asleep):
+            if ending.epoch is not None:
+                await self._let_sleep(ending, ending.epoch)
+                # Nobody hears this: whoever wakes the run calls its function again.
+                return WorkAnswer.postponed("it sleeps")
+            await self._sleep(ending)
+        elif isinstance(ending, Interrupted):
+            await asyncio.sleep(pause)
+        return None
+
+    # ---- sleep -------------------------------------------------------------------------------
+
+    def look(self) -> bool:
+        """Tell the run that there is a message; returns whether it is here."""
+        if self.driver is not None:
+            self.driver.look()
+        elif self._woken is not None:
+            # From now on, it counts as busy.
+            self.asleep = None
+            self._woken.set()
+        else:
+            return False
+        return True
+
+    async def _sleep(self, asleep: Asleep) -> None:
+        """Wait until a run that has left the memory has something to do."""
+        self.asleep = asleep
+        woken = self._woken = asyncio.Event()
+        message, pause = inbox_id(self.run_id, asleep.next_message), LOOK_SECONDS[0]
+        try:
+            while not woken.is_set():
+                left = inf if asleep.due is None else asleep.due - self._workflows.time()
+                if left <= 0 or await self._workflows.service.describe(message) is not None:
+                    return
+                with suppress(asyncio.TimeoutError):
+                    await asyncio.wait_for(woken.wait(), min(left, pause))
+                pause = min(2 * pause, LOOK_SECONDS[1])
+        finally:
+            self.asleep = self._woken = None
+
+    async def _let_sleep(self, asleep: Asleep, epoch: int) -> None:
+        """Let it sleep on without a process, unless something has come meanwhile."""
+        workflows, message = self._workflows, inbox_id(self.run_id, asleep.next_message)
+        try:
+            if asleep.has_news or await workflows.service.describe(message) is not None:
+                return await workflows.wake(self.run_id)
+        except UnanimityError as error:
+            if not is_journal_outage(error):
+                raise
+            # It is no longer this process's, and wakes by itself in a moment.
+            return
+        workflows.sleep_until(self.run_id, self.workflow.store_name, epoch, asleep.due)

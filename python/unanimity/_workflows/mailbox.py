@@ -1,0 +1,72 @@
+"""The messages that one run was told, and the tasks that wait for one.
+
+Pure. Invariants: a message id counts once; messages of a topic are received in their order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Any
+
+__all__ = ["CANCEL_TOPIC", "Mailbox", "Message"]
+
+CANCEL_TOPIC = "unanimity.cancel"
+
+
+@dataclass(frozen=True)
+class Message:
+    """A message for a run."""
+
+    number: int
+    id: str
+    topic: str
+    value: Any
+
+
+@dataclass
+class _Topic:
+    messages: deque[Any] = field(default_factory=deque)
+    receivers: deque[asyncio.Future[Any]] = field(default_factory=deque)
+
+
+class Mailbox:
+    """Hands the messages of a run to its tasks."""
+
+    def __init__(self) -> None:
+        """Begin without messages."""
+        self.awaited: set[str] = set()
+        """The topics for which a task waits."""
+        self._topics: dict[str, _Topic] = {}
+        self._known: set[str] = set()
+
+    def is_new(self, message: Message) -> bool:
+        """Whether this is the first message with its id."""
+        if message.id in self._known:
+            return False
+        self._known.add(message.id)
+        return True
+
+    def put(self, message: Message) -> None:
+        """Hand a message to the task that has waited longest, or keep it."""
+        topic = self._topics.setdefault(message.topic, _Topic())
+        while topic.receivers:
+            receiver = topic.receivers.popleft()
+            if not receiver.done():
+                return receiver.set_result(message.value)
+        topic.messages.append(message.value)
+
+    async def take(self, topic: str, timeout_seconds: float | None) -> Any:
+        """Return the value of the next message of a topic."""
+        found = self._topics.setdefault(topic, _Topic())
+        if found.messages:
+            return found.messages.popleft()
+        future = asyncio.get_running_loop().create_future()
+        found.receivers.append(future)
+        self.awaited.add(topic)
+        try:
+            return await asyncio.wait_for(future, timeout_seconds)
+        finally:
+            if all(one.done() for one in found.receivers):
+                self.awaited.discard(topic)

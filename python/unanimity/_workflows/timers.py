@@ -1,0 +1,47 @@
+"""The timers of one run, in the order in which they are due. Pure: the time is an argument."""
+
+from __future__ import annotations
+
+import heapq
+from asyncio import TimerHandle
+from collections.abc import Iterator
+
+__all__ = ["Timers"]
+
+# Cancelled timers are dropped from so many on.
+_CANCELLED_KEPT = 64
+
+
+class Timers:
+    """What the function has asked its event loop to call later."""
+
+    def __init__(self) -> None:
+        """Begin without timers."""
+        self._heap: list[tuple[float, int, TimerHandle]] = []
+        self._count = self._cancelled = 0
+
+    def add(self, handle: TimerHandle) -> None:
+        """Remember a timer."""
+        self._count += 1
+        heapq.heappush(self._heap, (handle.when(), self._count, handle))
+
+    def note_cancelled(self) -> None:
+        """Forget cancelled timers, when they are many."""
+        self._cancelled += 1
+        if self._cancelled > _CANCELLED_KEPT + len(self._heap) // 2:
+            self._heap = [timer for timer in self._heap if not timer[2].cancelled()]
+            heapq.heapify(self._heap)
+            self._cancelled = 0
+
+    def next_due(self) -> float | None:
+        """When the next one is due, in seconds since 1970."""
+        while self._heap and self._heap[0][2].cancelled():
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else None
+
+    def take_due(self, now: float) -> Iterator[TimerHandle]:
+        """Take those that are due at that time."""
+        while self._heap and self._heap[0][0] <= now + 1e-6:
+            _, _, handle = heapq.heappop(self._heap)
+            if not handle.cancelled():
+                yield handle
