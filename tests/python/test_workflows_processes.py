@@ -6,9 +6,12 @@ import asyncio
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 from collections import Counter
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +23,7 @@ from postgres_cluster import PostgresCluster
 from raft_cluster import RaftCluster, eventually
 from test_console import Outline, console
 from unanimity import CoordinationService, durable
+from unanimity._workflows import driver
 from unanimity.stores import FileStore, MemoryStore
 
 SHOP = Path(__file__).with_name("workflow_shop.py")
@@ -100,6 +104,34 @@ def test_another_node_of_a_cluster_goes_on_after_a_kill(
         assert third.ask("result", "order-1") == "lamp is on its way, number 1"
 
 
+@pytest.mark.parametrize("next_call", ["step", "transaction"])
+def test_a_process_that_was_paused_and_replaced_starts_nothing_of_its_run(
+    next_call: str, tmp_path: Path, postgres: PostgresCluster
+) -> None:
+    program = [sys.executable, str(SHOP.with_name("workflow_paused.py"))]
+    program += [journal_of("postgres", tmp_path, postgres), next_call]
+    with ExitStack() as stack:
+
+        def begin() -> Any:
+            process = subprocess.Popen(program, stdout=subprocess.PIPE, text=True, cwd=tmp_path)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            assert process.stdout is not None and process.stdout.readline() == "draws\n"
+            return process
+
+        paused = begin()
+        paused.send_signal(signal.SIGSTOP)
+        heir = begin()
+        # The paused one ends its step first, with a result that the journal refuses.
+        (tmp_path / f"go-{paused.pid}").touch()
+        paused.send_signal(signal.SIGCONT)
+        assert paused.stdout.readline() == "has let go\n"
+        (tmp_path / f"go-{heir.pid}").touch()
+        stored = heir.pid if next_call == "transaction" else None
+        assert heir.stdout.read() == f"uses {heir.pid}\nhas let go\nresult {heir.pid} {stored}\n"
+        assert paused.stdout.read() == f"result {heir.pid} None\n"
+
+
 class Shop:
     """Versions of one program that are installed beside each other."""
 
@@ -148,6 +180,100 @@ def test_a_run_leaves_a_process_whose_code_does_not_fit(
                 assert await fitting.get_workflow("order-7").result() == "90 by charge, Rome"
                 assert await other.get_workflow("order-7").result() == "90 by charge, Rome"
         assert (shop.paid, len(shop.alerts)) == (["charge"], 1), shop.alerts
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_the_list_of_runs_says_what_each_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver, "_REST_SECONDS", 0.01)
+    journal = str(tmp_path / "journal.db")
+
+    @durable.step(pivot=True)
+    async def charge() -> None:
+        pass
+
+    @durable.step(max_retries=0)
+    async def ship() -> None:
+        raise RuntimeError("no van")
+
+    @durable.step
+    async def pack() -> None:
+        await asyncio.Event().wait()
+
+    @durable.workflow
+    async def parcel(fate: str) -> None:
+        if fate == "parked":
+            await charge()
+            await ship()
+        elif fate == "failed":
+            raise ValueError("no address")
+        elif fate == "mistaken":
+            raise NameError("adress")
+        elif fate == "running":
+            await pack()
+        elif fate != "completed":
+            await durable.receive("address", timeout_seconds=50 if fate == "waiting" else None)
+
+    expected = {
+        "completed": ("completed", ""),
+        "failed": ("failed", "no address"),
+        "running": ("running", "runs pack()"),
+        "waiting": ("waiting", "waits for a message 'address' until"),
+        "asleep": ("asleep", "waits for a message"),
+        "parked": ("parked", "no van"),
+        "mistaken": ("parked", "waits for other code: the code has a mistake: NameError"),
+    }
+
+    def command(*words: str) -> str:
+        done = run_command(*words, "--journal", journal)
+        assert done.returncode == 0, done.stderr
+        return str(done.stdout)
+
+    def is_as_expected() -> bool:
+        rows = {row["run"]: row for row in json.loads(command("list", "--runs", "--json"))}
+        print(rows)
+        return rows.keys() == expected.keys() and all(
+            rows[run]["state"] == state and words in (rows[run]["message"] or "")
+            for run, (state, words) in expected.items()
+        )
+
+    async def main() -> None:
+        service = CoordinationService({}, journal=journal, workflows=[parcel])
+        try:
+            for fate in expected:
+                await service.start_workflow(parcel, fate, id=fate)
+            await asyncio.to_thread(eventually, is_as_expected, "the list has every state")
+            shown = await asyncio.to_thread(command, "show", "asleep")
+            assert "which now waits for a message 'address'" in shown
+            assert "parcel" in await asyncio.to_thread(command, "list", "--runs")
+        finally:
+            await service.close(0)
+
+    asyncio.run(asyncio.wait_for(main(), 120))
+
+
+def test_a_run_that_has_found_its_code_is_not_stuck(tmp_path: Path) -> None:
+    shop = Shop(str(tmp_path / "journal.db"))
+    stuck = partial(run_command, "stuck", "--after", "0", "--journal", shop.journal)
+
+    async def main() -> None:
+        async with shop.version("charge") as first:
+            await first.start_workflow("order", id="order-7")
+            while not shop.paid:
+                await asyncio.sleep(0.01)
+        async with shop.version("gift_card"):
+            while not shop.alerts:
+                await asyncio.sleep(0.01)
+            assert shop.alerts[0].startswith(
+                "the run 'order-7' of workflow order waits for other code: recorded: charge()"
+            )
+            assert "the code calls: gift_card()" in (await asyncio.to_thread(stuck)).stdout
+        async with shop.version("charge") as fitting:
+            while "address" not in (fitting._workflows.activity_of("order-7") or ""):
+                await asyncio.sleep(0.01)
+            assert (await asyncio.to_thread(stuck)).stdout == "nothing is stuck\n"
 
     asyncio.run(asyncio.wait_for(main(), 60))
 

@@ -145,6 +145,10 @@ def _print_status(status: dict[str, Any], waiting: list[str], processes: int) ->
 
 def list_verb(arguments: Namespace) -> int:
     """List coordinations, the latest first."""
+    if arguments.runs:
+        from .workflows import list_runs
+
+        return list_runs(arguments)
     # The table shows no values, which may be large.
     chosen = {**filter_of(arguments, arguments.limit), "outline": True}
     with open_reader(arguments.journal) as reader:

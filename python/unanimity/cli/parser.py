@@ -98,6 +98,9 @@ def _add_inspection(verbs: Verbs) -> None:
         metavar="N",
         help="maximum number of rows (default: 100)",
     )
+    listing.add_argument(
+        "--runs", action="store_true", help="only runs of workflows, each with what it does now"
+    )
     _add_short(listing)
     show = _verb(verbs, "show", "show everything about one coordination", "order-4711")
     show.add_argument("id", metavar="ID", help="the coordination id")

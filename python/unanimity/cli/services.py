@@ -20,7 +20,10 @@ from .._journal_address import is_postgres_journal
 from .output import UsageError
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from .._control.source import Reader, Service
+    from .._history.records import CoordinationRecord
 
 # Instead of a path, for a journal in a cluster.
 CLUSTER = "cluster:"
@@ -95,6 +98,13 @@ def services_of(reader: Reader, journal: str) -> list[ServiceClient]:
 def services_by_owner(reader: Reader, journal: str) -> dict[str, Service]:
     """Return the same services by their instances, which own coordinations."""
     return {service.owner: service for service in services_of(reader, journal)}
+
+
+def activity_of(services: Mapping[str, Service], run: CoordinationRecord) -> str | None:
+    """Ask the service that has a run of a workflow what it does; None if none drives it."""
+    service = services.get(run.owner)
+    row = None if service is None else service.describe_live(run.coordination_id)
+    return None if row is None else row.get("activity")
 
 
 def driver_of(reader: Reader, journal: str, coordination_id: str) -> Reader:

@@ -19,11 +19,11 @@ from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
 from .._views.formatting import moment, plain
 from .._views.text import terminal_columns, text_table
-from .._workflows.names import is_asleep, is_run_of_workflow, workflows_in
+from .._workflows.names import NOBODY, is_asleep, is_run_of_workflow, workflows_in
 from .causes import Cause, causes_of, grouped, sample_of
 from .journal import open_reader
 from .output import print_json, say
-from .services import services_by_owner
+from .services import activity_of, services_by_owner
 from .shell import command, quoted
 from .store_states import States, StoreState, one_per_store, print_states, states_of
 
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 AFTER_SECONDS = 30.0
 OPEN_MAX = 10_000
 """What these functions read unless they are told another number, as in 0.1.0. Commands give ALL."""
-# The owner of what a process has offered to the others.
-_NOBODY = "nobody"
 _HEADERS = ("kind", "coordination", "state", "since")
 # The states in which a coordination should make progress.
 _MOVING = [state.value for state in TransactionState if state is not TransactionState.FAILED]
@@ -119,7 +117,9 @@ def find_open_work(
     running = services() if owners else {}
     states = states_of(running)
     silent = live.keys() - running.keys()
-    stuck = list(_stuck(records, letters, live, after_seconds, silent, states))
+    # A run keeps the note of its last failure after it has gone on.
+    judged = [it for it in records if not (_is_run_with_note(it) and activity_of(running, it))]
+    stuck = list(_stuck(judged, letters, live, after_seconds, silent, states))
     # Only a reader of a file has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_of_backup(one) for one in stuck]
@@ -251,7 +251,7 @@ def _classify(
         return stuck("operator", word, step, f"{refused} refuses a change that was decided")
     if is_asleep(record.owner):
         return None
-    if record.owner == _NOBODY and (notes := [it.note for it in record.steps or () if it.note]):
+    if record.owner == NOBODY and (notes := [it.note for it in record.steps or () if it.note]):
         why = f"it waits for a process with other code: {notes[0]}"
         step = "start a version whose code fits it, or resolve it"
         return stuck("waiting", why, step, f"no process has the code for {stores}")
@@ -260,7 +260,7 @@ def _classify(
         step = f"{_how_to_take_over(record.participating_stores)}: {future_of(record)}"
         return stuck("orphaned", why, step, f"no process runs for the stores {stores}")
     is_run = is_run_of_workflow(record.participating_stores, record.operations)
-    if is_run and not any(step.note for step in record.steps):
+    if is_run and not _is_run_with_note(record):
         # It waits for a timer or a message.
         return None
     has_stood = now - record.updated_at > timedelta(seconds=after_seconds)
@@ -305,6 +305,11 @@ def _classify(
     why = f"there is no progress since {moment(record.updated_at)}{note}"
     step = f"check its stores ({stores}); its process continues by itself"
     return stuck("waiting", why, step, f"the stores {stores} make no progress")
+
+
+def _is_run_with_note(record: CoordinationRecord) -> bool:
+    is_run = is_run_of_workflow(record.participating_stores, record.operations)
+    return is_run and any(step.note for step in record.steps)
 
 
 def _is_redriven(step: StepRecord) -> bool:

@@ -1,4 +1,4 @@
-"""The verbs for workflows: send a message to a run, and try new code on the open runs."""
+"""The verbs for workflows: list runs, send a message to one, and try new code on the open ones."""
 
 from __future__ import annotations
 
@@ -6,20 +6,40 @@ import asyncio
 import json
 import sys
 from argparse import Namespace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from .._coordination.service import CoordinationService
 from .._exceptions import ConfigError, InvalidUse, JournalError
+from .._history.records import CoordinationRecord
 from .._runtime.blocking import async_of
 from .._views.formatting import count_of, plain
 from .._views.text import text_table
 from .._workflows.check import check_open_runs
-from .._workflows.view import describe_with
-from .journal import existing_journal, open_reader
+from .._workflows.names import is_run_of_workflow
+from .._workflows.records import WORKFLOW_KEY
+from .._workflows.view import describe_with, runs_table
+from .journal import existing_journal, filter_of, open_reader
 from .output import UsageError, print_json, say
-from .services import is_in_cluster, reader_in_cluster, services_of
+from .services import activity_of, is_in_cluster, reader_in_cluster, services_by_owner, services_of
+from .stuck import open_coordinations
+
+
+def list_runs(arguments: Namespace) -> int:
+    """List runs, the latest first, without their steps."""
+    chosen = {**filter_of(arguments, arguments.limit), "outline": True, "texts": [WORKFLOW_KEY]}
+    with open_reader(arguments.journal) as reader:
+        found = map(CoordinationRecord.from_engine, reader.history(chosen))
+        runs = [it for it in found if is_run_of_workflow(it.participating_stores, it.operations)]
+        services = services_by_owner(reader, arguments.journal)
+        table = runs_table(runs, open_coordinations(reader), partial(activity_of, services))
+    if arguments.json:
+        print_json([dict(zip(table.columns, row, strict=True)) for row in table.rows])
+    else:
+        say(text_table(table.columns, table.rows) if table.rows else table.empty)
+    return 0
 
 
 def send_verb(arguments: Namespace) -> int:
