@@ -46,6 +46,18 @@ def ledgers() -> dict[str, Ledger]:
     return {"left": Ledger("left"), "right": Ledger("right")}
 
 
+def test_services_that_make_a_journal_together_all_keep_events(
+    journal: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario() -> None:
+        services = [CoordinationService({}, journal=journal) for _ in range(4)]
+        await asyncio.gather(*(service.start() for service in services))
+        await asyncio.gather(*(service.close() for service in services))
+
+    asyncio.run(scenario())
+    assert "event sourcing is refused" not in caplog.text
+
+
 def test_two_services_on_one_journal_share_status_history_and_abort(journal: str) -> None:
     async def scenario() -> None:
         stores, others = ledgers(), ledgers()

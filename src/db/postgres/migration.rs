@@ -346,6 +346,10 @@ pub async fn add(client: &Client, label: &str, addition: &Addition) -> Result<Ad
     }
     let Err(error) = add_in_transaction(client, addition).await else { return Ok(Added::Yes) };
     client.batch_execute("ROLLBACK").await.map_err(failed)?;
+    // A transaction that has waited for another process may not see the names that it has added.
+    if is_there(client, addition).await.map_err(failed)? {
+        return Ok(Added::Yes);
+    }
     let (without, table) = (addition.without, addition.table);
     if passes(&error) {
         let seconds = RETRY_AFTER.as_secs();
