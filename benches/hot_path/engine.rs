@@ -61,6 +61,14 @@ impl Journal for AtOnce {
         reply.send(Ok(None));
     }
 
+    fn find_all(
+        &self,
+        _: Vec<CoordinationId>,
+        reply: Reply<Result<Vec<StoredCoordination>, JournalError>>,
+    ) {
+        reply.send(Ok(Vec::new()));
+    }
+
     fn history(
         &self,
         _: HistoryFilter,

@@ -146,7 +146,7 @@ impl EngineState {
         }
         let Submission { request, recorded, attachment, enlisted, waiter, is_nested, .. } =
             submission;
-        let machine = match core.machine_for(&request) {
+        let machine = match core.machine_for(&request, self.first_epoch(&request)) {
             Ok(machine) => machine,
             Err(refusal) => return refuse(&request, waiter, refusal.code, refusal.message),
         };
@@ -170,6 +170,12 @@ impl EngineState {
         } else {
             self.request_permit(core, key);
         }
+    }
+
+    /// A call of a run begins with the run's epoch, by which the journal knows a replaced owner.
+    fn first_epoch(&self, request: &CoordinationRequest) -> u32 {
+        let run = request.calling_run().and_then(|run| self.table.find(&run));
+        run.and_then(|key| self.table.get(key)).map_or(1, |run| run.machine.epoch())
     }
 
     /// Refuses a coordination that could not take its locks at once, because too many wait for
@@ -329,6 +335,12 @@ impl EngineState {
         if let Some(entry) = self.table.get(key) {
             let code = "journal.deposed";
             tracing::warn!(coordination = %entry.id(), code, "taken over by another process");
+            let request = entry.machine.request();
+            if request.kind == CoordinationType::SagaOrchestration && request.belongs_to_workflow()
+            {
+                // Its function may wait for days.
+                self.cancel_step(core, key, 0);
+            }
         }
         self.leave_to_others(core, key);
     }

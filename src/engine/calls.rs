@@ -190,6 +190,10 @@ impl EngineState {
 
     pub(super) fn alert(&mut self, core: &Core, key: SlotKey, message: String) {
         let Some(entry) = self.table.get_mut(key) else { return };
+        if entry.machine.is_held() && self.closing.is_some() {
+            // The next process tries it, and alerts if it cannot do it either.
+            return self.close_when_idle();
+        }
         if entry.machine.is_held() && !self.handover.hold(core.clock.now(), entry.id(), &message) {
             // It was told when this process had the coordination before.
             return;

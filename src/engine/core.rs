@@ -170,6 +170,8 @@ pub(super) enum Message {
         reply: ConflictReply,
     },
     MaintenanceTick,
+    /// The epochs that the journal has of coordinations in this process.
+    OwnersRead(Vec<(CoordinationId, u32)>),
     /// Some keys of large requests get their turn.
     GiveLaterTurns,
     Close(Reply<Result<(), EngineError>>),

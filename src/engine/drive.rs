@@ -11,6 +11,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
+use crate::model::time::Timestamp;
 use crate::protocol::{Effect, Input, RouteEnd};
 
 use super::Waiter;
@@ -58,6 +59,7 @@ pub(super) struct EngineState {
     pub(super) adopted_conflicts: HashMap<CoordinationId, OpenCoordination>,
     pub(super) left_behind: LeftBehind,
     pub(super) handover: Handover,
+    pub(super) owners_read_at: Option<Timestamp>,
     pub(super) ended_here: EndedHere,
     orphans: Orphans,
     pub(super) reports: Reports,
@@ -128,6 +130,7 @@ impl EngineState {
                 reply.send(Ok(self.judge_read(conflicts, mark)));
             }
             Message::MaintenanceTick => self.maintain(core),
+            Message::OwnersRead(epochs) => self.owners_read(core, epochs),
             Message::GiveLaterTurns => {
                 for (key, turn) in self.key_order.next_portion() {
                     self.machine_input(core, key, Input::TurnCame { turn });
@@ -417,6 +420,7 @@ impl EngineState {
         self.probe_stores(core);
         self.pass_parked(core);
         self.offer_held(core);
+        self.read_owners(core);
         self.followers.query(core);
     }
 

@@ -87,7 +87,7 @@ impl Coordinator {
 
 impl Core {
     fn explain(&self, request: &Arc<CoordinationRequest>) -> Result<Explanation, Refusal> {
-        drop(self.machine_for(request)?);
+        drop(self.machine_for(request, 1)?);
         let choice = self.last_resource_of(request)?;
         let is_two_phase = request.kind == CoordinationType::TwoPhaseCommit;
         let part = |(participant, store): (usize, &StoreName)| {

@@ -53,6 +53,7 @@ mod options;
 mod orphans;
 pub mod outages;
 mod outbox;
+mod owners;
 mod partition;
 mod pauses;
 mod permits;

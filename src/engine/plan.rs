@@ -41,9 +41,10 @@ impl Core {
     pub(super) fn machine_for(
         &self,
         request: &Arc<CoordinationRequest>,
+        epoch: u32,
     ) -> Result<Coordination, Refusal> {
         self.check_stores(request)?;
-        let assignment = self.assignment(request, self.ports.journal.instance().clone(), 1);
+        let assignment = self.assignment(request, self.ports.journal.instance().clone(), epoch);
         let now = self.clock.now();
         Ok(match request.kind {
             CoordinationType::TwoPhaseCommit => {

@@ -168,22 +168,12 @@ impl EngineState {
     pub(super) fn find_all(
         &mut self,
         core: &Core,
-        mut ids: Vec<CoordinationId>,
+        ids: Vec<CoordinationId>,
         reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
     ) {
-        let mut running = Vec::new();
-        ids.retain(|id| {
-            let entry = self.table.find(id).and_then(|key| self.table.get(key));
-            running.extend(entry.map(|entry| entry.found(core).stored));
-            entry.is_none()
-        });
         self.flush(core);
-        let both = move |stored: Result<Vec<_>, JournalError>| {
-            let mut found = stored?;
-            found.append(&mut running);
-            Ok(found)
-        };
-        core.ports.journal.find_all(ids, reply.from_answer(both));
+        let reply = reply.from_answer(|stored: Result<_, JournalError>| Ok(stored?));
+        core.ports.journal.find_all(ids, reply);
     }
 
     pub(super) fn wait(&mut self, core: &Core, id: CoordinationId, waiter: Waiter) {
@@ -328,7 +318,8 @@ impl Coordinator {
         self.core.post(Message::Find { id, reply });
     }
 
-    /// Those of these that exist, in no order. Costs less than one call for each.
+    /// Those of these that the journal has, in no order. It is asked for all of them, because this
+    /// process may still drive one that another has taken over.
     pub fn describe_all(
         &self,
         ids: Vec<CoordinationId>,

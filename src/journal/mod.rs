@@ -9,7 +9,7 @@
 //!    written. A begin that appends events is written only if every stream has the version that it
 //!    expects, and is answered with [`Answer::Appended`]; it is a decision to commit too. A record
 //!    of a deposed owner (another process has a higher epoch) is answered with [`Answer::Deposed`]
-//!    and not written. So is the begin of a call of a workflow's run that another process owns.
+//!    and not written. So is the begin of a call of a workflow's run that has a higher epoch.
 //! 3. Answers are given in the order of the appends. [`Durability::Forced`] is answered when the
 //!    record is on disk; [`Durability::Accepted`] when its position in the order is certain, which
 //!    may be earlier, but never before the check of rule 2; [`Durability::Lazy`] is not answered,

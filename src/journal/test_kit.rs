@@ -200,12 +200,12 @@ pub(crate) fn begin(journal: &(impl Journal + ?Sized), name: &str) -> Record {
 pub(crate) fn begin_in_run(
     journal: &(impl Journal + ?Sized),
     name: &str,
-    run: &str,
+    (run, epoch): (&str, u32),
     kind: CoordinationType,
 ) -> Record {
     let metadata = Value::Map(vec![(RUN_KEY.into(), run.into())]);
     let request = Arc::new(CoordinationRequest { kind, metadata, ..(*request(name)).clone() });
-    Record::Begin { request, owner: journal.instance().clone(), epoch: 1, locks: Vec::new() }
+    Record::Begin { request, owner: journal.instance().clone(), epoch, locks: Vec::new() }
 }
 
 pub(crate) fn decide(decision: Decision) -> Record {

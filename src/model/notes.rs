@@ -67,8 +67,8 @@ impl CoordinationRequest {
         self.is_workflow_run() || self.metadata.get(RUN_KEY).is_some()
     }
 
-    /// The run whose function has called this. Only the owner of that run may begin it. A message
-    /// belongs to a run too, but comes from anywhere.
+    /// The run whose function has called this. It begins with the epoch of that run, so that only
+    /// the run's owner can begin it. A message belongs to a run too, but comes from anywhere.
     pub fn calling_run(&self) -> Option<CoordinationId> {
         let run = self.metadata.get(RUN_KEY)?.as_text()?;
         let is_message = self.kind == CoordinationType::EventualConsistency;

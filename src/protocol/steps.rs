@@ -628,10 +628,10 @@ pub(super) fn tries(count: u32) -> String {
 pub(super) fn held_words(request: &CoordinationRequest, step: usize, trouble: &str) -> String {
     let operation = &request.operations[step];
     if request.belongs_to_workflow() {
+        // Its participant says what it waits for.
         let run = request.calling_run().filter(|_| !request.is_workflow_run());
         return format!(
-            "the run '{}' of {} waits for other code: {trouble}; start a version that fits it, or \
-             abort the run",
+            "the run '{}' of {} {trouble}; start a version that fits it, or abort the run",
             run.as_ref().unwrap_or(&request.id),
             operation.store
         );

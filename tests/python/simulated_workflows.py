@@ -48,6 +48,7 @@ class SimulatedWorkflows:
         self.world = world
         self.service = SimpleNamespace(
             stores={},
+            _tracing=None,
             describe=self.describe,
             _describe_calls=one_by_one(self.describe),
             abort_coordination=self.abort,

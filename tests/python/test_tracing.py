@@ -6,7 +6,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,9 @@ from unanimity import (
     OperationResult,
     PrepareResult,
     TransactionState,
+    durable,
 )
+from unanimity._workflows import driver
 from unanimity.stores import MemoryStore, SqliteStore
 
 Make = Callable[..., CoordinationService]
@@ -510,3 +512,54 @@ def test_without_the_package_nothing_changes_but_one_warning_for_who_asked(
     told = [line for line in lines if "unanimity[otel]" in line]
     assert lines.count("committed") == 2 and len(told) == warnings == len(lines) - 2
     assert all(line.startswith("WARNING unanimity.tracing ") for line in told)
+
+
+def test_a_run_and_its_steps_have_their_names_and_waiting_is_no_error(
+    spans: Spans, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
+    monkeypatch.setattr(driver, "_REST_SECONDS", 0.01)
+    tracer = trace.get_tracer("shop")
+
+    @durable.step
+    async def reserve() -> None:
+        pass
+
+    @durable.step(max_retries=0)
+    async def ship() -> None:
+        raise RuntimeError("no van")
+
+    @durable.workflow
+    async def order() -> None:
+        with tracer.start_as_current_span("in the function"):
+            await reserve()
+        await durable.receive("payment", timeout_seconds=50 if durable.run_id() == "b" else None)
+        with suppress(RuntimeError):
+            await ship()
+
+    async def main() -> None:
+        service = CoordinationService(
+            {}, config=ALWAYS, journal=tmp_path / "journal.db", workflows=[order]
+        )
+        async with service:
+            asleep = await service.start_workflow(order, id="a")
+            while service._workflows.executions:
+                await asyncio.sleep(0.01)
+            await asleep.send("payment")
+            await asleep.result()
+            # This one waits in the process when the service closes.
+            await service.start_workflow(order, id="b")
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+    runs = [span for span in spans.all() if span.name == "workflow order"]
+    first, woken, closed = sorted(runs, key=lambda span: span.start_time)
+    below = [name.strip() for name in spans.tree(first)]
+    assert "in the function" in below and "step reserve" in below
+    assert "step ship" in [name.strip() for name in spans.tree(woken)]
+    assert [span.attributes.get("unanimity.left_open") for span in (first, woken, closed)] == [
+        True,
+        None,
+        True,
+    ]
+    failed = [span for span in spans.all() if span.status.status_code is StatusCode.ERROR]
+    assert [span.status.description for span in failed] == ["no van"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -525,3 +527,150 @@ def test_a_run_leaves_the_memory_with_the_loop_of_a_service_that_nobody_closes()
 
     run(main())
     assert done == ["begun", "left"]
+
+
+@pytest.mark.parametrize("max_retries", [None, 0])
+def test_a_step_that_fails_while_its_service_closes_is_left_to_the_next(
+    max_retries: int | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    @durable.step(name="call_bank", max_retries=max_retries)
+    async def call() -> str:
+        done.append("call")
+        if len(done) > 1:
+            return "paid"
+        while not services[0]._workflows.is_closing:
+            await asyncio.sleep(0.01)
+        raise RuntimeError("the client has been closed")
+
+    @durable.workflow
+    async def payment() -> str:
+        return await call()
+
+    journal = tmp_path / "journal.db"
+    services = [CoordinationService({}, journal=journal, workflows=[payment]) for _ in range(2)]
+
+    async def main() -> None:
+        await services[0].start_workflow(payment, id="payment")
+        while not done:
+            await asyncio.sleep(0.01)
+        # It does not wait for the step's next attempt.
+        await services[0].close(3600)
+        assert done == ["call"]
+        async with services[1] as service:
+            assert await service.get_workflow("payment").result() == "paid"
+
+    run(main())
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+EXITS = """
+import asyncio, sys, threading
+from unanimity.sync import CoordinationService, durable
+
+tries, has_begun, is_refused_often = [], threading.Event(), threading.Event()
+
+@durable.step
+async def fetch():
+    has_begun.set()
+    while sys.argv[1] == "first" and threading.main_thread().is_alive():
+        await asyncio.sleep(0.01)
+    tries.append(1)
+    if len(tries) > 4:
+        is_refused_often.set()
+    return await asyncio.to_thread(str, "fetched")
+
+@durable.workflow
+def job():
+    try:
+        return fetch()
+    finally:
+        is_refused_often.set()
+
+asyncio.run(asyncio.to_thread(int))
+service = CoordinationService({}, journal="journal.db", workflows=[job])
+run = service.start_workflow(job, id="job")
+if sys.argv[1] == "first":
+    has_begun.wait()
+    threading.Thread(target=is_refused_often.wait).start()
+else:
+    print(run.result())
+"""
+
+
+def test_a_thread_that_python_refuses_at_exit_fails_no_step(tmp_path: Path) -> None:
+    for life, printed in (("first", ""), ("second", "fetched\n")):
+        command = [sys.executable, "-c", EXITS, life]
+        ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+        assert (ended.returncode, ended.stdout) == (0, printed), ended.stderr
+
+
+# ---- asyncio.as_completed ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_as_completed_starts_calls_in_the_order_of_its_list(wrapped: bool, tmp_path: Path) -> None:
+    names = [str(number) for number in range(100)]
+
+    async def through(name: str) -> str:
+        return await note(name)
+
+    @durable.workflow
+    async def race() -> list[str]:
+        calls = [(through if wrapped else note)(name) for name in names]
+        order = [await first for first in asyncio.as_completed(calls)]
+        await note("over")
+        await durable.receive("end")
+        return order
+
+    async def main() -> None:
+        async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[race]) as service:
+            await service.start_workflow(race, id="race")
+            while "over" not in done:
+                await asyncio.sleep(0.01)
+        async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[race]) as service:
+            await service.send("race", "end")
+            assert sorted(await service.get_workflow("race").result()) == sorted(names)
+
+    run(main())
+    assert done == [*names, "over"]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_as_completed_refuses_coroutines_without_an_order() -> None:
+    @durable.workflow
+    async def race() -> None:
+        for first in asyncio.as_completed({note("a"), note("b")}):
+            await first
+
+    async def main() -> None:
+        async with memory_service(workflows=[race]) as service:
+            with pytest.raises(InvalidUse, match="give it a list"):
+                await (await service.start_workflow(race)).result()
+
+    run(main())
+    assert done == []
+
+
+@pytest.mark.parametrize("error", [NameError, RuntimeError])
+def test_skip_time_does_not_wait_for_a_run_that_needs_help(error: type[Exception]) -> None:
+    @durable.step(name="take_money", pivot=True)
+    async def charge() -> None:
+        pass
+
+    @durable.step(name="send_parcel", max_retries=0)
+    async def ship() -> None:
+        raise error("no van")
+
+    @durable.workflow
+    async def parcel() -> None:
+        await charge()
+        await durable.sleep(3600)
+        await ship()
+
+    async def main() -> None:
+        async with memory_service(workflows=[parcel]) as service:
+            started = await service.start_workflow(parcel, id="parcel")
+            await skip_time(service, 7200)
+            assert not (await started.status()).success
+
+    run(main())

@@ -24,6 +24,9 @@ from raft_cluster import RaftCluster, eventually
 from test_console import Outline, console
 from unanimity import CoordinationService, durable
 from unanimity._workflows import driver
+from unanimity._workflows.check import check_open_runs
+from unanimity._workflows.view import describe_with
+from unanimity.cli.journal import open_reader
 from unanimity.stores import FileStore, MemoryStore
 
 SHOP = Path(__file__).with_name("workflow_shop.py")
@@ -111,17 +114,9 @@ def test_a_process_that_was_paused_and_replaced_starts_nothing_of_its_run(
     program = [sys.executable, str(SHOP.with_name("workflow_paused.py"))]
     program += [journal_of("postgres", tmp_path, postgres), next_call]
     with ExitStack() as stack:
-
-        def begin() -> Any:
-            process = subprocess.Popen(program, stdout=subprocess.PIPE, text=True, cwd=tmp_path)
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            assert process.stdout is not None and process.stdout.readline() == "draws\n"
-            return process
-
-        paused = begin()
+        paused = _until_it_draws(stack, program, tmp_path)
         paused.send_signal(signal.SIGSTOP)
-        heir = begin()
+        heir = _until_it_draws(stack, program, tmp_path)
         # The paused one ends its step first, with a result that the journal refuses.
         (tmp_path / f"go-{paused.pid}").touch()
         paused.send_signal(signal.SIGCONT)
@@ -130,6 +125,67 @@ def test_a_process_that_was_paused_and_replaced_starts_nothing_of_its_run(
         stored = heir.pid if next_call == "transaction" else None
         assert heir.stdout.read() == f"uses {heir.pid}\nhas let go\nresult {heir.pid} {stored}\n"
         assert paused.stdout.read() == f"result {heir.pid} None\n"
+
+
+@pytest.mark.parametrize("heir", ["sleeps", "is killed"])
+def test_a_process_that_was_paused_and_replaced_does_not_trust_its_memory(
+    heir: str, tmp_path: Path, postgres: PostgresCluster
+) -> None:
+    program = [sys.executable, str(SHOP.with_name("workflow_paused.py"))]
+    program += [journal_of("postgres", tmp_path, postgres), "child"]
+    with ExitStack() as stack:
+        paused = _until_it_draws(stack, program, tmp_path)
+        paused.send_signal(signal.SIGSTOP)
+        other = _until_it_draws(stack, program, tmp_path)
+        (tmp_path / f"go-{other.pid}").touch()
+        assert other.stdout.readline() == f"uses {other.pid}\n"
+        assert other.stdout.readline() == "has let go\n"
+        if heir == "is killed":
+            other.kill()
+        # The paused one still has the run, its child and the step, and sends the message.
+        (tmp_path / f"send-{paused.pid}").touch()
+        paused.send_signal(signal.SIGCONT)
+        assert paused.stdout.read() == f"result {other.pid} None\n"
+
+
+def _until_it_draws(stack: ExitStack, program: list[str], folder: Path) -> Any:
+    process = subprocess.Popen(program, stdout=subprocess.PIPE, text=True, cwd=folder)
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    assert process.stdout is not None and process.stdout.readline() == "draws\n"
+    return process
+
+
+def test_a_step_of_a_run_that_was_aborted_meanwhile_is_undone_and_not_called_again(
+    tmp_path: Path,
+) -> None:
+    journal, done = str(tmp_path / "journal.db"), []
+
+    @durable.step(compensation=lambda: done.append("refund"))
+    async def pay() -> None:
+        done.append("pay")
+        await asyncio.Event().wait()
+
+    @durable.workflow
+    async def purchase() -> None:
+        await pay()
+
+    async def begin() -> None:
+        service = CoordinationService({}, journal=journal, workflows=[purchase])
+        await service.start_workflow(purchase, id="purchase")
+        while not done:
+            await asyncio.sleep(0.01)
+        await service.close(0)
+
+    async def end() -> None:
+        async with CoordinationService({}, journal=journal, workflows=[purchase]) as service:
+            with pytest.raises(durable.WorkflowCancelled):
+                await service.get_workflow("purchase").result()
+
+    asyncio.run(asyncio.wait_for(begin(), 60))
+    assert run_command("abort", "purchase", "--reason", "no", "--journal", journal).returncode == 0
+    asyncio.run(asyncio.wait_for(end(), 60))
+    assert done == ["pay", "refund"]
 
 
 class Shop:
@@ -202,6 +258,14 @@ def test_the_list_of_runs_says_what_each_does(
     async def pack() -> None:
         await asyncio.Event().wait()
 
+    @durable.step
+    async def call() -> None:
+        raise ConnectionError("no line")
+
+    @durable.step
+    async def label() -> None:
+        raise NameError("lable")
+
     @durable.workflow
     async def parcel(fate: str) -> None:
         if fate == "parked":
@@ -213,6 +277,10 @@ def test_the_list_of_runs_says_what_each_does(
             raise NameError("adress")
         elif fate == "running":
             await pack()
+        elif fate == "retrying":
+            await call()
+        elif fate == "typo":
+            await label()
         elif fate != "completed":
             await durable.receive("address", timeout_seconds=50 if fate == "waiting" else None)
 
@@ -223,6 +291,8 @@ def test_the_list_of_runs_says_what_each_does(
         "waiting": ("waiting", "waits for a message 'address' until"),
         "asleep": ("asleep", "waits for a message"),
         "parked": ("parked", "no van"),
+        "retrying": ("retrying", "no line"),
+        "typo": ("parked", "label() has a mistake"),
         "mistaken": ("parked", "waits for other code: the code has a mistake: NameError"),
     }
 
@@ -234,7 +304,7 @@ def test_the_list_of_runs_says_what_each_does(
     def is_as_expected() -> bool:
         rows = {row["run"]: row for row in json.loads(command("list", "--runs", "--json"))}
         print(rows)
-        return rows.keys() == expected.keys() and all(
+        return rows.keys() - {"mistaken"} <= expected.keys() <= rows.keys() and all(
             rows[run]["state"] == state and words in (rows[run]["message"] or "")
             for run, (state, words) in expected.items()
         )
@@ -246,17 +316,42 @@ def test_the_list_of_runs_says_what_each_does(
                 await service.start_workflow(parcel, fate, id=fate)
             await asyncio.to_thread(eventually, is_as_expected, "the list has every state")
             shown = await asyncio.to_thread(command, "show", "asleep")
-            assert "which now waits for a message 'address'" in shown
+            assert "waits for a message 'address'" in shown
+            for state in ("parked", "asleep", "failed"):
+                listed = await asyncio.to_thread(
+                    command, "list", "--runs", "--state", state, "--json"
+                )
+                runs = {run for run, (its, _) in expected.items() if its == state}
+                assert {row["run"] for row in json.loads(listed)} == runs
+            stuck = await asyncio.to_thread(
+                run_command, "stuck", "--after", "0", "--journal", journal
+            )
+            for words in (
+                "other code: the code has a mistake",
+                "call() raised ConnectionError",
+                "no van",
+            ):
+                assert words in stuck.stdout
+            assert "does not answer" not in stuck.stdout
+
+            await service.abort_coordination("parked", "nobody wants it")
+            with pytest.raises(durable.WorkflowCancelled):
+                await service.get_workflow("parked").result()
+            expected["parked"] = ("failed", "nobody wants it")
             assert "parcel" in await asyncio.to_thread(command, "list", "--runs")
         finally:
             await service.close(0)
 
     asyncio.run(asyncio.wait_for(main(), 120))
+    expected.update(dict.fromkeys(("running", "waiting", "retrying"), ("orphaned", "")))
+    # The process may have offered it to the others before its end.
+    del expected["mistaken"]
+    assert is_as_expected()
 
 
 def test_a_run_that_has_found_its_code_is_not_stuck(tmp_path: Path) -> None:
     shop = Shop(str(tmp_path / "journal.db"))
-    stuck = partial(run_command, "stuck", "--after", "0", "--journal", shop.journal)
+    stuck = partial(run_command, "stuck", "--journal", shop.journal)
 
     async def main() -> None:
         async with shop.version("charge") as first:
@@ -276,6 +371,38 @@ def test_a_run_that_has_found_its_code_is_not_stuck(tmp_path: Path) -> None:
             assert (await asyncio.to_thread(stuck)).stdout == "nothing is stuck\n"
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_new_code_is_checked_for_mistakes_and_renamed_topics(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver, "_REST_SECONDS", 0.01)
+    journal = str(tmp_path / "journal.db")
+
+    def version(topic: Any) -> Any:
+        @durable.workflow(name="order")
+        async def order() -> None:
+            await durable.receive(topic.lower())
+
+        return order
+
+    async def main() -> list[list[str | None]]:
+        async with CoordinationService({}, journal=journal, workflows=[version("paid")]) as service:
+            await service.start_workflow("order", id="order-7")
+            while service._workflows.executions:
+                await asyncio.sleep(0.01)
+        return [await problems_of(version(topic)) for topic in ("paid", "payment", None)]
+
+    async def problems_of(order: Any) -> list[str | None]:
+        with open_reader(journal) as reader:
+            checked = check_open_runs(reader, describe_with(reader), {"order": order}, {})
+            return [problem async for _, problem in checked]
+
+    assert asyncio.run(asyncio.wait_for(main(), 60)) == [
+        [None],
+        ["recorded: it waits for a message 'paid'; the code waits for a message 'payment'"],
+        ["the code has a mistake: AttributeError: 'NoneType' object has no attribute 'lower'"],
+    ]
 
 
 def notes(folder: Path) -> str:

@@ -8,13 +8,18 @@ import sys
 from pathlib import Path
 
 from unanimity import CoordinationService, durable
+from unanimity._workflows import driver
 from unanimity.stores import MemoryStore
+
+
+def is_told(what: str) -> bool:
+    return Path(f"{what}-{os.getpid()}").exists()
 
 
 @durable.step
 async def draw() -> int:
     print("draws", flush=True)
-    while not Path(f"go-{os.getpid()}").exists():
+    while not is_told("go"):
         await asyncio.sleep(0.01)
     return os.getpid()
 
@@ -25,22 +30,35 @@ async def use(number: int) -> None:
 
 
 @durable.workflow
-async def lottery(next_call: str) -> int:
-    number = await draw()
-    if next_call == "transaction":
+async def drawing() -> int:
+    return await draw()
+
+
+@durable.workflow
+async def lottery(way: str) -> int:
+    number = await (drawing() if way == "child" else draw())
+    if way == "transaction":
         async with durable.transaction() as tx:
             tx.on("winners").put("first", number)
     await use(number)
+    if way == "child":
+        await durable.receive("end")
     return number
 
 
-async def serve(journal: str, next_call: str) -> None:
+async def serve(journal: str, way: str) -> None:
+    driver._NOTE_SECONDS = driver._REST_SECONDS = 0.01
     stores = {"winners": MemoryStore()}
-    async with CoordinationService(stores, journal=journal, workflows=[lottery]) as service:
-        run = await service.start_workflow(lottery, next_call, id="lottery")
-        while not Path(f"go-{os.getpid()}").exists() or "lottery" in service._coordinator.active():
+    service = CoordinationService(stores, journal=journal, workflows=[lottery, drawing])
+    async with service:
+        run = await service.start_workflow(lottery, way, id="lottery")
+        while not is_told("send"):
+            if is_told("go") and "lottery" not in service._coordinator.active():
+                print("has let go", flush=True)
+                break
             await asyncio.sleep(0.01)
-        print("has let go", flush=True)
+        else:
+            await run.send("end")
         print("result", await run.result(), await stores["winners"].get("first"), flush=True)
 
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pyo3::exceptions::{PyConnectionError, PyOSError};
+use pyo3::exceptions::{PyConnectionError, PyOSError, PyRuntimeError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 use unanimity::base::reply::Reply;
@@ -517,6 +517,7 @@ pub(crate) fn is_cut_off(error: &Bound<'_, PyAny>) -> bool {
             || is_busy_answer(&error)
             || is_lost_session(&error)
             || is_own_outage(&error)
+            || is_refused_at_exit(&error)
         {
             return true;
         }
@@ -546,6 +547,14 @@ fn is_own_outage(error: &Bound<'_, PyAny>) -> bool {
         && code().is_some_and(|code| {
             matches!(&*code, "events.unavailable" | "store.unknown" | "service.closed")
         })
+}
+
+/// Whether Python has refused a thread because the program ends. The next process can do the work.
+fn is_refused_at_exit(error: &Bound<'_, PyAny>) -> bool {
+    let is_exiting = || error.py().import("threading")?.getattr("_SHUTTING_DOWN")?.is_truthy();
+    error.is_exact_instance_of::<PyRuntimeError>()
+        && error.str().is_ok_and(|words| words.to_string_lossy().ends_with(" shutdown"))
+        && is_exiting().unwrap_or(false)
 }
 
 /// Whether an HTTP client's error has an answer that asks to try again later: 429, 502, 503, 504.

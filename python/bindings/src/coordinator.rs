@@ -578,8 +578,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// What a replay needs of these calls of a workflow's run: a list with a row or `None` for each;
-    /// see [`workflows::call_row`].
+    /// What a replay needs of these calls of a workflow's run: a list with a row or `None` for
+    /// each; see [`workflows::call_row`].
     fn describe_calls(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
         let asked = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
         let reply = answer_to(&self.bridge, future, move |py, found: Vec<StoredCoordination>| {

@@ -207,7 +207,15 @@ fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Detail)>) {
                 let key = if key == "traceparent" { "traceparent" } else { "tracestate" };
                 value.as_text().map(|content| (key, text(content)))
             });
-            ("began", notes.chain([("is_resumed", Detail::Truth(*is_resumed))]).collect())
+            let mut details: Vec<_> = notes.collect();
+            details.push(("is_resumed", Detail::Truth(*is_resumed)));
+            let first = request.operations.first().filter(|_| request.belongs_to_workflow());
+            if let Some(operation) = first
+                && let Some(work) = operation.body.get("work").and_then(|work| work.as_text())
+            {
+                details.extend([("work", text(work)), ("function", text(&operation.kind))]);
+            }
+            ("began", details)
         }
         Activity::Locks { count } => {
             ("locks", vec![("count", Detail::Number(u64::try_from(*count).unwrap_or(u64::MAX)))])

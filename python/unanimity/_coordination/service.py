@@ -356,10 +356,10 @@ class CoordinationService(
                     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                     coordinator.close(future, timeout)
                     await future
-                    if self._workflows is not None:
-                        await self._workflows.close()
             if self._tracing is not None:
                 self._tracing.close()
+            if self._workflows is not None:
+                await self._workflows.close()
             self._engine_metrics.close()
             await close_parts(self._own)
         finally:

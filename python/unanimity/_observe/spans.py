@@ -23,6 +23,9 @@ from .._types import CoordinationRequest, CoordinationResult
 Observation = tuple[str, str, int, int, str, str, str, dict[str, Any]]
 
 PROPAGATOR = TraceContextTextMapPropagator()
+# See `_workflows/records.py`, which a service without workflows does not import.
+_WORKFLOW_KEYS = frozenset(("unanimity.workflow", "unanimity.run"))
+_WORKFLOW_VERBS = {"run": "workflow", "step": "step", "undo": "undo"}
 
 
 @dataclass
@@ -47,6 +50,8 @@ class Trace:
 
     span: Span
     context: Context
+    is_workflow: bool = False
+    """Whether it is a run or a step of one, which is no worse off for being left open."""
     has_begun: bool = False
     is_awaited: bool = False
     """Whether a caller waits; then the span ends with the answer."""
@@ -74,6 +79,21 @@ def attributes_of(request: CoordinationRequest, kind: str) -> Attributes:
         "unanimity.coordination.type": kind,
         "unanimity.consistency_level": value_of(request.consistency_level),
     }
+
+
+def workflow_name_of(work: object, function: object) -> str | None:
+    """The name of the span of a workflow's run or step; None for other work."""
+    verb = _WORKFLOW_VERBS.get(work) if isinstance(work, str) else None
+    return None if verb is None else f"{verb} {function}"
+
+
+def workflow_name_in(request: CoordinationRequest) -> str | None:
+    """The same for a request."""
+    metadata = request.metadata
+    if not isinstance(metadata, dict) or _WORKFLOW_KEYS.isdisjoint(metadata):
+        return None
+    first = request.operations[0] if request.operations else {}
+    return workflow_name_of(first.get("work"), first.get("type"))
 
 
 def value_of(given: object) -> str:
@@ -123,7 +143,9 @@ def end_as_observed(trace: Trace, observation: Observation) -> None:
     trace.is_over = True
     trace.span.set_attribute("unanimity.outcome", details["outcome"])
     trace.span.set_attribute("unanimity.state", details["state"])
-    if ending != "done":
+    if trace.is_workflow and details["outcome"] == "unknown":
+        trace.span.set_attribute("unanimity.left_open", True)
+    elif ending != "done":
         fail(trace.span, code or details["outcome"], message)
     trace.span.end(end_time=ended_ns)
 
@@ -140,7 +162,8 @@ def end_by_result(span: Span, result: CoordinationResult) -> None:
 def close(trace: Trace, now_ns: int) -> None:
     for waiting in trace.calls.values():
         for span in waiting:
-            fail(span, "store.unknown", "no answer came before the coordination was left")
+            if not trace.is_workflow:
+                fail(span, "store.unknown", "no answer came before the coordination was left")
             span.end(end_time=now_ns)
     for phase in trace.phases.values():
         phase.close()

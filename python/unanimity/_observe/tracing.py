@@ -25,7 +25,8 @@ from opentelemetry.context import Context, attach, get_current
 from opentelemetry.trace import Link, Span, SpanKind, set_span_in_context
 
 from .. import _engine
-from .._types import CoordinationRequest, CoordinationResult
+from .._exceptions import ServiceClosed
+from .._types import CoordinationRequest, CoordinationResult, Outcome
 from ..stores import StoreKind
 from .log import logger
 from .spans import (
@@ -44,6 +45,8 @@ from .spans import (
     name_of,
     set_ending,
     value_of,
+    workflow_name_in,
+    workflow_name_of,
 )
 
 _TRACES_MAX = 10_000
@@ -57,6 +60,12 @@ def _logged(message: str, what: object) -> Iterator[None]:
         yield
     except Exception:
         _LOGGER.exception(message, what)
+
+
+def _is_left_open(answer: asyncio.Future[CoordinationResult]) -> bool:
+    """Whether the service has closed, or the coordination goes on without its caller."""
+    error = answer.exception()
+    return isinstance(error, ServiceClosed) if error else answer.result().outcome is Outcome.UNKNOWN
 
 
 class Tracing:
@@ -103,6 +112,11 @@ class Tracing:
         """Make the current span the current one of another context too."""
         context.run(attach, get_current())
 
+    @staticmethod
+    def fail_current(error: Exception) -> None:
+        """Mark the current span: its call has failed, although the engine gets an answer."""
+        fail(otel.get_current_span(), type(error).__qualname__, str(error))
+
     def _begin(
         self,
         request: CoordinationRequest,
@@ -122,14 +136,14 @@ class Tracing:
             return carrier_of(within)
         if not parent.is_valid and not self.native.samples(coordination_id):
             return {}
-        kind = value_of(request.coordination_type)
+        kind, name = value_of(request.coordination_type), workflow_name_in(request)
         span = self._tracer.start_span(
-            f"coordinate {kind}", within, attributes=attributes_of(request, kind)
+            name or f"coordinate {kind}", within, attributes=attributes_of(request, kind)
         )
         inside = set_span_in_context(span, within)
         context.run(attach, inside)
         if span.is_recording():
-            trace = Trace(span, inside, is_awaited=True)
+            trace = Trace(span, inside, is_workflow=name is not None, is_awaited=True)
             if self.native.follow(coordination_id):
                 self._keep(coordination_id, trace)
             future.add_done_callback(lambda done: self._on_result(coordination_id, trace, done))
@@ -157,7 +171,10 @@ class Tracing:
         error = future.exception()
         if not trace.is_over:
             trace.is_over = True
-            if error is None:
+            if trace.is_workflow and _is_left_open(future):
+                trace.span.set_attribute("unanimity.left_open", True)
+                trace.span.end()
+            elif error is None:
                 end_by_result(trace.span, future.result())
             else:
                 code = getattr(error, "code", None) or type(error).__qualname__
@@ -204,8 +221,9 @@ class Tracing:
         origin = otel.get_current_span(before).get_span_context()
         is_resumed = details["is_resumed"]
         verb = "resume" if is_resumed else "coordinate"
+        name = workflow_name_of(details.get("work"), details.get("function"))
         span = self._tracer.start_span(
-            f"{verb} {details['type']}",
+            name or f"{verb} {details['type']}",
             Context() if is_resumed else before,
             links=[Link(origin)] if is_resumed and origin.is_valid else None,
             attributes={
@@ -215,7 +233,7 @@ class Tracing:
             },
             start_time=started_ns,
         )
-        trace = Trace(span, set_span_in_context(span, Context()))
+        trace = Trace(span, set_span_in_context(span, Context()), is_workflow=name is not None)
         self._keep(coordination_id, trace)
         return trace
 

@@ -64,7 +64,8 @@ def stops_run(error: BaseException) -> bool:
 
 def ending_for(code: str | None, message: str) -> Ending | None:
     """How a driver ends whose request has failed with this code; None if the code is to blame."""
-    if code == "request.conflict":
+    if code in ("request.conflict", "request.not_found"):
+        # The journal has something else under the id of a call, or has refused its begin.
         return Overtaken(message)
     if code == _TAKEN_OVER:
         return TakenOver(message)

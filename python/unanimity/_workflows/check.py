@@ -10,8 +10,10 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._history.records import ALL, CoordinationRecord, history_filter
+from .causes import is_mistake
 from .endings import Misfit
 from .loop import NeverRests
+from .names import waiting_words
 from .records import (
     WORKFLOW_KEY,
     Describe,
@@ -78,6 +80,7 @@ def _problem_in_replay(run: Run, recording: Recording) -> str | None:
     try:
         for _ in replay(run, recording):
             run.work()
+        problem = _problem_behind(run, recording.history.topics)
     except Misfit as misfit:
         return str(misfit)
     except NeverRests:
@@ -86,7 +89,20 @@ def _problem_in_replay(run: Run, recording: Recording) -> str | None:
         return f"{type(error).__name__}: {error}"
     finally:
         run.leave()
-    return run.trouble
+    return run.trouble or problem
+
+
+def _problem_behind(run: Run, topics: list[str] | None) -> str | None:
+    """What goes wrong next, in a function that has made all recorded calls."""
+    task, awaited = run.task, run.awaited_topics()
+    error = task.exception() if task is not None and task.done() and not task.cancelled() else None
+    if error is not None and is_mistake(error):
+        return f"the code has a mistake: {type(error).__name__}: {error}"
+    if topics and awaited and set(topics).isdisjoint(awaited):
+        return (
+            f"recorded: it {waiting_words(topics, None)}; the code {waiting_words(awaited, None)}"
+        )
+    return None
 
 
 async def read_recording(

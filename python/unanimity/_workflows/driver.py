@@ -12,12 +12,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._exceptions import ServiceClosed, UnanimityError
+from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
 from .._observe.log import logger
 from .._types import CoordinationResult, Outcome
 from .causes import MISTAKES, ending_for, is_journal_outage, is_mistake
@@ -174,6 +175,9 @@ class Driver:
     def _new_run(self, began_at: int) -> Run:
         run = self.run = Run(self.workflow, self.run_id, began_at, self._service.stores)
         run.on_thread = self._schedule_from_thread
+        if self._service._tracing is not None:
+            run.traced = Context()
+            self.context.copy().run(self._service._tracing.carry_into, run.traced)
         return run
 
     def _go_behind(self, history: History) -> None:
@@ -545,8 +549,7 @@ class Driver:
         calls = [started for started in history.started if not started.is_undo]
         for started in calls:
             if started.result is None and not started.is_pivot:
-                child = child_id(self.run_id, started.number)
-                await self._service.abort_coordination(child, "its run was ended")
+                await self._abort(child_id(self.run_id, started.number))
         ends = [await self._end_of(started) for started in calls]
         if any(it.is_pivot and "value" in end for it, end in zip(calls, ends, strict=True)):
             _logger.warning("the run %s is ended behind its pivot; nothing is undone", self.run_id)
@@ -561,6 +564,14 @@ class Driver:
             call = Call(started.place, started.name, started.arguments, work.options, future, work)
             call.take_effect(recorded)
             await self._undo(call)
+
+    async def _abort(self, child: str) -> None:
+        """End a call of a run that an operator has ended, also one that waits for an operator."""
+        reason = "its run was ended"
+        if not await self._service.abort_coordination(child, reason):
+            # Unless it has ended meanwhile.
+            with suppress(InvalidRequest):
+                await self._service.resolve(child, "abort", reason)
 
     async def _end_of(self, started: Started) -> dict[str, Any]:
         return started.result or await self._workflows.end_of(child_id(self.run_id, started.number))

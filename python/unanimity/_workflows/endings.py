@@ -25,7 +25,7 @@ class Misfit(Ending):
 
 
 class Overtaken(Ending):
-    """An earlier driver of the run has started something else with the same number."""
+    """The journal does not have a call as this driver has started it. What is recorded counts."""
 
 
 class TakenOver(Ending):

@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from .._engine import LaterAnswer, WorkAnswer
 from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
-from .._stores import OperationResult, UnknownOperationResult
+from .._stores import OperationResult
 from .causes import PAUSE_SECONDS, ending_for, is_journal_outage
 from .driver import LOOK_SECONDS, Driver
 from .endings import Asleep, Ended, Ending, Interrupted, Misfit, TakenOver
+from .names import NEEDS_CODE
 from .records import WORKFLOW_KEY, inbox_id
+from .store import held
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
@@ -161,8 +163,8 @@ class Execution:
             return OperationResult(store, "FAILED", None, str(ending), retryable=False)
         if isinstance(ending, Misfit):
             mistake = ending.__cause__ or TransactionFailed(str(ending))
-            self._workflows.found_mistake(self.run_id, mistake)
-            return UnknownOperationResult(store, "FAILED", None, str(ending), retryable=False)
+            self._workflows.found_mistake(self.run_id, self.run_id, mistake)
+            return held(store, f"{NEEDS_CODE}{ending}")
         if isinstance(ending, TakenOver):
             # The engine learns it with the record of its next attempt.
             return WorkAnswer.postponed(str(ending))
@@ -178,17 +180,14 @@ class Execution:
 
     # ---- sleep -------------------------------------------------------------------------------
 
-    def look(self) -> bool:
-        """Tell the run that there is a message; returns whether it is here."""
+    def look(self) -> None:
+        """Tell the run that there is a message."""
         if self.driver is not None:
             self.driver.look()
         elif self._woken is not None:
             # From now on, it counts as busy.
             self.asleep = None
             self._woken.set()
-        else:
-            return False
-        return True
 
     async def _sleep(self, asleep: Asleep) -> None:
         """Wait until a run that has left the memory has something to do."""

@@ -46,8 +46,9 @@ class Inbox(IStorageStore):
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Tell the run of a message if it is in this process, and wake it if it is in none."""
-        if not self._workflows.look(request.operation["run"]):
-            await self._workflows.wake(request.operation["run"])
+        self._workflows.look(request.operation["run"])
+        # Also if it is here: this process may have been paused, and replaced.
+        await self._workflows.wake(request.operation["run"])
         return OperationResult(self.store_name, "SUCCESS")
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:

@@ -18,6 +18,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from .._exceptions import InvalidUse
+from .as_completed import given_to_as_completed
 
 if TYPE_CHECKING:
     from .run import Run
@@ -92,6 +93,8 @@ class RunLoop(_Base):  # type: ignore[misc]
         self._thread: int | None = None
         # The callbacks since it last had nothing to do.
         self._worked = 0
+        # Tasks that `as_completed` is about to ask for, by the ids of their coroutines.
+        self._made_ahead: dict[int, RunTask] = {}
 
     # ---- what asyncio needs ----------------------------------------------------------------------
 
@@ -151,7 +154,14 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Create a task with a place of its own."""
         if sys.version_info < (3, 11):
             options.pop("context", None)
-        return RunTask(coro, loop=self, **options)
+        if id(coro) not in self._made_ahead:
+            given = given_to_as_completed()
+            if not any(it is coro for it in given):
+                return RunTask(coro, loop=self, **options)
+            for it in filter(asyncio.iscoroutine, given):
+                if id(it) not in self._made_ahead:
+                    self._made_ahead[id(it)] = RunTask(it, loop=self)
+        return self._made_ahead.pop(id(coro))
 
     def current_task(self) -> RunTask | None:
         """The task that runs now."""

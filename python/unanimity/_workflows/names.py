@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 __all__ = [
+    "NEEDS_CODE",
     "NOBODY",
     "is_asleep",
     "is_run_of_workflow",
@@ -15,6 +16,8 @@ __all__ = [
     "workflows_in",
 ]
 
+NEEDS_CODE = "waits for other code: "
+"""The beginning of the note of a run or a step that this process cannot continue."""
 NOBODY = "nobody"
 """The owner of what a process has offered to the others: see `src/engine/handover.rs`."""
 _PREFIX = "workflow "

@@ -209,7 +209,7 @@ async def result_in(describe: Describe, record: CoordinationRecord) -> dict[str,
     result = record.steps[0].result if record.steps else None
     if isinstance(result, dict):
         return result
-    if record.outcome is None:
+    if record.completed_at is None:
         return None
     if WORKFLOW_KEY in record.metadata:
         noted = await describe(child_id(record.coordination_id, LAST))

@@ -108,7 +108,7 @@ class Run:
         *("_tasks_max", "_timers", "calls", "cancelled_because", "cut_off", "expected", "id"),
         *("is_leaving", "is_past_pivot", "last_hash", "left", "loop", "new", "now", "on_thread"),
         *("open_calls", "patches", "roots", "stores", "task", "tell_if_next", "threads_working"),
-        *("to_undo", "trouble", "workflow"),
+        *("to_undo", "traced", "trouble", "workflow"),
     )
 
     def __init__(
@@ -133,6 +133,8 @@ class Run:
         """The places of the recorded calls that it has not made yet."""
         self.tell_if_next: Callable[[Call], None] | None = None
         """Tells a call its recorded result, if that is what the function was told next."""
+        self.traced: Context | None = None
+        """A context with the span of the run, and nothing else."""
         self.cancelled_because: str | None = None
         self._cancel_after_pivot: str | None = None
         self.is_past_pivot = False
@@ -197,7 +199,8 @@ class Run:
         """Have the function called with recorded arguments when the run works next."""
         args, kwargs = self.workflow.shape.arguments(arguments)
         # A replay has no context of a caller, so the first time has none either.
-        Context().run(self._start, args, kwargs)
+        context = Context() if self.traced is None else self.traced.copy()
+        context.run(self._start, args, kwargs)
 
     def _start(self, args: list[Any], kwargs: dict[str, Any]) -> None:
         _RUN.set(self)

@@ -151,6 +151,9 @@ class Workflows:
         self.executions: dict[str, Execution] = {}
         self.starts: dict[str, _Start] = {}
         self.open_calls: dict[str, _OpenCall] = {}
+        self.calls_in_trouble: set[str] = set()
+        """Those that wait for an operator or other code. Only tests need to know them."""
+        self.is_closing = False
         self.skipped_seconds = 0.0
         """By how much tests have moved the clock."""
         # New runs that have not looked for messages of other processes yet. They share a timer.
@@ -184,11 +187,11 @@ class Workflows:
         return time() + self.skipped_seconds
 
     def is_waiting(self) -> bool:
-        """Whether every run here waits for a timer or a message."""
+        """Whether every run here waits for a timer, a message, an operator or other code."""
         if self.starts:
             return False
         # A run may also wait for workflows that are parts of it, and wait themselves.
-        parts = Counter(map(run_of, self.executions))
+        parts = Counter(map(run_of, self.executions.keys() | self.calls_in_trouble))
         return all(
             it.asleep is not None or (it.driver is not None and it.driver.is_waiting(parts[id]))
             for id, it in self.executions.items()
@@ -444,9 +447,13 @@ class Workflows:
         service = self.service
         return await run_transaction(service, driver, call, number, is_new=is_new, undoes=undoes)
 
-    def found_mistake(self, run_id: str, error: BaseException) -> None:
-        """Tell those who wait for a run that its code has a mistake, if no other process has it."""
+    def found_mistake(self, run_id: str, culprit: str, error: BaseException) -> None:
+        """Tell those who wait for a run that its code has a mistake, if no other process has it.
+
+        `culprit` is the id of the run itself, or of its step.
+        """
         if self.service._journal_location() is None:
+            self.calls_in_trouble.add(culprit)
             found = self._mistakes.setdefault(run_id, asyncio.get_running_loop().create_future())
             if not found.done():
                 found.set_result(error)
@@ -495,7 +502,11 @@ class Workflows:
             if record is None or record.completed_at is not None:
                 break
             # It is parked. Nobody tells when an operator has mended it.
-            await asyncio.sleep(pause)
+            self.calls_in_trouble.add(child)
+            try:
+                await asyncio.sleep(pause)
+            finally:
+                self.calls_in_trouble.discard(child)
             pause = min(2 * pause, PAUSE_SECONDS[1])
         found = None if record is None else await result_in(self.service.describe, record)
         return found or {"error": record_of_error(StepFailed(f"{child} has left no result"))}
@@ -562,10 +573,11 @@ class Workflows:
             run, topic, value = (operation[name] for name in ("run", "topic", "value"))
             await self.send(run, topic, value, operation["message_id"])
 
-    def look(self, run_id: str) -> bool:
-        """Tell a run that there is a message; returns whether it is here."""
+    def look(self, run_id: str) -> None:
+        """Tell a run that there is a message, if it is here."""
         execution = self.executions.get(run_id)
-        return execution is not None and execution.look()
+        if execution is not None:
+            execution.look()
 
     # ---- runs that sleep without a process -----------------------------------------------------
 
@@ -616,6 +628,7 @@ class Workflows:
 
     def stop(self) -> None:
         """Start nothing more. The next process continues the runs."""
+        self.is_closing = True
         if self._young_timer is not None:
             self._young_timer.cancel()
         for driver in self.drivers.values():

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .._engine import WorkAnswer, is_cut_off
-from .._exceptions import InvalidRequest, Permanent
+from .._exceptions import InvalidRequest, Permanent, UnanimityError
 from .._runtime.steps import AbandonedStep, CancellableSteps, waiting_for_thread
 from .._stores import (
     AbortResult,
@@ -26,15 +26,20 @@ from .._stores import (
     PythonStore,
     UnknownOperationResult,
 )
+from .._types import Outcome
 from .causes import is_mistake
 from .definitions import MAX_RETRIES, StepFunction, WorkflowFunction, known_step
+from .errors import StepFailed
+from .names import NEEDS_CODE
 from .records import run_of
 from .values import plain, record_of_error
 
 if TYPE_CHECKING:
     from .runtime import Workflows
 
-__all__ = ["CURRENT_KEY", "WorkflowStore", "key_of", "run_of_key"]
+__all__ = ["CURRENT_KEY", "WorkflowStore", "held", "key_of", "run_of_key"]
+
+_ABORTED = "its run was ended"
 
 CURRENT_KEY: ContextVar[str | None] = ContextVar("unanimity_idempotency_key", default=None)
 """The key that is the same for all attempts of the step that runs."""
@@ -48,6 +53,11 @@ def key_of(run_id: str, place: str) -> str:
 def run_of_key(key: str) -> str:
     """The id of the run in an idempotency key. A place has one slash."""
     return key.rsplit("/", 2)[0]
+
+
+def held(store: str, words: str) -> OperationResult:
+    """The answer for work that is left to another process. The attempt does not count."""
+    return UnknownOperationResult(store, "FAILED", None, words, retryable=False)
 
 
 class WorkflowStore(IStorageStore):
@@ -89,7 +99,8 @@ class WorkflowStore(IStorageStore):
     async def _step_or_undo(
         self, child: str, operation: dict[str, Any], attempt: int
     ) -> WorkAnswer | OperationResult:
-        found = self._workflows.step_began(child) or known_step(
+        started_here = self._workflows.step_began(child)
+        found = started_here or known_step(
             operation["type"], operation["module"], self.workflow.module
         )
         if not isinstance(found, StepFunction):
@@ -102,6 +113,9 @@ class WorkflowStore(IStorageStore):
         if operation["work"] == "undo":
             return await self._undo(found, operation)
         outages = self._outages.pop(child, 0)
+        # Only the answer of a pivot tells whether the run may still be undone.
+        if not (started_here or found.options.is_pivot) and await self._is_run_aborted(child):
+            return self._ended(found, child, {"error": record_of_error(StepFailed(_ABORTED))})
         try:
             args, kwargs = found.shape.arguments(operation["arguments"])
             if found.is_async and found.options.timeout_seconds is None:
@@ -110,15 +124,28 @@ class WorkflowStore(IStorageStore):
                 result = await _limited(found, args, kwargs)
         except Exception as error:
             if is_mistake(error):
-                self._workflows.found_mistake(run_of(child), error)
+                self._workflows.found_mistake(run_of(child), child, error)
                 return self._wait(f"{found.name}() has a mistake: {type(error).__name__}: {error}")
             is_final = isinstance(error, (Permanent, *found.options.permanent))
+            if not is_final and self._workflows.is_closing:
+                return self._leave(found, error)
             if not is_final and self._is_retried(
                 found, (child, operation, attempt), error, outages
             ):
                 raise
+            if self._workflows.service._tracing is not None:
+                self._workflows.service._tracing.fail_current(error)
             return self._ended(found, child, _failure(found, error, is_final))
         return self._ended(found, child, {"value": result})
+
+    async def _is_run_aborted(self, child: str) -> bool:
+        """Whether an operator has ended the run of a step, maybe while no process had it."""
+        try:
+            state = await self._workflows.service._status_of(run_of(child))
+        except UnanimityError:
+            # The journal is away, or the service closes. That is no failure of the step.
+            return False
+        return state is not None and state.outcome is Outcome.ABORTED
 
     def _ended(
         self, found: StepFunction[..., Any], child: str, ended: dict[str, Any]
@@ -129,7 +156,7 @@ class WorkflowStore(IStorageStore):
             answer = self._workflows.coordinator.work_done(ended)
         except InvalidRequest as problem:
             mistake = InvalidRequest(f"the result of {found.name}() cannot be recorded: {problem}")
-            self._workflows.found_mistake(run_of(child), mistake)
+            self._workflows.found_mistake(run_of(child), child, mistake)
             return self._wait(str(mistake))
         # The function goes on while the result is being recorded: the record of its next step is
         # written behind it.
@@ -164,6 +191,8 @@ class WorkflowStore(IStorageStore):
         try:
             await found.undo(operation["arguments"], operation["result"])
         except Exception as error:
+            if self._workflows.is_closing:
+                return self._leave(found, error)
             if not is_mistake(error):
                 raise
             return self._wait(
@@ -171,8 +200,13 @@ class WorkflowStore(IStorageStore):
             )
         return OperationResult(self.store_name, "SUCCESS")
 
+    def _leave(self, found: StepFunction[..., Any], error: Exception) -> OperationResult:
+        """Leave a step to the next process. What it needs may have been closed already."""
+        words = f"waits for the next process: {found.name}() failed during a shutdown: {error!r}"
+        return held(self.store_name, words)
+
     def _wait(self, message: str) -> OperationResult:
-        return UnknownOperationResult(self.store_name, "FAILED", None, message, retryable=False)
+        return held(self.store_name, f"{NEEDS_CODE}{message}")
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
         """Undo what a run has done, because an operator has ended it."""

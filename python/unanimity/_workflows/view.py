@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
 from .._coordination.attempts import attempt_id
 from .._history.records import CoordinationRecord
 from .._types import Outcome, TransactionState
 from .._views.model import State, Table
-from .names import is_asleep, sleep_of
+from .names import NEEDS_CODE, NOBODY, is_asleep, sleep_of
 from .records import WORKFLOW_KEY, Started, child_id, one_by_one, read_history, run_of
 
 if TYPE_CHECKING:
     from .._control.source import Reader
     from .records import Describe
 
-__all__ = ["describe_with", "is_run", "runs_table", "steps_table"]
+__all__ = ["RUN_STATES", "describe_with", "failure_of", "is_run", "runs_table", "steps_table"]
 
 COLUMNS = ("step", "state", "began", "took", "coordination")
+RUN_STATES = (
+    *("running", "waiting", "asleep", "retrying", "parked", "orphaned", "undoing"),
+    *("completed", "failed"),
+)
 _RUNS = ("run", "workflow", "state", "began", "took", "message")
 
 
@@ -62,38 +66,59 @@ def steps_table(reader: Reader, record: CoordinationRecord) -> tuple[Table, str 
 def runs_table(
     runs: Iterable[CoordinationRecord],
     open_calls: Iterable[CoordinationRecord],
+    alive: Collection[str],
     live_activity: Callable[[CoordinationRecord], str | None],
 ) -> Table:
     """A row for each run. `live_activity` asks the process that has one what it does."""
     troubles = {run_of(it.coordination_id): it for it in open_calls if _note_of(it)}
     rows = []
     for run in runs:
-        state, words = _state_of_run(run, troubles.get(run.coordination_id), live_activity)
+        state, words = _state_in_journal(run, troubles.get(run.coordination_id), alive)
+        if state is None:
+            state, words = _state_in_process(run, live_activity(run))
         name = run.operations[0]["type"]
         rows.append((run.coordination_id, name, State(state), run.created_at, run.duration, words))
     return Table("", _RUNS, rows, "no runs of workflows")
 
 
-def _state_of_run(
-    run: CoordinationRecord,
-    failing_call: CoordinationRecord | None,
-    live_activity: Callable[[CoordinationRecord], str | None],
-) -> tuple[str, str | None]:
-    """A word for what has become of a run, and more about it."""
+def _state_in_journal(
+    run: CoordinationRecord, failing_call: CoordinationRecord | None, alive: Collection[str]
+) -> tuple[str | None, str | None]:
+    """A word of `RUN_STATES`, and more about it; no word if only the run's process knows it."""
+    if run.outcome is Outcome.COMMITTED and run.completed_at is not None:
+        return "completed", None
     if run.completed_at is not None:
-        is_done = run.outcome is Outcome.COMMITTED
-        return ("completed", None) if is_done else ("failed", _note_of(run) or run.error_message)
+        is_own_error = run.steps and run.steps[0].state == "failed"
+        return "failed", _note_of(run) if is_own_error else run.error_message
     if is_asleep(run.owner):
         return "asleep", sleep_of(run.owner)
+    if failing_call is not None and _needs_help(failing_call):
+        return "parked", failure_of(failing_call)
+    if run.owner not in alive:
+        own = _note_of(run) or ""
+        is_offered = run.owner == NOBODY and own.startswith(NEEDS_CODE)
+        return ("parked", own) if is_offered else ("orphaned", "no process has it")
     if failing_call is not None:
-        is_parked = failing_call.state is TransactionState.FAILED
-        words = f"{failing_call.operations[0]['type']}(): {_note_of(failing_call)}"
-        return "parked" if is_parked else "retrying", words
-    activity = live_activity(run)
+        return "retrying", failure_of(failing_call)
+    return ("undoing", run.error_message) if run.decision == "ABORT" else (None, None)
+
+
+def _state_in_process(run: CoordinationRecord, activity: str | None) -> tuple[str, str | None]:
     if activity is not None:
         return "running" if activity.startswith("runs ") else "waiting", activity
-    note = _note_of(run)
-    return ("parked", f"waits for other code: {note}") if note else ("running", None)
+    note = _note_of(run) or ""
+    return ("parked", note) if note.startswith(NEEDS_CODE) else ("running", None)
+
+
+def _needs_help(call: CoordinationRecord) -> bool:
+    return call.state is TransactionState.FAILED or (_note_of(call) or "").startswith(NEEDS_CODE)
+
+
+def failure_of(call: CoordinationRecord) -> str:
+    """Why a step fails, without the participant that has called it."""
+    note = _note_of(call) or ""
+    _, is_raised, error = note.partition(": execute_operation() raised ")
+    return f"{call.operations[0]['type']}() raised {error}" if is_raised else note
 
 
 def _note_of(record: CoordinationRecord) -> str | None:

@@ -7,16 +7,23 @@ service that runs it. Invariant: nothing is changed.
 from __future__ import annotations
 
 from argparse import Namespace
+from typing import TYPE_CHECKING
 
 from .._history.records import CoordinationRecord
+from .._views.data import as_json
 from .._views.formatting import plain
 from .._views.text import text_table
 from .._workflows.view import is_run, steps_table
 from .journal import open_reader, print_record, short_record, unknown_id
-from .output import print_json, say
+from .output import pairs, print_json, say
 from .services import services_by_owner
 from .store_states import print_states
 from .stuck import AFTER_SECONDS, OpenWork, find_open_work
+
+if TYPE_CHECKING:
+    from .._control.source import Reader
+
+_STEPS_MAX = 200
 
 
 def show(arguments: Namespace) -> int:
@@ -41,15 +48,29 @@ def show(arguments: Namespace) -> int:
             work = find_open_work(
                 reader, AFTER_SECONDS, alive, processes, lambda: services, only=record
             )
-        table, sleep = steps_table(reader, record) if is_run(record) else (None, None)
-    print_record(row, arguments)
-    if table is not None:
-        activity = row.get("activity") or sleep
-        say(f"\n{table.title}" + (f", which now {plain(activity)}" if activity else ""))
-        say(text_table(table.columns, table.rows) if table.rows else table.empty)
+        if is_run(record):
+            _print_run(reader, arguments.journal, record)
+        else:
+            print_record(row, arguments)
     if work is not None:
         _say_next_step(work, row["participating_stores"])
     return 0
+
+
+def _print_run(reader: Reader, journal: str, run: CoordinationRecord) -> None:
+    """Print a run of a workflow and its steps, without the saga that it is."""
+    from .workflows import table_of_runs
+
+    listed = table_of_runs(reader, journal, [run])
+    steps, sleep = steps_table(reader, run)
+    facts = dict(zip(listed.columns, listed.rows[0], strict=True))
+    facts["message"] = sleep or facts["message"]
+    facts["arguments"] = as_json(short_record(run).operations[0]["arguments"])
+    facts["owner"] = f"{run.owner}, epoch {run.epoch}"
+    say(pairs({name: value for name, value in facts.items() if value is not None}))
+    earlier = len(steps.rows) - _STEPS_MAX
+    say(f"\n{steps.title}" + (f", without the first {earlier:,}" if earlier > 0 else ""))
+    say(text_table(steps.columns, steps.rows[-_STEPS_MAX:]) if steps.rows else steps.empty)
 
 
 def _say_next_step(work: OpenWork, stores: list[str]) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from .._exceptions import UnanimityError
 from .._history.times import utc_time_or_none
 from .._views.formatting import plain
+from .._workflows.names import workflows_in
 from .output import say
 from .shell import command
 
@@ -77,6 +78,9 @@ def states_of(services: Mapping[str, Service]) -> States:
 
 def _state_of(row: dict[str, Any]) -> StoreState | None:
     store = row["store"]
+    if row["paused"] is None and workflows_in([store]):
+        # A step that cannot reach its server says nothing about the others of its workflow.
+        return None
     if row["paused"] is not None:
         since = utc_time_or_none(row["paused_at"])
         return StoreState(store, True, since, row["paused_by"], row["paused"])

@@ -19,7 +19,8 @@ from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
 from .._views.formatting import moment, plain
 from .._views.text import terminal_columns, text_table
-from .._workflows.names import NOBODY, is_asleep, is_run_of_workflow, workflows_in
+from .._workflows.names import NEEDS_CODE, NOBODY, is_asleep, is_run_of_workflow, workflows_in
+from .._workflows.view import failure_of
 from .causes import Cause, causes_of, grouped, sample_of
 from .journal import open_reader
 from .output import print_json, say
@@ -251,23 +252,29 @@ def _classify(
         return stuck("operator", word, step, f"{refused} refuses a change that was decided")
     if is_asleep(record.owner):
         return None
-    if record.owner == NOBODY and (notes := [it.note for it in record.steps or () if it.note]):
-        why = f"it waits for a process with other code: {notes[0]}"
+    last_error = next((it.note for it in record.steps or () if it.note), "")
+    is_held = driver is not None and last_error.startswith(NEEDS_CODE)
+    if is_held or (record.owner == NOBODY and last_error):
+        why = f"it waits for a process with other code: {last_error.removeprefix(NEEDS_CODE)}"
         step = "start a version whose code fits it, or resolve it"
         return stuck("waiting", why, step, f"no process has the code for {stores}")
     if driver is None:
         why = f"its process {record.owner} is dead"
         step = f"{_how_to_take_over(record.participating_stores)}: {future_of(record)}"
         return stuck("orphaned", why, step, f"no process runs for the stores {stores}")
-    is_run = is_run_of_workflow(record.participating_stores, record.operations)
-    if is_run and not _is_run_with_note(record):
-        # It waits for a timer or a message.
+    if is_run_of_workflow(record.participating_stores, record.operations):
+        # It waits for a timer, a message or its steps.
         return None
     has_stood = now - record.updated_at > timedelta(seconds=after_seconds)
     if not has_stood and any(_is_redriven(step) for step in record.steps or ()):
         # An operator has just had it tried again, usually after its timeout.
         return None
     is_late = now - record.created_at > timedelta(seconds=record.timeout_seconds)
+    is_old = now - record.created_at > timedelta(seconds=after_seconds)
+    if last_error and is_old and _is_step_of_run(record):
+        cause = f"{record.operations[0]['type']}() of {stores} fails"
+        step = "fix the cause; the service retries by itself"
+        return stuck("waiting", failure_of(record), step, cause)
     if not is_late and not has_stood:
         return None
     note = f": {record.error_message}" if record.error_message else ""
@@ -310,6 +317,10 @@ def _classify(
 def _is_run_with_note(record: CoordinationRecord) -> bool:
     is_run = is_run_of_workflow(record.participating_stores, record.operations)
     return is_run and any(step.note for step in record.steps)
+
+
+def _is_step_of_run(record: CoordinationRecord) -> bool:
+    return record.is_saga and bool(workflows_in(record.participating_stores))
 
 
 def _is_redriven(step: StepRecord) -> bool:

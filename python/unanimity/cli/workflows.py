@@ -6,10 +6,12 @@ import asyncio
 import json
 import sys
 from argparse import Namespace
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .._coordination.service import CoordinationService
 from .._exceptions import ConfigError, InvalidUse, JournalError
@@ -20,26 +22,66 @@ from .._views.text import text_table
 from .._workflows.check import check_open_runs
 from .._workflows.names import is_run_of_workflow
 from .._workflows.records import WORKFLOW_KEY
-from .._workflows.view import describe_with, runs_table
+from .._workflows.view import RUN_STATES, describe_with, runs_table
 from .journal import existing_journal, filter_of, open_reader
 from .output import UsageError, print_json, say
 from .services import activity_of, is_in_cluster, reader_in_cluster, services_by_owner, services_of
-from .stuck import open_coordinations
+from .stuck import OPEN_MAX, open_coordinations
+
+if TYPE_CHECKING:
+    from .._control.source import Reader
+    from .._views.model import Table
+
+# The states of coordinations for those of runs that have ended.
+_ENDED = {"completed": "committed", "failed": "aborted"}
 
 
 def list_runs(arguments: Namespace) -> int:
     """List runs, the latest first, without their steps."""
-    chosen = {**filter_of(arguments, arguments.limit), "outline": True, "texts": [WORKFLOW_KEY]}
+    wanted = list(dict.fromkeys(arguments.state or ()))
+    for state in wanted:
+        if state not in RUN_STATES:
+            raise UsageError(f"--state is {state!r}; with --runs, use {', '.join(RUN_STATES)}")
     with open_reader(arguments.journal) as reader:
-        found = map(CoordinationRecord.from_engine, reader.history(chosen))
-        runs = [it for it in found if is_run_of_workflow(it.participating_stores, it.operations)]
-        services = services_by_owner(reader, arguments.journal)
-        table = runs_table(runs, open_coordinations(reader), partial(activity_of, services))
+        rows = {
+            row["coordination_id"]: row
+            for chosen in _filters_for(arguments, wanted)
+            for row in reader.history(chosen)
+        }
+        table = table_of_runs(
+            reader, arguments.journal, map(CoordinationRecord.from_engine, rows.values())
+        )
+    kept = [row for row in table.rows if not wanted or row[2] in wanted]
+    table = replace(table, rows=kept[: arguments.limit])
     if arguments.json:
         print_json([dict(zip(table.columns, row, strict=True)) for row in table.rows])
     else:
         say(text_table(table.columns, table.rows) if table.rows else table.empty)
     return 0
+
+
+def _filters_for(arguments: Namespace, wanted: list[str]) -> Iterator[dict[str, Any]]:
+    """Filters of the journal that find the runs in these states, and some others."""
+    unstated = Namespace(**{**vars(arguments), "state": None})
+    runs = {**filter_of(unstated, arguments.limit), "outline": True, "texts": [WORKFLOW_KEY]}
+    if not wanted:
+        yield runs
+    if ended := [_ENDED[state] for state in wanted if state in _ENDED]:
+        yield {**runs, "states": ended}
+    if "asleep" in wanted:
+        yield {**runs, "open": True, "asleep": True, "limit": arguments.limit + OPEN_MAX}
+    if set(wanted) - {*_ENDED, "asleep"}:
+        yield {**runs, "open": True, "limit": OPEN_MAX}
+
+
+def table_of_runs(reader: Reader, journal: str, records: Iterable[CoordinationRecord]) -> Table:
+    """What the runs among these coordinations do now, the latest first."""
+    runs = [it for it in records if is_run_of_workflow(it.participating_stores, it.operations)]
+    runs.sort(key=lambda run: run.created_at, reverse=True)
+    activity = partial(activity_of, services_by_owner(reader, journal))
+    return runs_table(
+        runs, open_coordinations(reader), reader.status()["instances_alive"], activity
+    )
 
 
 def send_verb(arguments: Namespace) -> int:

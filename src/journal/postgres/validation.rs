@@ -124,7 +124,7 @@ impl<'a> Validator<'a> {
             };
         }
         if let Some(run) = request.calling_run() {
-            if self.existing(&run).is_some_and(|run| run.owner != *owner) {
+            if self.existing(&run).is_some_and(|run| run.epoch > *epoch) {
                 return Answer::Deposed;
             }
             self.change_of(&run);

@@ -39,7 +39,7 @@ pub(super) fn validate(
             return Ok(Verdict::Reject(Answer::Failed(error.clone())));
         }
         return match existing_begin(connection, view, id)? {
-            None if is_deposed_from_run(connection, view, request, owner)? => {
+            None if is_deposed_from_run(connection, view, request, *epoch)? => {
                 Ok(Verdict::Reject(Answer::Deposed))
             }
             None => validate_events(connection, view, pending, context),
@@ -77,17 +77,17 @@ fn existing_begin(
     }
 }
 
-/// Whether the request is a call of a run that has another owner, or sleeps.
+/// Whether the request is a call of a run that has changed its owner since this epoch.
 fn is_deposed_from_run(
     connection: &Connection,
     view: &View,
     request: &CoordinationRequest,
-    owner: &InstanceId,
+    epoch: u32,
 ) -> Result<bool> {
     let Some(run) = request.calling_run() else { return Ok(false) };
     Ok(match view.get(&run) {
-        Some(cached) => cached.summary.get().owner != *owner,
-        None => table::find(connection, &run)?.is_some_and(|stored| stored.owner != *owner),
+        Some(cached) => cached.summary.get().epoch > epoch,
+        None => table::find(connection, &run)?.is_some_and(|stored| stored.epoch > epoch),
     })
 }
 

@@ -202,11 +202,11 @@ impl Ledger {
         made
     }
 
-    /// Whether the record begins a new call of a run that has another owner, or sleeps.
+    /// Whether the record begins a new call of a run, under a lower epoch than the run has.
     pub(super) fn is_deposed_from_run(&self, id: &CoordinationId, record: &Record) -> bool {
-        let Record::Begin { request, owner, .. } = record else { return false };
+        let Record::Begin { request, epoch, .. } = record else { return false };
         let run = request.calling_run().and_then(|run| self.coordination(&run));
-        run.is_some_and(|run| run.owner != *owner) && self.coordination(id).is_none()
+        run.is_some_and(|run| run.epoch > *epoch) && self.coordination(id).is_none()
     }
 
     /// Adds a record. The events of a begin are appended to `events`, if there are any by the

@@ -367,6 +367,13 @@ impl Saga {
     fn alert_if_held(&mut self, step: usize, failure: &Failure, effects: &mut Vec<Effect>) {
         if self.steps.progress[step].begins_to_be_held(failure) {
             let message = steps::held_words(self.lifecycle.request(), step, &failure.message);
+            if self.lifecycle.request().belongs_to_workflow()
+                && let Some(Effect::Record { durability, .. }) = effects.last_mut()
+            {
+                // A replaced owner reads what its successor is writing, and may take it for code
+                // that does not fit. The journal tells it so before an operator is alerted.
+                *durability = Durability::Forced;
+            }
             effects.push(Effect::Alert { message });
         }
     }

@@ -148,25 +148,34 @@ pub(super) fn a_deposed_owner_is_told_so(backend: &Backend) {
 
 pub(super) fn only_the_owner_of_a_run_begins_its_calls(backend: &Backend) {
     let (first, second) = (backend.client(), backend.client());
-    let call = |client: &Client, name: &str, kind: CoordinationType| {
-        client.put(forced(name, 2, begin_in_run(&*client.journal, name, "run", kind)))
+    let call = |(client, epoch): (&Client, u32), name: &str, kind: CoordinationType| {
+        let begin = begin_in_run(&*client.journal, name, ("run", epoch), kind);
+        let mut append = forced(name, 2, begin);
+        append.epoch = epoch;
+        client.put(append)
     };
-    let (step, transaction) =
-        (CoordinationType::SagaOrchestration, CoordinationType::TwoPhaseCommit);
+    let adopt = |client: &Client, epoch: u32| {
+        let adopted = Record::Adopted { owner: client.journal.instance().clone(), epoch };
+        assert!(matches!(client.put(forced("run", epoch.into(), adopted)), Answer::Recorded));
+    };
+    let step = CoordinationType::SagaOrchestration;
     first.put(forced("run", 1, begin(&*first.journal, "run")));
-    assert!(matches!(call(&first, "run//0", step), Answer::Recorded));
-    assert!(matches!(call(&second, "run//1", step), Answer::Deposed));
+    assert!(matches!(call((&first, 1), "run//0", step), Answer::Recorded));
 
     // The first process is not told of this.
-    let adopted = Record::Adopted { owner: second.journal.instance().clone(), epoch: 2 };
-    assert!(matches!(second.put(forced("run", 3, adopted)), Answer::Recorded));
-    for kind in [step, transaction] {
-        assert!(matches!(call(&first, "run//1", kind), Answer::Deposed));
+    adopt(&second, 2);
+    for kind in [step, CoordinationType::TwoPhaseCommit] {
+        assert!(matches!(call((&first, 1), "run//1", kind), Answer::Deposed));
     }
     assert_eq!(first.find("run//1"), None);
-    assert!(matches!(call(&second, "run//1", step), Answer::Recorded));
+    assert!(matches!(call((&second, 2), "run//1", step), Answer::Recorded));
     let message = CoordinationType::EventualConsistency;
-    assert!(matches!(call(&first, "run//inbox/0", message), Answer::Recorded));
+    assert!(matches!(call((&first, 1), "run//inbox/0", message), Answer::Recorded));
+
+    // Its earlier driver stays deposed when it has the run again.
+    adopt(&first, 3);
+    assert!(matches!(call((&first, 1), "run//2", step), Answer::Deposed));
+    assert!(matches!(call((&first, 3), "run//2", step), Answer::Recorded));
 }
 
 pub(super) fn a_deferred_record_is_answered_without_company_and_in_its_order(backend: &Backend) {
