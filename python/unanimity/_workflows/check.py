@@ -18,6 +18,7 @@ from .records import (
     WORKFLOW_KEY,
     Describe,
     DescribeCalls,
+    History,
     child_id,
     one_by_one,
     read_history,
@@ -80,6 +81,7 @@ def _problem_in_replay(run: Run, recording: Recording) -> str | None:
     try:
         for _ in replay(run, recording):
             run.work()
+        _tell_the_rest(run, recording.history)
         problem = _problem_behind(run, recording.history.topics)
     except Misfit as misfit:
         return str(misfit)
@@ -90,6 +92,15 @@ def _problem_in_replay(run: Run, recording: Recording) -> str | None:
     finally:
         run.leave()
     return run.trouble or problem
+
+
+def _tell_the_rest(run: Run, history: History) -> None:
+    """Tell the function the results that no later record says it was told."""
+    for started in history.started:
+        call = None if started.is_undo else run.calls.get(started.place)
+        if call is not None and started.result and not call.future.done():
+            run.tell_result(call, 0, started.result)
+            run.work()
 
 
 def _problem_behind(run: Run, topics: list[str] | None) -> str | None:
