@@ -190,7 +190,7 @@ impl EngineState {
 
     pub(super) fn alert(&mut self, core: &Core, key: SlotKey, message: String) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        if entry.machine.is_held() && self.closing.is_some() {
+        if entry.machine.is_held() && self.is_closing {
             // The next process tries it, and alerts if it cannot do it either.
             return self.close_when_idle();
         }

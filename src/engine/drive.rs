@@ -64,6 +64,8 @@ pub(super) struct EngineState {
     orphans: Orphans,
     pub(super) reports: Reports,
     pub(super) closing: Option<Reply<Result<(), super::EngineError>>>,
+    /// Stays true when `closing` has been answered.
+    pub(super) is_closing: bool,
     /// Whether the engine is being closed and nothing is running any more.
     pub(super) is_idle: bool,
 }

@@ -23,6 +23,7 @@ impl EngineState {
         }
         self.abort_lock_waits(core);
         self.closing = Some(reply);
+        self.is_closing = true;
         self.close_when_idle();
     }
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from postgres_cluster import PostgresCluster
-from unanimity import CoordinationService, MemoryStore, durable
+from unanimity import CoordinationService, JournalError, MemoryStore, durable
 from unanimity._workflows import driver
 from unanimity.testing import memory_service, skip_time
 
@@ -261,6 +261,24 @@ def test_runs_wait_out_an_outage_of_their_journal_without_an_alert() -> None:
             assert await waiting.result() == "yes"
         assert [it for it in done if it.startswith("undo")] == []
         assert [it for it in alerts if "cannot go on" in it] == []
+
+    with PostgresCluster() as server:
+        run(scenario(server))
+
+
+def test_a_result_is_waited_for_while_the_journal_is_away() -> None:
+    async def scenario(server: PostgresCluster) -> None:
+        async with CoordinationService({}, journal=server.dsn(), workflows=[approval]) as service:
+            started = await service.start_workflow(approval)
+            await started.send("answer", "yes")
+            await started.result()
+            await asyncio.to_thread(server.kill)
+            result = asyncio.ensure_future(started.result())
+            # A query that began later has given up.
+            with pytest.raises(JournalError):
+                await started.status()
+            await asyncio.to_thread(server.start)
+            assert await result == "yes"
 
     with PostgresCluster() as server:
         run(scenario(server))

@@ -12,15 +12,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
+from .._exceptions import ServiceClosed, UnanimityError
 from .._observe.log import logger
-from .._types import CoordinationResult, Outcome
+from .._types import CoordinationResult, Outcome, TransactionState
 from .causes import MISTAKES, ending_for, is_journal_outage, is_mistake
 from .check import read_recording
 from .definitions import CallKind, known_step
@@ -39,10 +38,12 @@ from .records import (
 )
 from .replay import Recording, has_raised, replay
 from .run import Call, Run, Told
+from .store import ENDED
 from .transactions import recorded_block
 from .values import plain, record_of_error
 
 if TYPE_CHECKING:
+    from .._history.records import CoordinationRecord
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
@@ -549,7 +550,7 @@ class Driver:
         calls = [started for started in history.started if not started.is_undo]
         for started in calls:
             if started.result is None and not started.is_pivot:
-                await self._abort(child_id(self.run_id, started.number))
+                await self._service.abort_coordination(child_id(self.run_id, started.number), ENDED)
         ends = [await self._end_of(started) for started in calls]
         if any(it.is_pivot and "value" in end for it, end in zip(calls, ends, strict=True)):
             _logger.warning("the run %s is ended behind its pivot; nothing is undone", self.run_id)
@@ -565,16 +566,17 @@ class Driver:
             call.take_effect(recorded)
             await self._undo(call)
 
-    async def _abort(self, child: str) -> None:
-        """End a call of a run that an operator has ended, also one that waits for an operator."""
-        reason = "its run was ended"
-        if not await self._service.abort_coordination(child, reason):
-            # Unless it has ended meanwhile.
-            with suppress(InvalidRequest):
-                await self._service.resolve(child, "abort", reason)
-
     async def _end_of(self, started: Started) -> dict[str, Any]:
-        return started.result or await self._workflows.end_of(child_id(self.run_id, started.number))
+        """How a call of a run has ended that an operator has ended."""
+        if started.result:
+            return started.result
+        child = child_id(self.run_id, started.number)
+        if not started.is_pivot:
+            await self._service._end_of(child)
+            if _is_parked_step(await self._service.describe(child)):
+                # One behind the pivot, which the engine does not give up by itself.
+                await self._service.resolve(child, "abort", ENDED)
+        return await self._workflows.end_of(child)
 
     # ---- the end ---------------------------------------------------------------------------------
 
@@ -714,6 +716,12 @@ class Driver:
         self._tasks.add(task)
         task.add_done_callback(ended)
         return task
+
+
+def _is_parked_step(record: CoordinationRecord | None) -> bool:
+    if record is None or record.state is not TransactionState.FAILED:
+        return False
+    return record.is_saga and record.operations[0].get("work") == "step"
 
 
 def _is_due(run: Run, at: int) -> bool:

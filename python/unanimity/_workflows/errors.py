@@ -23,7 +23,7 @@ class StepFailed(UnanimityError):
 
 
 class WorkflowCancelled(UnanimityError):
-    """The run was cancelled, and what it had done was undone.
+    """The run was cancelled or aborted. What it had done was undone, unless it was past its pivot.
 
     Examples:
         >>> from unanimity import durable

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from .._exceptions import InvalidRequest, TransactionFailed
+from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
 from .._types import CoordinationResult, Outcome
+from .causes import PAUSE_SECONDS, is_journal_outage
 from .errors import WorkflowCancelled
 from .records import LAST, child_id
 from .values import error_from_record
 
 if TYPE_CHECKING:
+    from .._history.records import CoordinationRecord
     from .runtime import Workflows
 
 __all__ = ["WorkflowRun"]
@@ -40,23 +44,42 @@ class WorkflowRun(Generic[_Result]):
     async def result(self, timeout: float | None = None) -> _Result:
         """Wait for the end: return what the function returned, or raise what it raised.
 
-        After `timeout` seconds it raises `asyncio.TimeoutError`, and the run goes on.
+        After `timeout` seconds it raises `asyncio.TimeoutError`, and the run goes on. It also waits
+        while the journal is away.
         """
         service = self._workflows.service
-        ended, returned = await self._workflows.returned_by(self.id, timeout)
-        if returned:
-            return cast(_Result, returned[0])
-        record = await service.describe(self.id)
+        until = None if timeout is None else monotonic() + timeout
+        while True:
+            try:
+                ended, returned = await self._workflows.returned_by(self.id, timeout)
+                if returned:
+                    return cast(_Result, returned[0])
+                record = await service.describe(self.id)
+                noted = None if ended.success else await service.describe(child_id(self.id, LAST))
+            except UnanimityError as error:
+                if not is_journal_outage(error):
+                    raise
+                await asyncio.sleep(PAUSE_SECONDS[0])
+                timeout = None if until is None else max(0.0, until - monotonic())
+            else:
+                return self._from_records(ended, record, noted)
+
+    def _from_records(
+        self,
+        ended: CoordinationResult,
+        record: CoordinationRecord | None,
+        noted: CoordinationRecord | None,
+    ) -> _Result:
+        """Return the recorded result, or raise the error that is `noted`."""
         if ended.outcome is Outcome.COMMITTED and record is not None:
             recorded = record.steps[0].result
             value = recorded["value"] if isinstance(recorded, dict) else None
             workflow = self._workflows.known.get(record.operations[0]["type"])
             return cast(_Result, value if workflow is None else workflow.shape.result(value))
-        noted = await service.describe(child_id(self.id, LAST))
         if noted is None:
             words = ended.error_message or f"{self.id} was ended"
             if ended.outcome is Outcome.ABORTED:
-                # By an operator, and everything is undone.
+                # By an operator.
                 raise WorkflowCancelled(words, coordination_id=self.id)
             raise TransactionFailed(words, result=ended)
         raise error_from_record(noted.operations[0]["error"])

@@ -37,9 +37,10 @@ from .values import plain, record_of_error
 if TYPE_CHECKING:
     from .runtime import Workflows
 
-__all__ = ["CURRENT_KEY", "WorkflowStore", "held", "key_of", "run_of_key"]
+__all__ = ["CURRENT_KEY", "ENDED", "WorkflowStore", "held", "key_of", "run_of_key"]
 
-_ABORTED = "its run was ended"
+ENDED = "its run was ended"
+"""Why a call is not done whose run an operator has aborted."""
 
 CURRENT_KEY: ContextVar[str | None] = ContextVar("unanimity_idempotency_key", default=None)
 """The key that is the same for all attempts of the step that runs."""
@@ -115,7 +116,7 @@ class WorkflowStore(IStorageStore):
         outages = self._outages.pop(child, 0)
         # Only the answer of a pivot tells whether the run may still be undone.
         if not (started_here or found.options.is_pivot) and await self._is_run_aborted(child):
-            return self._ended(found, child, {"error": record_of_error(StepFailed(_ABORTED))})
+            return self._ended(found, child, {"error": record_of_error(StepFailed(ENDED))})
         try:
             args, kwargs = found.shape.arguments(operation["arguments"])
             if found.is_async and found.options.timeout_seconds is None:
