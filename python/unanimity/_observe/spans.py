@@ -17,14 +17,13 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from opentelemetry.util.types import Attributes
 
 from .._types import CoordinationRequest, CoordinationResult
+from .._workflows.names import RUN_KEY, WORKFLOW_KEY
 
 # An observation of the engine: act, coordination_id, begin and end in nanoseconds, ending, code,
 # message, details.
 Observation = tuple[str, str, int, int, str, str, str, dict[str, Any]]
 
 PROPAGATOR = TraceContextTextMapPropagator()
-# See `_workflows/records.py`, which a service without workflows does not import.
-_WORKFLOW_KEYS = frozenset(("unanimity.workflow", "unanimity.run"))
 _WORKFLOW_VERBS = {"run": "workflow", "step": "step", "undo": "undo"}
 
 
@@ -90,7 +89,7 @@ def workflow_name_of(work: object, function: object) -> str | None:
 def workflow_name_in(request: CoordinationRequest) -> str | None:
     """The same for a request."""
     metadata = request.metadata
-    if not isinstance(metadata, dict) or _WORKFLOW_KEYS.isdisjoint(metadata):
+    if not isinstance(metadata, dict) or not (WORKFLOW_KEY in metadata or RUN_KEY in metadata):
         return None
     first = request.operations[0] if request.operations else {}
     return workflow_name_of(first.get("work"), first.get("type"))

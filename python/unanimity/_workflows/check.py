@@ -13,9 +13,8 @@ from .._history.records import ALL, CoordinationRecord, history_filter
 from .causes import is_mistake
 from .endings import Misfit
 from .loop import NeverRests
-from .names import waiting_words
+from .names import WORKFLOW_KEY, waiting_words
 from .records import (
-    WORKFLOW_KEY,
     Describe,
     DescribeCalls,
     History,

@@ -26,16 +26,8 @@ from .definitions import CallKind, known_step
 from .endings import Asleep, Ended, Ending, Misfit
 from .loop import NeverRests
 from .mailbox import Message
-from .records import (
-    NOTE_KEY,
-    RUN_KEY,
-    WINDOW,
-    History,
-    Started,
-    child_id,
-    read_history,
-    read_message,
-)
+from .names import RUN_KEY
+from .records import NOTE_KEY, WINDOW, History, Started, child_id, read_history, read_message
 from .replay import Recording, has_raised, replay
 from .run import Call, Run, Told
 from .store import ENDED

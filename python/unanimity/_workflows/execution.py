@@ -19,8 +19,8 @@ from .._stores import OperationResult
 from .causes import PAUSE_SECONDS, ending_for, is_journal_outage
 from .driver import LOOK_SECONDS, Driver
 from .endings import Asleep, Ended, Ending, Interrupted, Misfit, TakenOver
-from .names import NEEDS_CODE
-from .records import WORKFLOW_KEY, inbox_id
+from .names import NEEDS_CODE, WORKFLOW_KEY
+from .records import inbox_id
 from .store import held
 
 if TYPE_CHECKING:

@@ -22,7 +22,8 @@ from .._stores import (
     PrepareResult,
 )
 from .._types import CoordinationRequest, CoordinationType, Outcome
-from .records import RUN_KEY, inbox_id
+from .names import RUN_KEY
+from .records import inbox_id
 from .values import plain
 
 if TYPE_CHECKING:

@@ -8,6 +8,8 @@ from typing import Any
 __all__ = [
     "NEEDS_CODE",
     "NOBODY",
+    "RUN_KEY",
+    "WORKFLOW_KEY",
     "is_asleep",
     "is_run_of_workflow",
     "sleep_of",
@@ -16,6 +18,9 @@ __all__ = [
     "workflows_in",
 ]
 
+# Keys of the metadata: of the run itself, and of what belongs to it.
+WORKFLOW_KEY = "unanimity.workflow"
+RUN_KEY = "unanimity.run"
 NEEDS_CODE = "waits for other code: "
 """The beginning of the note of a run or a step that this process cannot continue."""
 NOBODY = "nobody"

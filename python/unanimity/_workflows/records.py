@@ -19,6 +19,7 @@ from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._types import CoordinationType, TransactionState
 from .errors import StepFailed
 from .mailbox import Message
+from .names import WORKFLOW_KEY
 from .run import Told
 from .values import record_of_error
 
@@ -28,9 +29,7 @@ if TYPE_CHECKING:
 __all__ = [
     "LAST",
     "NOTE_KEY",
-    "RUN_KEY",
     "WINDOW",
-    "WORKFLOW_KEY",
     "Describe",
     "DescribeCalls",
     "History",
@@ -52,9 +51,7 @@ CallRow: TypeAlias = "tuple[dict[str, Any], str | None, Any, Any]"
 DescribeCalls: TypeAlias = "Callable[[list[str]], Awaitable[list[CallRow | None]]]"
 """Reads several calls at once."""
 
-# Keys of the metadata: of the run itself, and of what belongs to it.
-WORKFLOW_KEY = "unanimity.workflow"
-RUN_KEY = "unanimity.run"
+# The key of the metadata with the place of a call, and what the function was told before it.
 NOTE_KEY = "unanimity.told"
 
 # A transaction has no record while its function works or it waits for a lock, and none at all if

@@ -20,6 +20,7 @@ from .._arguments import checked_text
 from .._coordination.ids import mint
 from .._exceptions import ConfigError, InvalidRequest
 from .._observe.log import logger
+from .._runtime.cleanup import run_to_completion
 from .._runtime.steps import CURRENT, AbandonedStep
 from .._stores import PythonStore
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType, Outcome
@@ -31,8 +32,8 @@ from .execution import Execution
 from .handle import WorkflowRun
 from .inbox import Inbox, checked_id, operation_to_start, send
 from .mailbox import CANCEL_TOPIC
-from .names import store_name
-from .records import LAST, NOTE_KEY, RUN_KEY, WORKFLOW_KEY, child_id, result_in, run_of
+from .names import RUN_KEY, WORKFLOW_KEY, store_name
+from .records import LAST, NOTE_KEY, child_id, result_in, run_of
 from .run import Call
 from .store import WorkflowStore, key_of
 from .transactions import run_transaction
@@ -126,6 +127,7 @@ class _OpenCall:
         if calls.get(self.child) is not self:
             return
         del calls[self.child]
+        self.workflows.calls_in_trouble.discard(self.child)
         if isinstance(result, CoordinationResult):
             self.workflows.service._refusals.note(result)
             self.driver.step_over(self.call, self.number, result)
@@ -639,7 +641,7 @@ class Workflows:
         self.stop()
         if self._loop_watch is not None:
             self._loop_watch.cancel()
-            await asyncio.wait([self._loop_watch])
+            await run_to_completion(asyncio.wait([self._loop_watch]))
 
 
 def _micros(seconds: float | None) -> int | None:

@@ -10,8 +10,8 @@ from .._coordination.attempts import attempt_id
 from .._history.records import CoordinationRecord
 from .._types import Outcome, TransactionState
 from .._views.model import State, Table
-from .names import NEEDS_CODE, NOBODY, is_asleep, sleep_of
-from .records import WORKFLOW_KEY, Started, child_id, one_by_one, read_history, run_of
+from .names import NEEDS_CODE, NOBODY, WORKFLOW_KEY, is_asleep, sleep_of
+from .records import Started, child_id, one_by_one, read_history, run_of
 
 if TYPE_CHECKING:
     from .._control.source import Reader

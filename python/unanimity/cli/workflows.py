@@ -20,8 +20,7 @@ from .._runtime.blocking import async_of
 from .._views.formatting import count_of, plain
 from .._views.text import text_table
 from .._workflows.check import check_open_runs
-from .._workflows.names import is_run_of_workflow
-from .._workflows.records import WORKFLOW_KEY
+from .._workflows.names import WORKFLOW_KEY, is_run_of_workflow
 from .._workflows.view import RUN_STATES, describe_with, runs_table
 from .journal import existing_journal, filter_of, open_reader
 from .output import UsageError, print_json, say
