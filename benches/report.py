@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import sys
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +78,7 @@ _PREFACE = """\
 
 Every run is a separate process. unanimity and the other systems take turns on the same machine, and
 each round starts with a different one. All callers are tasks of one asyncio loop, each with one
-running operation. Figures are medians of {rounds} runs of {seconds:g} s after a
+running operation. Figures are medians of at least {rounds} runs of {seconds:g} s after a
 warm-up, with the lowest and the highest rate. "CPU us" is the processor time of the client process
 per operation, and "server CPU us" that of the server's processes. Clients and servers share
 the processor cores. Journals and databases are on disk, with fsync on.
@@ -129,7 +130,10 @@ def _line(cell: Cell, names: list[str], has_rate: bool) -> list[str]:
 
 def page(facts: dict[str, Any], rows: list[dict[str, Any]]) -> str:
     """Write the whole page."""
-    parts = [_PREFACE.format(rounds=facts["rounds"], seconds=facts["seconds"]), _machine(facts)]
+    # Workloads may have been measured at different times, and some run only once.
+    last_rounds = {row["workload"]: row["round"] for row in sorted(rows, key=itemgetter("round"))}
+    rounds = min((last + 1 for last in last_rounds.values() if last), default=facts["rounds"])
+    parts = [_PREFACE.format(rounds=rounds, seconds=facts["seconds"]), _machine(facts)]
     sections, missed = [], []
     for workload in WORKLOADS:
         own = [row for row in rows if row["workload"] == workload.name]
