@@ -408,8 +408,8 @@ class Driver:
         self._is_resting = True
         asleep.epoch = await self._workflows.rest(self.run_id, asleep.due)
         self._is_resting = False
-        is_waiting = self.is_waiting() and self.next_message == asleep.next_message
-        is_waiting = is_waiting and not self._told
+        is_told_more = bool(self._told) or self.next_message != asleep.next_message
+        is_waiting = self.is_waiting() and not is_told_more
         asleep.has_news = not is_waiting
         if asleep.epoch is not None or (is_waiting and not self.workflow.is_async):
             self._end(asleep)

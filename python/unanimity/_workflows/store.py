@@ -130,8 +130,9 @@ class WorkflowStore(IStorageStore):
             is_final = isinstance(error, (Permanent, *found.options.permanent))
             if not is_final and self._workflows.is_closing:
                 return self._leave(found, error)
-            if not is_final and self._is_retried(
-                found, (child, operation, attempt), error, outages
+            is_pivot = operation.get("pivot") is True
+            if not is_final and (
+                is_pivot or self._is_retried(found, child, attempt, error, outages)
             ):
                 raise
             if self._workflows.service._tracing is not None:
@@ -167,14 +168,12 @@ class WorkflowStore(IStorageStore):
     def _is_retried(
         self,
         found: StepFunction[..., Any],
-        call: tuple[str, dict[str, Any], int],
+        child: str,
+        attempt: int,
         error: Exception,
         outages: int,
     ) -> bool:
         """Whether the engine gets the error of an attempt. Otherwise the function gets it."""
-        child, operation, attempt = call
-        if operation.get("pivot") is True:
-            return True
         most = found.options.max_retries
         if most is not None:
             return attempt <= most

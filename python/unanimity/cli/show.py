@@ -7,18 +7,19 @@ service that runs it. Invariant: nothing is changed.
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from .._history.records import CoordinationRecord
 from .._views.data import as_json
 from .._views.formatting import plain
 from .._views.text import text_table
-from .._workflows.view import is_run, steps_table
+from .._workflows.view import is_run, runs_table, steps_table
 from .journal import open_reader, print_record, short_record, unknown_id
 from .output import pairs, print_json, say
 from .services import services_by_owner
 from .store_states import print_states
-from .stuck import AFTER_SECONDS, OpenWork, find_open_work
+from .stuck import AFTER_SECONDS, OpenWork, find_open_work, open_coordinations
 
 if TYPE_CHECKING:
     from .._control.source import Reader
@@ -41,7 +42,7 @@ def show(arguments: Namespace) -> int:
             row = service.describe_live(arguments.id) or row
         if arguments.json:
             return _print_json(row, arguments)
-        work = None
+        work, alive = None, ()
         if is_open:
             status = reader.status()
             alive, processes = status["instances_alive"], status["processes"]
@@ -49,7 +50,7 @@ def show(arguments: Namespace) -> int:
                 reader, AFTER_SECONDS, alive, processes, lambda: services, only=record
             )
         if is_run(record):
-            _print_run(reader, arguments.journal, record)
+            _print_run(reader, record, alive, row.get("activity"))
         else:
             print_record(row, arguments)
     if work is not None:
@@ -57,11 +58,12 @@ def show(arguments: Namespace) -> int:
     return 0
 
 
-def _print_run(reader: Reader, journal: str, run: CoordinationRecord) -> None:
+def _print_run(
+    reader: Reader, run: CoordinationRecord, alive: Collection[str], activity: str | None
+) -> None:
     """Print a run of a workflow and its steps, without the saga that it is."""
-    from .workflows import table_of_runs
-
-    listed = table_of_runs(reader, journal, [run])
+    open_calls = open_coordinations(reader) if run.completed_at is None else []
+    listed = runs_table([run], open_calls, alive, lambda _: activity)
     steps, sleep = steps_table(reader, run)
     facts = dict(zip(listed.columns, listed.rows[0], strict=True))
     facts["message"] = sleep or facts["message"]

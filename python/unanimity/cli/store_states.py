@@ -78,13 +78,11 @@ def states_of(services: Mapping[str, Service]) -> States:
 
 def _state_of(row: dict[str, Any]) -> StoreState | None:
     store = row["store"]
-    if row["paused"] is None and workflows_in([store]):
-        # A step that cannot reach its server says nothing about the others of its workflow.
-        return None
     if row["paused"] is not None:
         since = utc_time_or_none(row["paused_at"])
         return StoreState(store, True, since, row["paused_by"], row["paused"])
-    if row["away_since"] is not None:
+    # A step that cannot reach its server says nothing about the others of its workflow.
+    if row["away_since"] is not None and not workflows_in([store]):
         return StoreState(
             store, False, utc_time_or_none(row["away_since"]), None, row["away_because"]
         )

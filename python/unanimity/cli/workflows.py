@@ -47,7 +47,7 @@ def list_runs(arguments: Namespace) -> int:
             for chosen in _filters_for(arguments, wanted)
             for row in reader.history(chosen)
         }
-        table = table_of_runs(
+        table = _table_of_runs(
             reader, arguments.journal, map(CoordinationRecord.from_engine, rows.values())
         )
     kept = [row for row in table.rows if not wanted or row[2] in wanted]
@@ -73,7 +73,7 @@ def _filters_for(arguments: Namespace, wanted: list[str]) -> Iterator[dict[str, 
         yield {**runs, "open": True, "limit": OPEN_MAX}
 
 
-def table_of_runs(reader: Reader, journal: str, records: Iterable[CoordinationRecord]) -> Table:
+def _table_of_runs(reader: Reader, journal: str, records: Iterable[CoordinationRecord]) -> Table:
     """What the runs among these coordinations do now, the latest first."""
     runs = [it for it in records if is_run_of_workflow(it.participating_stores, it.operations)]
     runs.sort(key=lambda run: run.created_at, reverse=True)
