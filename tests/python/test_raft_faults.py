@@ -121,5 +121,13 @@ def test_nodes_that_answer_from_what_they_have_are_caught(tmp_path: Path) -> Non
             before = len(load.acknowledged)
             eventually(lambda: len(load.acknowledged) > before + 10, "the others go on")
             proxy.heal()
+
+        def have_caught_up() -> bool:
+            keys, nodes = load.keys(), cluster.nodes.values()
+            first, *others = ([node.ask("read", key) for key in keys] for node in nodes)
+            return all(other == first for other in others)
+
+        # Until then, the judge would find that the nodes differ, and not look at the history.
+        eventually(have_caught_up, "all nodes have the same decisions")
         with pytest.raises(AssertionError, match="no order explains"):
             load.judge(cluster)

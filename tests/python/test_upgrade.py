@@ -145,7 +145,8 @@ class Shop:
 @pytest.fixture(scope="module")
 def server() -> Iterator[PostgresCluster]:
     # Of its own, because all that is prepared on it is looked at.
-    with PostgresCluster() as cluster:
+    # The pools of three processes can take the 100 connections that a server allows by default.
+    with PostgresCluster(max_connections="200") as cluster:
         yield cluster
 
 
