@@ -141,7 +141,8 @@ def test_in_a_saga_a_task_follows_the_operation_that_decides_and_no_other(tmp_pa
 # Celery 5.7 advises against it, and keeps it until 6.0.
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_task_keeps_the_options_with_which_it_was_declared() -> None:
-    @app.task(queue="mails", priority=7, expires=60, time_limit=30)
+    # A shared task would be declared again, with the warning, in every later application.
+    @app.task(shared=False, queue="mails", priority=7, expires=60, time_limit=30)
     def declared() -> None: ...
 
     (operation,) = task_request(declared.s()).operations
