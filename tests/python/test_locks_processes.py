@@ -140,13 +140,15 @@ async def main():
         service = CoordinationService({"late": late}, journal="../journal.db", lock_manager=manager)
         async with service:
             for number in range(ROUNDS):
-                late.is_asked, attempts = False, ""
+                late.is_asked, attempts = False, 0
                 late.votes.clear()
                 # A busy machine may lose so short a session before the store is asked.
                 while not late.is_asked:
-                    wanted = write(KIND, f"early{number}{attempts}", LEVEL)
-                    result = await service.coordinate_transaction(wanted)
-                    attempts += "+"
+                    name = f"early{number}+{attempts}" if attempts else f"early{number}"
+                    result = await service.coordinate_transaction(write(KIND, name, LEVEL))
+                    attempts += 1
+                    if attempts < 20:
+                        print(name, result.code, result.error_message, file=sys.stderr)
                 while not late.votes:
                     await asyncio.sleep(0.001)
                 said = [result.outcome.value, result.error_message or "", *late.votes.pop()]
@@ -202,7 +204,9 @@ def wait_until_stopped(process: subprocess.Popen[str]) -> None:
     until = time.monotonic() + 90
     pid, status = 0, 0
     while pid == 0:
-        assert time.monotonic() < until, "it neither stops nor ends"
+        if time.monotonic() > until:
+            process.kill()
+            pytest.fail(f"it neither stops nor ends:\n{process.communicate()[1]}")
         time.sleep(0.01)
         pid, status = os.waitpid(process.pid, os.WUNTRACED | os.WNOHANG)
     assert os.WIFSTOPPED(status), f"it ended: {status}"

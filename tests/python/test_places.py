@@ -87,7 +87,10 @@ def test_too_many_who_wait_for_locks_are_refused_and_free_keys_are_not(
         gate = ledgers["left"].gate = asyncio.Event()
         async with make_service(ledgers, config=limited(2, 2)) as service:
             hot = [strong(f"h{number}", "left", "hot") for number in range(6)]
-            tasks = [asyncio.create_task(service.coordinate_transaction(each)) for each in hot]
+            tasks = [asyncio.create_task(service.coordinate_transaction(hot[0]))]
+            # Until it has its lock, the first one counts among those who wait.
+            await asked(ledgers["left"], "h0")
+            tasks += [asyncio.create_task(service.coordinate_transaction(each)) for each in hot[1:]]
             # One runs and four wait: whichever comes last is refused, while the others are held.
             done, held = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             (refused,) = [task.result() for task in done]

@@ -150,6 +150,14 @@ def server() -> Iterator[PostgresCluster]:
         yield cluster
 
 
+@pytest.fixture(autouse=True)
+def _nothing_stays_prepared(server: PostgresCluster) -> Iterator[None]:
+    """Later tests would wait for ever for the transactions that a failed one has left."""
+    yield
+    for database, gid in server.query("postgres", "SELECT database, gid FROM pg_prepared_xacts"):
+        server.query(database, f"ROLLBACK PREPARED '{gid}'")
+
+
 @pytest.fixture(params=["file", "postgres"])
 def shop(request: pytest.FixtureRequest, server: PostgresCluster, tmp_path: Path) -> Shop:
     is_file = request.param == "file"
