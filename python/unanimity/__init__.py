@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
+from . import _forks
 from ._exceptions import (
     ConfigError,
     ConsensusError,
@@ -354,6 +355,7 @@ class _OldModuleNames:
 
 
 sys.meta_path.append(_OldModuleNames)
+_forks.protect_imports()
 
 
 def __dir__() -> list[str]:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+
+import unanimity
+from postgres_cluster import PostgresCluster
 
 BUSY = """
 import asyncio, gc, logging, os, signal, sqlite3, sys, threading
@@ -141,3 +147,157 @@ def test_a_fork_whose_hooks_let_other_threads_run_comes_to_its_end() -> None:
     program = [sys.executable, "-W", "ignore", "-c", HOOKS]
     done = subprocess.run(program, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+IMPORTS = """
+import os, signal, sys, threading
+
+reached, may_go_on = threading.Event(), threading.Event()
+parent, runs = os.getpid(), []
+
+
+def hold(frame, event, argument):
+    # Stops this thread in the body of a module that the first service imports.
+    if frame.f_code.co_name == "<module>" and frame.f_globals["__name__"] == NAME:
+        runs.append(os.getpid())
+        if os.getpid() == parent:
+            reached.set()
+            may_go_on.wait()
+
+
+def make_service():
+    sys.settrace(hold)
+    CoordinationService({"memory": MemoryStore()}, journal="memory:")
+
+
+def begin_import():
+    thread.start()
+    reached.wait()
+
+
+NAME, case = "unanimity._config.reading", sys.argv[1]
+thread = threading.Thread(target=make_service)
+# Hooks run in the opposite order: this one comes after the package's, the next one before it.
+if case == "begun in a later hook":
+    os.register_at_fork(before=begin_import)
+
+from unanimity import CoordinationService, MemoryStore, _forks
+
+_forks._WAIT_SECONDS = 0.01 if case == "endless" else 60
+if case == "under way":
+    os.register_at_fork(before=may_go_on.set)
+if case != "begun in a later hook":
+    begin_import()
+if (child := os.fork()) == 0:
+    signal.alarm(60)
+    if case != "endless":
+        make_service()
+    print(runs.count(os.getpid()), NAME in sys.modules, flush=True)
+    os._exit(0)
+may_go_on.set()
+thread.join()
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("case", "runs_in_child"), [("under way", 0), ("begun in a later hook", 1), ("endless", 0)]
+)
+def test_a_child_does_not_wait_for_the_import_of_another_thread(
+    case: str, runs_in_child: int
+) -> None:
+    program = [sys.executable, "-W", "ignore", "-c", IMPORTS, case]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.split() == [str(runs_in_child), "True"]
+
+
+def test_no_module_has_a_property_whose_lock_a_fork_can_leave_taken() -> None:
+    package = Path(unanimity.__file__).parent
+    pattern = re.compile(r"functools(\.| import .*)cached_property")
+    found = [path.name for path in package.rglob("*.py") if pattern.search(path.read_text("utf-8"))]
+    assert found == ["_forks.py"]
+
+
+PLACES = """
+import asyncio, os, signal, sys
+from unanimity import PostgresStore, PrepareRequest
+
+
+async def prepare(rows, name):
+    operation = {"store": "rows", "type": "execute", "statement": f"CREATE TABLE {name} ()"}
+    answer = await rows.prepare_transaction(PrepareRequest(name, [operation], 20))
+    assert answer.vote == "COMMIT", answer
+
+
+reading, writing = os.pipe()
+rows = PostgresStore(sys.argv[1], "rows")
+loop = asyncio.new_event_loop()
+loop.run_until_complete(prepare(rows, "parent"))
+if (child := os.fork()) == 0:
+    signal.alarm(60)
+    os.read(reading, 1)
+    asyncio.run(prepare(PostgresStore(sys.argv[1], "rows"), "child"))
+    os._exit(0)
+loop.run_until_complete(rows.commit_transaction("parent"))
+os.write(writing, b"!")
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+def test_a_child_gets_the_place_for_a_prepared_transaction_that_its_parent_had() -> None:
+    with PostgresCluster(max_prepared_transactions=1) as server:
+        program = [sys.executable, "-W", "ignore", "-c", PLACES, server.dsn("postgres")]
+        done = subprocess.run(program, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+THREADS = """
+import asyncio, os, signal, sys, threading
+from unanimity import FileStore
+
+done = threading.Event()
+
+
+async def use_a_thread_of_the_engine(folder):
+    files = FileStore(f"{sys.argv[1]}/{folder}")
+    await files.get("nothing")
+    await files.close()
+
+
+async def come_and_go(folder):
+    while not done.is_set():
+        await use_a_thread_of_the_engine(folder)
+
+
+async def many():
+    await asyncio.gather(*(come_and_go(f"parent{number}") for number in range(8)))
+
+
+def fork(number):
+    if (child := os.fork()) == 0:
+        signal.alarm(60)
+        asyncio.run(use_a_thread_of_the_engine(number))
+        os._exit(0)
+    return child
+
+
+asyncio.run(use_a_thread_of_the_engine("first"))
+thread = threading.Thread(target=asyncio.run, args=[many()])
+thread.start()
+try:
+    for _ in range(int(sys.argv[2])):
+        children = [fork(number) for number in range(10)]
+        ends = [os.waitpid(child, 0)[1] for child in children]
+        assert not any(ends), ends
+finally:
+    done.set()
+    thread.join()
+"""
+
+
+def test_a_child_starts_threads_whenever_those_of_its_parent_started(tmp_path: Path) -> None:
+    """Without the allocator's lock, about one child in 700 hangs."""
+    program = [sys.executable, "-W", "ignore", "-c", THREADS, str(tmp_path), "50"]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stderr

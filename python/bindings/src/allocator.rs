@@ -4,8 +4,8 @@
 //! good at such frees saves a third of the journal's time. Huge pages are off: they cost 7 MiB more
 //! in an idle process and 25 MiB under load, for no measurable speed. The `mimalloc` crate's own
 //! type is not used, because it asks for every block as an aligned one; mimalloc then takes a slow
-//! path and returns more than was asked for, unless the size is a power of two. Invariant: a block
-//! is aligned as its layout says.
+//! path and returns more than was asked for, unless the size is a power of two. Invariants: a
+//! block is aligned as its layout says; a thread that starts in a forked child can allocate.
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -17,6 +17,30 @@ use libmimalloc_sys::{
 const ALIGNMENT: usize = 16;
 
 pub(crate) struct Allocator;
+
+/// Has every fork hold the allocator's list of threads, which a thread that starts or ends at that
+/// moment would leave locked in the child.
+///
+/// Call it before any other handler is registered. It then locks last and unlocks first, so the
+/// others can allocate, and can wait for threads that do.
+#[cfg(unix)]
+pub(crate) fn protect_from_forks() {
+    unsafe extern "C" {
+        fn unanimity_lock_allocator();
+        fn unanimity_unlock_allocator();
+    }
+    extern "C" fn lock() {
+        // SAFETY: no thread forks from within the allocator, so this one does not have the lock.
+        unsafe { unanimity_lock_allocator() }
+    }
+    extern "C" fn unlock() {
+        // SAFETY: this thread has the lock, or is the copy of the one that had it.
+        unsafe { unanimity_unlock_allocator() }
+    }
+    // A second pair of handlers would wait for the first.
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| unanimity::db::process::at_fork(lock, unlock, unlock));
+}
 
 /// Whether any block of that size is aligned well enough.
 const fn is_plain(layout: Layout) -> bool {

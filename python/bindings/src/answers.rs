@@ -15,6 +15,7 @@ use unanimity::model::value::Value;
 use unanimity::participants::ParticipantError;
 
 use crate::convert::{Class, to_value};
+use crate::once::intern;
 
 fn text_of(answer: &Bound<'_, PyAny>, attribute: &str) -> Option<String> {
     let found = answer.getattr(attribute).ok()?;
@@ -32,7 +33,7 @@ fn unexpected(answer: &Bound<'_, PyAny>, origin: &str, expected: &str) -> String
 }
 
 pub(crate) fn vote_of(answer: &Bound<'_, PyAny>, origin: impl Fn() -> String) -> Vote {
-    let vote = answer.getattr(pyo3::intern!(answer.py(), "vote"));
+    let vote = answer.getattr(intern!(answer.py(), "vote"));
     let vote = vote.ok().and_then(|vote| vote.cast_into::<PyString>().ok());
     match vote.as_ref().and_then(|vote| vote.to_str().ok()) {
         Some("COMMIT") => Vote::Commit,
@@ -63,7 +64,7 @@ pub(crate) fn acknowledgement_of(
     decision: Decision,
     origin: impl Fn() -> String,
 ) -> Acknowledgement {
-    let status = answer.getattr(pyo3::intern!(answer.py(), "status"));
+    let status = answer.getattr(intern!(answer.py(), "status"));
     let status = status.ok().and_then(|status| status.cast_into::<PyString>().ok());
     match status.as_ref().and_then(|status| status.to_str().ok()) {
         Some("SUCCESS") if decision == Decision::Commit && is_a(answer, &ABORT_RESULT) => {
@@ -119,7 +120,7 @@ pub(crate) fn step_answer_of(
     origin: impl Fn() -> String,
 ) -> (StepAnswer, Option<PyErr>) {
     let py = answer.py();
-    let status = answer.getattr(pyo3::intern!(py, "status"));
+    let status = answer.getattr(intern!(py, "status"));
     let status = status.ok().and_then(|status| status.cast_into::<PyString>().ok());
     let step_answer = match status.as_ref().and_then(|status| status.to_str().ok()) {
         Some("SUCCESS") if work == Work::Execute && is_a(answer, &ABORT_RESULT) => {
@@ -128,7 +129,7 @@ pub(crate) fn step_answer_of(
             StepAnswer::Unknown { message: unexpected(answer, &origin(), expected) }
         }
         Some("SUCCESS") => {
-            let result = answer.getattr(pyo3::intern!(py, "result"));
+            let result = answer.getattr(intern!(py, "result"));
             match to_value(&result.unwrap_or_else(|_| py.None().into_bound(py))) {
                 Ok(result) => StepAnswer::Done { result },
                 Err(mut bad) => {
@@ -147,7 +148,7 @@ pub(crate) fn step_answer_of(
                 let cause = TransientCause::UnknownOperation;
                 return (StepAnswer::Transient { message, cause }, None);
             }
-            let retryable = answer.getattr(pyo3::intern!(py, "retryable"));
+            let retryable = answer.getattr(intern!(py, "retryable"));
             let retryable = retryable.and_then(|may| may.is_truthy()).unwrap_or(true);
             StepAnswer::Failed { message, retryable }
         }

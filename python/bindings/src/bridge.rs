@@ -18,6 +18,7 @@ use pyo3::types::PyTuple;
 
 use crate::call::{Call, PendingCall, PendingCalls};
 use crate::events::Subscribed;
+use crate::once::intern;
 use crate::runtime::Engine;
 use crate::wake::WakeSignal;
 use crate::{errors, logging};
@@ -333,14 +334,12 @@ impl Bridge {
 fn set(py: Python<'_>, future: &Py<PyAny>, make: Make) -> PyResult<()> {
     let future = future.bind(py);
     // The future was cancelled meanwhile.
-    if future.call_method0(pyo3::intern!(py, "done"))?.is_truthy()? {
+    if future.call_method0(intern!(py, "done"))?.is_truthy()? {
         return Ok(());
     }
     match errors::guarded(py, || make(py)) {
-        Ok(value) => future.call_method1(pyo3::intern!(py, "set_result"), (value,))?,
-        Err(error) => {
-            future.call_method1(pyo3::intern!(py, "set_exception"), (error.into_value(py),))?
-        }
+        Ok(value) => future.call_method1(intern!(py, "set_result"), (value,))?,
+        Err(error) => future.call_method1(intern!(py, "set_exception"), (error.into_value(py),))?,
     };
     Ok(())
 }

@@ -28,6 +28,7 @@ use crate::answers::{
     acknowledgement_of, decision_status_of, done_of, ids_of, step_answer_of, vote_of,
 };
 use crate::convert::{Class, Unmade, from_value, object_of};
+use crate::once::intern;
 use crate::traces::TracedCall;
 use crate::workflows::{LaterAnswer, WorkAnswer};
 use crate::{errors, streams};
@@ -522,14 +523,14 @@ pub(crate) fn is_cut_off(error: &Bound<'_, PyAny>) -> bool {
             return true;
         }
         let behind = |name| error.getattr(name).ok().filter(|found| !found.is_none());
-        let cause = behind(pyo3::intern!(py, "__cause__"));
+        let cause = behind(intern!(py, "__cause__"));
         // An error in an `except` block has a context too; it counts only if it replaces that
         // error.
-        let suppresses = pyo3::intern!(py, "__suppress_context__");
+        let suppresses = intern!(py, "__suppress_context__");
         let stands_for_context = error.is_instance_of::<PyOSError>()
             || is_operational(&error)
             || error.getattr(suppresses).and_then(|it| it.extract()).unwrap_or(false);
-        let context = || behind(pyo3::intern!(py, "__context__")).filter(|_| stands_for_context);
+        let context = || behind(intern!(py, "__context__")).filter(|_| stands_for_context);
         match cause.or_else(context) {
             Some(next) => error = next,
             None => return false,
@@ -560,7 +561,7 @@ fn is_refused_at_exit(error: &Bound<'_, PyAny>) -> bool {
 /// Whether an HTTP client's error has an answer that asks to try again later: 429, 502, 503, 504.
 fn is_busy_answer(error: &Bound<'_, PyAny>) -> bool {
     let number = |of: &Bound<'_, PyAny>, name: &str| of.getattr(name).ok()?.extract::<u16>().ok();
-    let response = error.getattr(pyo3::intern!(error.py(), "response")).ok();
+    let response = error.getattr(intern!(error.py(), "response")).ok();
     // `httpx` and `requests` have it on the answer, `aiohttp` and `urllib` on the error.
     let status = response
         .and_then(|response| number(&response, "status_code"))
@@ -585,7 +586,7 @@ fn is_failed_connect(error: &Bound<'_, PyAny>) -> bool {
 /// not imported for this.
 fn has_class(error: &Bound<'_, PyAny>, names: &[&str]) -> bool {
     let is_it = |class: Bound<'_, PyAny>| {
-        let name = class.getattr(pyo3::intern!(class.py(), "__name__"));
+        let name = class.getattr(intern!(class.py(), "__name__"));
         let name = name.and_then(|name| name.extract::<String>());
         name.is_ok_and(|name| names.contains(&name.as_str()))
     };
@@ -596,7 +597,7 @@ fn has_class(error: &Bound<'_, PyAny>, names: &[&str]) -> bool {
 /// or one of those that say so.
 fn is_lost_session(error: &Bound<'_, PyAny>) -> bool {
     let py = error.py();
-    let code = [pyo3::intern!(py, "sqlstate"), pyo3::intern!(py, "pgcode")]
+    let code = [intern!(py, "sqlstate"), intern!(py, "pgcode")]
         .into_iter()
         .find_map(|name| error.getattr(name).ok());
     match code.map(|code| code.extract::<Option<String>>()) {
@@ -613,8 +614,7 @@ fn is_system_outage(error: &Bound<'_, PyAny>) -> bool {
     let code = |name| error.getattr(name).ok()?.extract::<i32>().ok();
     let py = error.py();
     if error.is_instance_of::<PyOSError>() {
-        let kind =
-            code(pyo3::intern!(py, "errno")).map(|it| io::Error::from_raw_os_error(it).kind());
+        let kind = code(intern!(py, "errno")).map(|it| io::Error::from_raw_os_error(it).kind());
         return matches!(
             kind,
             Some(
@@ -627,5 +627,5 @@ fn is_system_outage(error: &Bound<'_, PyAny>) -> bool {
             )
         );
     }
-    code(pyo3::intern!(py, "sqlite_errorcode")) == Some(SQLITE_FULL)
+    code(intern!(py, "sqlite_errorcode")) == Some(SQLITE_FULL)
 }

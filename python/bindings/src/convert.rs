@@ -8,7 +8,6 @@ use std::sync::Mutex;
 
 use pyo3::exceptions::PyNotImplementedError;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{
     PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple,
 };
@@ -16,6 +15,7 @@ use unanimity::model::value::{Text, Typed, Value};
 
 use crate::budget::{Budget, Excess};
 use crate::errors;
+use crate::once::{OnceCell, intern};
 
 /// The deepest nesting of lists and dicts. Each level takes a part of the stack of every thread
 /// that handles the value.
@@ -293,14 +293,14 @@ fn common_of(object: &Bound<'_, PyAny>, budget: &mut Budget) -> Result<Option<Va
     let name: Text = name.extract::<&str>()?.into();
     let (tag, text) = match name.as_str() {
         "uuid" => {
-            let number: u128 = object.getattr(pyo3::intern!(py, "int"))?.extract()?;
+            let number: u128 = object.getattr(intern!(py, "int"))?.extract()?;
             budget.spend(py, UUID_LENGTH)?;
             return Ok(Some(Typed { tag: name, value: uuid_text(number).into() }.into()));
         }
         "decimal" => (name, object.str()?.into_any()),
         _ => {
             let Some(tag) = tag_of_time(object, name)? else { return Ok(None) };
-            (tag, object.call_method0(pyo3::intern!(py, "isoformat"))?)
+            (tag, object.call_method0(intern!(py, "isoformat"))?)
         }
     };
     let text = text.cast::<PyString>().map_err(PyErr::from)?;
@@ -324,10 +324,10 @@ fn tag_of_time(object: &Bound<'_, PyAny>, name: Text) -> PyResult<Option<Text>> 
     if name != "datetime" {
         return Ok(Some(name));
     }
-    if object.getattr(pyo3::intern!(py, "fold"))?.is_truthy()? {
+    if object.getattr(intern!(py, "fold"))?.is_truthy()? {
         return Ok(None);
     }
-    let zone = object.getattr(pyo3::intern!(py, "tzinfo"))?;
+    let zone = object.getattr(intern!(py, "tzinfo"))?;
     if zone.is_none() || zone.get_type().is(OFFSET.get(py)?) {
         return Ok(Some(name));
     }
@@ -335,7 +335,7 @@ fn tag_of_time(object: &Bound<'_, PyAny>, name: Text) -> PyResult<Option<Text>> 
         return Ok(None);
     }
     // A time zone from a file may have no name.
-    let key = zone.getattr(pyo3::intern!(py, "key"))?;
+    let key = zone.getattr(intern!(py, "key"))?;
     Ok(key.extract::<&str>().ok().map(|key| [&name, ":", key].concat().into()))
 }
 
@@ -456,12 +456,12 @@ fn typed_object(py: Python<'_>, typed: &Typed, unmade: Unmade) -> PyResult<Py<Py
 pub(crate) struct Class {
     module: &'static str,
     name: &'static str,
-    found: PyOnceLock<Py<PyAny>>,
+    found: OnceCell<Py<PyAny>>,
 }
 
 impl Class {
     pub(crate) const fn new(module: &'static str, name: &'static str) -> Self {
-        Self { module, name, found: PyOnceLock::new() }
+        Self { module, name, found: OnceCell::new() }
     }
 
     pub(crate) fn get<'py>(&'py self, py: Python<'py>) -> PyResult<&'py Bound<'py, PyAny>> {

@@ -34,6 +34,7 @@ use crate::convert::{Class, from_value, to_value};
 use crate::enlisted::EnlistedTransaction;
 use crate::events::EventBus;
 use crate::numbers::{self, Sources};
+use crate::once::intern;
 use crate::ports::{PythonAlerting, PythonListeners};
 use crate::reader::removable;
 use crate::request::{Unreadable, request_parts};
@@ -649,8 +650,8 @@ impl Coordinator {
 fn is_in_step(context: &Bound<'_, PyAny>) -> PyResult<bool> {
     static CURRENT: Class = Class::new("unanimity._runtime.steps", "CURRENT");
     let py = context.py();
-    let step = context.call_method1(pyo3::intern!(py, "get"), (CURRENT.get(py)?,))?;
-    Ok(!step.is_none() && !step.getattr(pyo3::intern!(py, "is_over"))?.is_truthy()?)
+    let step = context.call_method1(intern!(py, "get"), (CURRENT.get(py)?,))?;
+    Ok(!step.is_none() && !step.getattr(intern!(py, "is_over"))?.is_truthy()?)
 }
 
 impl Coordinator {
@@ -751,7 +752,7 @@ impl Coordinator {
                     }
                     Err(error) => errors::of_engine(py, &error).into_value(py).into_any(),
                 };
-                work.call_method1(py, pyo3::intern!(py, "over"), (over,)).map(drop)
+                work.call_method1(py, intern!(py, "over"), (over,)).map(drop)
             })));
         })
     }

@@ -7,15 +7,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use pyo3::exceptions::{PyKeyboardInterrupt, PySystemExit};
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyDict, PyModule};
 use unanimity::engine::EngineError;
 use unanimity::events::EventBusError;
 use unanimity::journal::JournalError;
 use unanimity::participants::ParticipantError;
 
+use crate::once::OnceCell;
+
 fn module(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
-    static MODULE: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
+    static MODULE: OnceCell<Py<PyModule>> = OnceCell::new();
     let module =
         MODULE.get_or_try_init(py, || py.import("unanimity._exceptions").map(Bound::unbind))?;
     Ok(module.bind(py))

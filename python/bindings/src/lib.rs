@@ -22,6 +22,7 @@ mod locks;
 mod logging;
 mod moving;
 mod numbers;
+mod once;
 mod pictures;
 mod ports;
 mod private;
@@ -31,6 +32,7 @@ mod records;
 mod request;
 mod rows;
 mod runtime;
+mod settings;
 mod snapshots;
 mod start;
 mod store_kinds;
@@ -56,9 +58,12 @@ fn version() -> String {
 
 #[pymodule]
 fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    #[cfg(unix)]
+    allocator::protect_from_forks();
     logging::start();
     // Here no other thread can fork meanwhile: this one has the interpreter.
     unanimity::db::sqlite::initialize();
+    once::fill_cells_of_pyo3(module.py())?;
     module.add_function(wrap_pyfunction!(version, module)?)?;
     module.add_function(wrap_pyfunction!(explain::check_request, module)?)?;
     module.add_function(wrap_pyfunction!(call::is_cut_off, module)?)?;

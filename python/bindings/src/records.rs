@@ -16,6 +16,7 @@ use unanimity::model::step::StepSummary;
 use unanimity::model::time::Timestamp;
 
 use crate::convert::{Class, from_value};
+use crate::once::{OnceCell, intern};
 
 /// The public result object. `cause`: the first exception of a store.
 pub(crate) fn result(
@@ -38,10 +39,10 @@ pub(crate) fn result(
         outcome.code.as_deref(),
     ))?;
     if let Some(cause) = cause {
-        made.setattr(pyo3::intern!(py, "_cause"), cause)?;
+        made.setattr(intern!(py, "_cause"), cause)?;
     }
     if result.is_repeated {
-        made.setattr(pyo3::intern!(py, "_is_repeated"), true)?;
+        made.setattr(intern!(py, "_is_repeated"), true)?;
     }
     Ok(made.unbind())
 }
@@ -49,7 +50,7 @@ pub(crate) fn result(
 /// The member of the public enum.
 fn state(py: Python<'_>, state: TransactionState) -> PyResult<Py<PyAny>> {
     static COMMITTED: Class = Class::new("unanimity._types", "TransactionState");
-    static MEMBERS: pyo3::sync::PyOnceLock<Vec<Py<PyAny>>> = pyo3::sync::PyOnceLock::new();
+    static MEMBERS: OnceCell<Vec<Py<PyAny>>> = OnceCell::new();
     let members = MEMBERS.get_or_try_init(py, || {
         let class = COMMITTED.get(py)?;
         let member = |state: TransactionState| class.call1((state.as_str(),)).map(Bound::unbind);

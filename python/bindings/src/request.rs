@@ -12,6 +12,7 @@ use unanimity::model::value::{Text, Value};
 use crate::budget::{Budget, Excess};
 use crate::convert::{BadValue, from_value, value_within};
 use crate::errors;
+use crate::once::intern;
 
 /// Why a request cannot be read.
 pub(crate) enum Unreadable {
@@ -29,7 +30,7 @@ pub(crate) fn request_parts(
     budget: &mut Budget,
 ) -> Result<(RequestParts, Vec<Py<PyAny>>), Unreadable> {
     let py = request.py();
-    let id = request.getattr(pyo3::intern!(py, "coordination_id")).map_err(BadField::from);
+    let id = request.getattr(intern!(py, "coordination_id")).map_err(BadField::from);
     let id = id.and_then(|id| text(&id, "coordination_id")).map_err(|bad| bad.of(""))?;
     let (mut parts, operations) = fields(request, budget).map_err(|bad| bad.of(&id))?;
     parts.id = id;
@@ -42,16 +43,15 @@ fn fields(
     budget: &mut Budget,
 ) -> Result<(RequestParts, Vec<Py<PyAny>>), BadField> {
     let py = request.py();
-    let kind =
-        named(&request.getattr(pyo3::intern!(py, "coordination_type"))?, "coordination_type")?;
+    let kind = named(&request.getattr(intern!(py, "coordination_type"))?, "coordination_type")?;
     let consistency =
-        named(&request.getattr(pyo3::intern!(py, "consistency_level"))?, "consistency_level")?;
-    let stores = request.getattr(pyo3::intern!(py, "participating_stores"))?;
+        named(&request.getattr(intern!(py, "consistency_level"))?, "consistency_level")?;
+    let stores = request.getattr(intern!(py, "participating_stores"))?;
     let stores = texts(&stores, "participating_stores")?;
-    let timeout_seconds = timeout(&request.getattr(pyo3::intern!(py, "timeout_seconds"))?)?;
-    let operations = request.getattr(pyo3::intern!(py, "operations"))?;
+    let timeout_seconds = timeout(&request.getattr(intern!(py, "timeout_seconds"))?)?;
+    let operations = request.getattr(intern!(py, "operations"))?;
     let (operations, originals) = bodies(&operations, budget)?;
-    let metadata = request.getattr(pyo3::intern!(py, "metadata"))?;
+    let metadata = request.getattr(intern!(py, "metadata"))?;
     let metadata = if metadata.is_none() {
         Value::Map(Vec::new())
     } else {
@@ -141,7 +141,7 @@ fn named(given: &Bound<'_, PyAny>, field: &str) -> Result<Text, BadField> {
         return text(given, field);
     }
     // `value` is a property in Python, which is slower than reading the rest of the request.
-    match given.getattr(pyo3::intern!(given.py(), "_value_")) {
+    match given.getattr(intern!(given.py(), "_value_")) {
         Ok(value) => text(&value, field),
         Err(error) if errors::is_exit(given.py(), &error) => Err(error.into()),
         Err(_) => Err(BadField::kind(field, given, "a member of its enum, or a str")),

@@ -13,40 +13,35 @@ use unanimity::participants::{
     SqliteStore,
 };
 
+use crate::settings::settings;
 use crate::{errors, runtime};
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Files {
-    root: PathBuf,
-}
+settings! {
+    struct Files {
+        root: PathBuf,
+    }
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Sqlite {
-    path: PathBuf,
-    last_resource: String,
-    foreign_keys: Option<bool>,
-    serves_outbox: bool,
-}
+    struct Sqlite {
+        path: PathBuf,
+        last_resource: String,
+        foreign_keys: Option<bool>,
+        serves_outbox: bool,
+    }
 
-/// PostgreSQL and MySQL.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct SqlServer {
-    dsn: String,
-    min_connections: usize,
-    max_connections: usize,
-    last_resource: Option<String>,
-    serves_outbox: bool,
-}
+    /// PostgreSQL and MySQL.
+    struct SqlServer {
+        dsn: String,
+        min_connections: usize,
+        max_connections: usize,
+        last_resource: Option<String>,
+        serves_outbox: bool,
+    }
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Redis {
-    url: String,
-    prefix: String,
-    waits_for_disk: bool,
+    struct Redis {
+        url: String,
+        prefix: String,
+        waits_for_disk: bool,
+    }
 }
 
 /// Makes a store. The error for an invalid address or setting is a `ConfigError`.

@@ -20,6 +20,7 @@ use unanimity::model::value::Value;
 use unanimity::observe::{Activity, Ending, Observation, Observer};
 
 use crate::bridge::{Bridge, Item, Shared};
+use crate::once::intern;
 use crate::{errors, records};
 
 /// The most coordinations that are traced at once.
@@ -130,7 +131,7 @@ impl Traces {
         for observation in observations {
             batch.append(observation.into_tuple(py)?)?;
         }
-        match self.spans.call_method1(py, pyo3::intern!(py, "take"), (batch,)) {
+        match self.spans.call_method1(py, intern!(py, "take"), (batch,)) {
             Err(error) if error.is_instance_of::<PyReferenceError>(py) => Ok(()),
             taken => taken.map(drop),
         }
@@ -280,7 +281,7 @@ impl TracedCall {
         let spans = self.traces.spans.bind(py);
         let (id, operation) = (self.coordination.as_str(), self.operation.as_deref());
         let arguments = (context, id, self.call, self.store.as_str(), operation, self.started_ns);
-        spans.call_method1(pyo3::intern!(py, "call_starts"), arguments)?.extract()
+        spans.call_method1(intern!(py, "call_starts"), arguments)?.extract()
     }
 }
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest
+from .._forks import cached_property
 from .._observe.log import logger
 from .matching import has_values
 from .vectors import MORE_EACH_TIME, searchable

@@ -16,12 +16,12 @@ import socket
 import weakref
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from .. import _engine
 from .._config import CoordinationConfig
 from .._exceptions import ServiceClosed
+from .._forks import cached_property
 from .alerting import ALERT_LOGGER
 from .log import logger
 

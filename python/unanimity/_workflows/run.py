@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from functools import cached_property, partial
+from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from math import inf
 from queue import SimpleQueue
@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from zlib import crc32
 
 from .._exceptions import InvalidUse
+from .._forks import cached_property
 from .._observe.log import logger
 from .endings import Misfit
 from .loop import RunLoop, RunTask

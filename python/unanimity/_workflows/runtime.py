@@ -12,13 +12,14 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextvars import Context
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from time import time
 from typing import TYPE_CHECKING, Any, Protocol
 
 from .._arguments import checked_text
 from .._coordination.ids import mint
 from .._exceptions import ConfigError, InvalidRequest
+from .._forks import cached_property
 from .._observe.log import logger
 from .._runtime.cleanup import run_to_completion
 from .._runtime.steps import CURRENT, AbandonedStep

@@ -11,7 +11,6 @@ import sys
 from collections import abc
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property
 from importlib import import_module
 from inspect import Parameter, Signature, signature
 from types import UnionType
@@ -19,6 +18,7 @@ from typing import Annotated, Any, get_origin
 
 from .._engine import plain_copy
 from .._exceptions import InvalidRequest
+from .._forks import cached_property
 from .._rebuilt import hints_of, rebuilt
 from .._values import encode
 from .errors import StepFailed

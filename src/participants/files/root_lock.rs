@@ -9,10 +9,10 @@
 //! depends on; nobody replaces a lock whose holder runs, whose holder wrote no note (version
 //! 0.1.0), or whose note forbids it.
 
+use std::cell::RefCell;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use super::disk::sync_folder;
 use super::key::OWN_FOLDER;
 use super::takeover;
-use crate::base::sync;
 use crate::base::system;
 use crate::db::lock_file::LockFile;
 use crate::db::process;
@@ -67,17 +66,18 @@ enum State {
 impl Note {
     fn own(state: State) -> Self {
         type Own = (u32, String, String);
-        static OWN: Mutex<Option<Own>> = Mutex::new(None);
-        let mut own = sync::lock(&OWN);
-        // A forked child has another id.
-        if own.as_ref().is_none_or(|(id, ..)| *id != std::process::id()) {
-            *own = Some((std::process::id(), process::machine(), process::process()));
+        thread_local! {
+            // Not behind a mutex, which a fork could leave locked.
+            static OWN: RefCell<Option<Own>> = const { RefCell::new(None) };
         }
-        let (machine, process) = own
-            .as_ref()
-            .map(|(_, machine, process)| (machine.clone(), process.clone()))
-            .unwrap_or_default();
-        Self { machine, process, state }
+        OWN.with_borrow_mut(|own| {
+            // A forked child has another id.
+            own.take_if(|(id, ..)| *id != std::process::id());
+            let (_, machine, process) = own.get_or_insert_with(|| {
+                (std::process::id(), process::machine(), process::process())
+            });
+            Self { machine: machine.clone(), process: process.clone(), state }
+        })
     }
 
     fn read(text: &str) -> Option<Self> {

@@ -38,14 +38,17 @@ struct State {
 impl Places {
     /// The places that all stores of this process on the same server share.
     pub(super) fn on(server: &Server) -> Arc<Self> {
-        static SERVERS: OnceLock<Mutex<HashMap<String, Weak<Places>>>> = OnceLock::new();
+        type Key = (u32, String);
+        static SERVERS: OnceLock<Mutex<HashMap<Key, Weak<Places>>>> = OnceLock::new();
         let hosts = server.label.split(", database").next().unwrap_or_default().to_owned();
+        // In a forked child, nobody would ever give back the places that the parent had taken.
+        let key = (std::process::id(), hosts);
         let mut servers = lock(SERVERS.get_or_init(Mutex::default));
         servers.retain(|_, places| places.strong_count() > 0);
-        let known = servers.get(&hosts).and_then(Weak::upgrade);
+        let known = servers.get(&key).and_then(Weak::upgrade);
         known.unwrap_or_else(|| {
             let places = Arc::default();
-            servers.insert(hosts, Arc::downgrade(&places));
+            servers.insert(key, Arc::downgrade(&places));
             places
         })
     }

@@ -14,39 +14,34 @@ use unanimity::events::nats::{NatsEventBus, NatsOptions};
 use unanimity::events::postgres::{PostgresBusOptions, PostgresEventBus};
 
 use super::convert::{config_error, time};
+use crate::settings::settings;
 use crate::{errors, runtime};
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct InProcess {
-    queue_size: usize,
-}
+settings! {
+    struct InProcess {
+        queue_size: usize,
+    }
 
-/// The file beside this journal's, which is created if it is missing.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Journal {
-    journal: PathBuf,
-}
+    /// The file beside this journal's, which is created if it is missing.
+    struct Journal {
+        journal: PathBuf,
+    }
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Postgres {
-    dsn: String,
-    patience_seconds: f64,
-}
+    struct Postgres {
+        dsn: String,
+        patience_seconds: f64,
+    }
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Nats {
-    url: String,
-    stream: String,
-    partitions: u32,
-    replicas: usize,
-    publish_seconds: f64,
-    redelivery_seconds: f64,
-    retention_seconds: f64,
-    duplicate_seconds: f64,
+    struct Nats {
+        url: String,
+        stream: String,
+        partitions: u32,
+        replicas: usize,
+        publish_seconds: f64,
+        redelivery_seconds: f64,
+        retention_seconds: f64,
+        duplicate_seconds: f64,
+    }
 }
 
 pub(super) fn make(

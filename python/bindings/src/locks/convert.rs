@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBool, PyInt, PyList, PyString};
 use unanimity::locks::{
     Deadlock, Grant, LockError, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
@@ -18,6 +17,7 @@ use unanimity::model::time::Timestamp;
 use super::Bounds;
 use crate::convert::Class;
 use crate::errors;
+use crate::once::{OnceCell, intern};
 use crate::rows::Rows;
 
 static RESULT: Class = Class::new("unanimity._locks", "LockAcquisitionResult");
@@ -80,7 +80,7 @@ pub(crate) fn requester(object: &Bound<'_, PyAny>) -> PyResult<RequesterId> {
 
 /// The members of the public enum, in the order of `LockMode::ALL`.
 fn members(py: Python<'_>) -> PyResult<&[Py<PyAny>]> {
-    static MEMBERS: PyOnceLock<Vec<Py<PyAny>>> = PyOnceLock::new();
+    static MEMBERS: OnceCell<Vec<Py<PyAny>>> = OnceCell::new();
     static TYPE: Class = Class::new("unanimity._types", "LockType");
     let members = MEMBERS.get_or_try_init(py, || {
         let class = TYPE.get(py)?;
@@ -97,7 +97,7 @@ pub(super) fn mode(object: &Bound<'_, PyAny>) -> PyResult<LockMode> {
         return Ok(LockMode::ALL[index]);
     }
     // Another enum with the same value is accepted, or the value itself.
-    let word = object.getattr(pyo3::intern!(py, "value")).unwrap_or_else(|_| object.clone());
+    let word = object.getattr(intern!(py, "value")).unwrap_or_else(|_| object.clone());
     let found = word.cast::<PyString>().ok().and_then(|word| LockMode::parse(word.to_str().ok()?));
     found.ok_or_else(|| {
         let shown = object.repr().map_or_else(|_| "?".into(), |shown| shown.to_string());
@@ -164,11 +164,11 @@ pub(crate) fn order(requests: &[LockRequest]) -> Vec<usize> {
 
 /// A time as an aware datetime.
 fn moment(py: Python<'_>, at: Timestamp) -> PyResult<Bound<'_, PyAny>> {
-    static MAKE: PyOnceLock<(Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
+    static MAKE: OnceCell<(Py<PyAny>, Py<PyAny>)> = OnceCell::new();
     let (make, utc) = MAKE.get_or_try_init(py, || {
         let module = py.import("datetime")?;
         let utc = module.getattr("timezone")?.getattr("utc")?.unbind();
-        PyResult::Ok((module.getattr("datetime")?.getattr("fromtimestamp")?.unbind(), utc))
+        Ok((module.getattr("datetime")?.getattr("fromtimestamp")?.unbind(), utc))
     })?;
     // A double holds microseconds exactly for two centuries more.
     #[expect(clippy::cast_precision_loss, reason = "exact below 2^53 microseconds")]

@@ -20,6 +20,7 @@ use unanimity::locks::{LockManager, ShutdownSignal};
 
 use super::convert;
 use crate::consensus::RaftNode;
+use crate::settings::settings;
 use crate::{errors, runtime};
 
 /// A new manager.
@@ -29,52 +30,44 @@ pub(super) struct Made {
     pub(super) local: Option<Arc<LocalLockManager>>,
 }
 
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Local {
-    detects: bool,
-}
+settings! {
+    struct Local {
+        detects: bool,
+    }
 
-/// The locks of the processes that have the journal in this file open.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Journal {
-    path: PathBuf,
-    detects: bool,
-    /// The number of the engine's threads, if they are not started yet.
-    workers: Option<usize>,
-}
+    /// The locks of the processes that have the journal in this file open.
+    struct Journal {
+        path: PathBuf,
+        detects: bool,
+        /// The number of the engine's threads, if they are not started yet.
+        workers: Option<usize>,
+    }
 
-/// The times are in seconds.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Postgres {
-    dsn: String,
-    connections: usize,
-    session_timeout: f64,
-    /// `None` without deadlock detection.
-    detection_interval: Option<f64>,
-}
+    /// The times are in seconds.
+    struct Postgres {
+        dsn: String,
+        connections: usize,
+        session_timeout: f64,
+        /// `None` without deadlock detection.
+        detection_interval: Option<f64>,
+    }
 
-/// The cluster whose node runs in this process.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Raft<'py> {
-    node: Bound<'py, RaftNode>,
-}
+    /// The cluster whose node runs in this process.
+    struct Raft {
+        node: Py<RaftNode>,
+    }
 
-/// The times are as those of PostgreSQL.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct ZooKeeper {
-    connection: String,
-    lock_root_path: String,
-    session_timeout: f64,
-    detection_interval: Option<f64>,
-    credentials: Option<(String, String)>,
-    tls_ca: Option<PathBuf>,
-    tls_cert: Option<PathBuf>,
-    tls_key: Option<PathBuf>,
+    /// The times are as those of PostgreSQL.
+    struct ZooKeeper {
+        connection: String,
+        lock_root_path: String,
+        session_timeout: f64,
+        detection_interval: Option<f64>,
+        credentials: Option<(String, String)>,
+        tls_ca: Option<PathBuf>,
+        tls_cert: Option<PathBuf>,
+        tls_key: Option<PathBuf>,
+    }
 }
 
 pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> PyResult<Made> {
@@ -109,7 +102,7 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
             (Arc::new(manager), signal)
         }
         "raft" => {
-            let log = settings.extract::<Raft<'_>>()?.node.get().log(py)?;
+            let log = settings.extract::<Raft>()?.node.get().log(py)?;
             let manager = ReplicatedLockManager::new(log, runtime::handle(None)?);
             let signal = manager.shutdown_signal();
             (Arc::new(manager), signal)

@@ -10,11 +10,12 @@ import secrets
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote
 
 from ..._exceptions import UnanimityError
+from ..._forks import cached_property
 from ..._history.disk_space import full_disk
 from ..._history.operators import signed
 from ..._views.formatting import count_of, is_blank

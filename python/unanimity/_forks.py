@@ -1,0 +1,85 @@
+"""Keeps a forked child from waiting for Python's locks that another thread had at the fork.
+
+The package imports most of its modules when they are first used, in any thread. Python has a lock
+for each module that is being imported, and does not release it in a child, which lacks that thread.
+Invariants: a fork waits a limited time for imports, and holds no lock while it waits; a child
+imports anew what another thread began to import after that wait.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import sys
+import time
+from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
+
+__all__ = ["cached_property", "protect_imports"]
+
+_WAIT_SECONDS = 5.0
+_POLL_SECONDS = 0.001
+
+# Imports that a fork has waited for in vain, such as that of a module whose body runs the program.
+# Later forks do not wait for them, and a child does not run them again.
+_overdue: WeakSet[Any] = WeakSet()
+
+
+def _module_locks() -> dict[str, Any]:
+    """Return CPython's weak references to the locks of modules, by name; no public API has them."""
+    return getattr(sys.modules.get("_frozen_importlib"), "_module_locks", {})
+
+
+def _locks_of_other_threads() -> dict[str, Any]:
+    """Return the locks of the modules that other threads import, or are about to."""
+    own = _thread.get_ident()
+    locks = {name: reference() for name, reference in _module_locks().copy().items()}
+    return {
+        name: lock
+        for name, lock in locks.items()
+        if lock is not None and lock.owner != own and lock not in _overdue
+    }
+
+
+def _wait_for_imports() -> None:
+    """Let other threads finish their imports: not every module can be imported twice."""
+    until = time.monotonic() + _WAIT_SECONDS
+    while held := [lock for lock in _locks_of_other_threads().values() if lock.owner is not None]:
+        if time.monotonic() > until:
+            _overdue.update(held)
+            return
+        time.sleep(_POLL_SECONDS)
+
+
+def _forget_imports() -> None:
+    """In a child: remove the locks and half-run modules of the threads that it lacks."""
+    for name in _locks_of_other_threads():
+        _module_locks().pop(name, None)
+        if getattr(getattr(sys.modules.get(name), "__spec__", None), "_initializing", False):
+            del sys.modules[name]
+
+
+def protect_imports() -> None:
+    """Register the hooks for every `os.fork()` of this process."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=_wait_for_imports, after_in_child=_forget_imports)
+
+
+if TYPE_CHECKING or sys.version_info >= (3, 12):
+    from functools import cached_property
+else:
+
+    class cached_property:  # noqa: N801
+        """`functools.cached_property` without the lock that all instances share before 3.12."""
+
+        def __init__(self, compute: Any) -> None:
+            self._compute = compute
+            self.__doc__ = compute.__doc__
+
+        def __set_name__(self, owner: type, name: str) -> None:
+            self._name = name
+
+        def __get__(self, instance: object, owner: type | None = None) -> Any:
+            if instance is None:
+                return self
+            return vars(instance).setdefault(self._name, self._compute(instance))
