@@ -272,8 +272,10 @@ fn shipped_code_neither_prints_nor_unwraps() {
         if source.language != Language::Rust || source.is_test() {
             continue;
         }
+        // A build script prints its instructions to Cargo.
+        let may_print = source.path.starts_with("examples/") || source.path.ends_with("/build.rs");
         for word in banned {
-            if source.path.starts_with("examples/") && word.contains("println") {
+            if may_print && word.contains("println") {
                 continue;
             }
             if source.shipped_code().contains(word) {
