@@ -287,13 +287,17 @@ fn is_being_written(file: &Path) -> bool {
 fn inspect_pages(file: &Path, options: &OpenOptions) -> Result<(), DbError> {
     let path = file.display().to_string();
     let connection = open_reader(file, options.busy_timeout)?;
-    let verdict: String = connection
-        .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
-        .map_err(|error| open_error(&path, &error))?;
-    if verdict == "ok" {
-        return Ok(());
+    match connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0)) {
+        Ok(verdict) if verdict == "ok" => Ok(()),
+        Ok(verdict) => Err(damaged(path, &verdict)),
+        // A process died before it had switched the file to WAL. Only a writer can undo its change.
+        Err(error) if needs_rollback(&error) => Ok(()),
+        Err(error) => Err(open_error(&path, &error)),
     }
-    Err(damaged(path, &verdict))
+}
+
+fn needs_rollback(error: &rusqlite::Error) -> bool {
+    error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_READONLY_ROLLBACK)
 }
 
 fn damaged(path: String, found: &str) -> DbError {

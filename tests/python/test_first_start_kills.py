@@ -1,0 +1,107 @@
+"""A service starts again wherever its very first start was killed, while it made its files.
+
+Failpoints cannot stand inside of SQLite. So a library that is loaded before the C library counts
+the calls that sync, rename or remove a file, and kills the process before the chosen one.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from server_places import free_port
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs LD_PRELOAD")
+
+COUNTER = r"""
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <signal.h>
+#include <unistd.h>
+
+_Atomic int calls_left;
+
+#define COUNTED(name, parameters, arguments)                           \
+    int name parameters {                                              \
+        if (calls_left > 0 && --calls_left == 0) raise(SIGKILL);       \
+        return ((int(*) parameters)dlsym(RTLD_NEXT, #name))arguments;  \
+    }
+
+COUNTED(fsync, (int file), (file))
+COUNTED(fdatasync, (int file), (file))
+COUNTED(unlink, (const char *path), (path))
+COUNTED(rename, (const char *old, const char *new), (old, new))
+"""
+
+STARTS = """
+import asyncio, ctypes, itertools, os, signal, sys, traceback
+from pathlib import Path
+from cluster_service import ClusterService
+from unanimity import CoordinationService, FileStore, JournalEventBus, SqliteStore
+
+kind, port = sys.argv[1], int(sys.argv[2])
+
+
+async def start_and_close(folder):
+    if kind == "cluster":
+        async with ClusterService({"files": FileStore(folder / "files")}, folder, port):
+            return
+    stores = {"rows": SqliteStore(folder / "rows.db"), "files": FileStore(folder / "files")}
+    journal = folder / "journal.db"
+    async with (
+        JournalEventBus(journal) as bus,
+        CoordinationService(stores, journal=journal, event_bus=bus) as service,
+        service.transaction() as tx,
+    ):
+        tx.add("rows", "execute", statement="CREATE TABLE IF NOT EXISTS t (a)")
+        tx.add("files", "put", key="a", value="1")
+
+
+def in_child(folder, killed_at=0):
+    if (child := os.fork()) == 0:
+        signal.alarm(100)
+        ctypes.c_int.in_dll(ctypes.CDLL(None), "calls_left").value = killed_at
+        try:
+            asyncio.run(start_and_close(folder))
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+for call in itertools.count(1):
+    folder = Path(str(call)).absolute()
+    folder.mkdir()
+    if (end := in_child(folder, call)) == 0:
+        break
+    assert end == -signal.SIGKILL, end
+    if in_child(folder):
+        print("no start after a kill at call", call)
+print(call - 1, "kills")
+"""
+
+
+@pytest.mark.parametrize("kind", ["file", "cluster"])
+def test_a_service_starts_wherever_its_first_start_was_killed(kind: str, tmp_path: Path) -> None:
+    counter = tmp_path / "counter.so"
+    compile_ = ["cc", "-shared", "-fPIC", "-o", str(counter), "-x", "c", "-", "-ldl"]
+    subprocess.run(compile_, input=COUNTER, text=True, check=True)
+    path = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.getenv("PYTHONPATH")]))
+    done = subprocess.run(
+        [sys.executable, "-c", STARTS, kind, str(free_port())],
+        cwd=tmp_path,
+        env={**os.environ, "LD_PRELOAD": str(counter), "PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+        timeout=600,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    *failures, total = done.stdout.splitlines()
+    assert failures == [], done.stderr
+    assert int(total.split()[0]) > 10, "the calls were not counted"
