@@ -13,6 +13,7 @@ import os
 import signal
 import subprocess
 import time
+import uuid
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ import pytest
 
 from boundary.programs import line_of, start
 from ledger import request as make_request
-from lock_backends import fresh, lock_database, lock_ensemble
+from lock_backends import fresh, lock_ensemble
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -46,11 +47,17 @@ MANAGERS = {
 
 
 def source_of(kind: str, request: pytest.FixtureRequest, session_seconds: float = 10) -> str:
-    """How a program makes a manager of that kind; all of them see each other."""
+    """How a program makes a manager of that kind; those made from one text see each other.
+
+    Each text has a place of its own, because the locks of a killed program outlive its test.
+    """
     session_ms = session_seconds * 1000
     if kind == "postgres":
-        return f"PostgresLockManager({lock_database(request)!r}, session_timeout_ms={session_ms})"
-    return f"ZooKeeperLockManager({lock_ensemble(request)!r}, '/test/processes', {session_ms})"
+        server = request.getfixturevalue("postgres")
+        dsn = server.dsn(server.create_database())
+        return f"PostgresLockManager({dsn!r}, session_timeout_ms={session_ms})"
+    root = f"/test/processes-{uuid.uuid4().hex}"
+    return f"ZooKeeperLockManager({lock_ensemble(request)!r}, {root!r}, {session_ms})"
 
 
 RING = """
@@ -140,6 +147,9 @@ async def main():
         service = CoordinationService({"late": late}, journal="../journal.db", lock_manager=manager)
         async with service:
             for number in range(ROUNDS):
+                # The other process writes between two rounds, and must get the lock first.
+                while number and not await service.get_coordination_status(f"after{number - 1}"):
+                    await asyncio.sleep(0.01)
                 late.is_asked, attempts = False, 0
                 late.votes.clear()
                 # A busy machine may lose so short a session before the store is asked.
