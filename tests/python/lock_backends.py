@@ -51,11 +51,16 @@ def make_manager(kind: str, request: pytest.FixtureRequest, **options: Any) -> M
     return ZooKeeperLockManager(lock_ensemble(request), "/test/locks", **options)
 
 
-def lock_database(request: pytest.FixtureRequest) -> str:
-    """The database of all tests of locks."""
+def lock_server(request: pytest.FixtureRequest) -> PostgresCluster:
+    """The PostgreSQL of all tests of locks."""
     if find_postgres("initdb") is None:
         pytest.skip("PostgreSQL is not installed")
-    cluster: PostgresCluster = request.getfixturevalue("postgres")
+    return request.getfixturevalue("postgres")
+
+
+def lock_database(request: pytest.FixtureRequest) -> str:
+    """The database that tests of locks share."""
+    cluster = lock_server(request)
     if cluster.dsn() not in _databases:
         _databases[cluster.dsn()] = cluster.dsn(cluster.create_database())
     return _databases[cluster.dsn()]

@@ -6,13 +6,13 @@ the calls that sync, rename or remove a file, and kills the process before the c
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from boundary.programs import start
 from server_places import free_port
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs LD_PRELOAD")
@@ -38,12 +38,12 @@ COUNTED(rename, (const char *old, const char *new), (old, new))
 """
 
 STARTS = """
-import asyncio, ctypes, itertools, os, signal, sys, traceback
+import asyncio, ctypes, itertools, os, signal, traceback
 from pathlib import Path
 from cluster_service import ClusterService
 from unanimity import CoordinationService, FileStore, JournalEventBus, SqliteStore
 
-kind, port = sys.argv[1], int(sys.argv[2])
+kind, port = os.environ["KIND"], int(os.environ["PORT"])
 
 
 async def start_and_close(folder):
@@ -91,17 +91,10 @@ def test_a_service_starts_wherever_its_first_start_was_killed(kind: str, tmp_pat
     counter = tmp_path / "counter.so"
     compile_ = ["cc", "-shared", "-fPIC", "-o", str(counter), "-x", "c", "-", "-ldl"]
     subprocess.run(compile_, input=COUNTER, text=True, check=True)
-    path = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.getenv("PYTHONPATH")]))
-    done = subprocess.run(
-        [sys.executable, "-c", STARTS, kind, str(free_port())],
-        cwd=tmp_path,
-        env={**os.environ, "LD_PRELOAD": str(counter), "PYTHONPATH": path},
-        capture_output=True,
-        text=True,
-        timeout=600,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    *failures, total = done.stdout.splitlines()
-    assert failures == [], done.stderr
+    settings = {"LD_PRELOAD": str(counter), "KIND": kind, "PORT": str(free_port())}
+    with start(STARTS, tmp_path, **settings) as process:
+        output, complaints = process.communicate(timeout=600)
+    assert process.returncode == 0, complaints
+    *failures, total = output.splitlines()
+    assert failures == [], complaints
     assert int(total.split()[0]) > 10, "the calls were not counted"

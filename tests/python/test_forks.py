@@ -12,6 +12,13 @@ import pytest
 import unanimity
 from postgres_cluster import PostgresCluster
 
+
+def run(source: str, *arguments: str, timeout: float) -> subprocess.CompletedProcess[str]:
+    """Without the prelude of `boundary.programs`: what is imported before a fork matters here."""
+    program = [sys.executable, "-W", "ignore", "-c", source, *arguments]
+    return subprocess.run(program, capture_output=True, text=True, timeout=timeout, check=False)
+
+
 BUSY = """
 import asyncio, gc, logging, os, signal, sqlite3, sys, threading
 from unanimity import CoordinationService
@@ -104,8 +111,7 @@ with sqlite3.connect(f"{folder}/rows.db") as database:
 
 
 def test_children_of_a_busy_parent_do_their_work(tmp_path: Path) -> None:
-    program = [sys.executable, "-W", "ignore", "-c", BUSY, str(tmp_path), "25"]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=300, check=False)
+    done = run(BUSY, str(tmp_path), "25", timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -144,8 +150,7 @@ thread.join()
 
 
 def test_a_fork_whose_hooks_let_other_threads_run_comes_to_its_end() -> None:
-    program = [sys.executable, "-W", "ignore", "-c", HOOKS]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=120, check=False)
+    done = run(HOOKS, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -206,8 +211,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 def test_a_child_does_not_wait_for_the_import_of_another_thread(
     case: str, runs_in_child: int
 ) -> None:
-    program = [sys.executable, "-W", "ignore", "-c", IMPORTS, case]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=120, check=False)
+    done = run(IMPORTS, case, timeout=120)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.split() == [str(runs_in_child), "True"]
 
@@ -247,8 +251,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 def test_a_child_gets_the_place_for_a_prepared_transaction_that_its_parent_had() -> None:
     with PostgresCluster(max_prepared_transactions=1) as server:
-        program = [sys.executable, "-W", "ignore", "-c", PLACES, server.dsn("postgres")]
-        done = subprocess.run(program, capture_output=True, text=True, timeout=120, check=False)
+        done = run(PLACES, server.dsn("postgres"), timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -298,6 +301,5 @@ finally:
 
 def test_a_child_starts_threads_whenever_those_of_its_parent_started(tmp_path: Path) -> None:
     """Without the allocator's lock, about one child in 700 hangs."""
-    program = [sys.executable, "-W", "ignore", "-c", THREADS, str(tmp_path), "50"]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=300, check=False)
+    done = run(THREADS, str(tmp_path), "50", timeout=300)
     assert done.returncode == 0, done.stderr

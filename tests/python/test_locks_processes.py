@@ -22,7 +22,7 @@ import pytest
 
 from boundary.programs import line_of, start
 from ledger import request as make_request
-from lock_backends import fresh, lock_ensemble
+from lock_backends import fresh, lock_ensemble, lock_server
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -53,7 +53,7 @@ def source_of(kind: str, request: pytest.FixtureRequest, session_seconds: float 
     """
     session_ms = session_seconds * 1000
     if kind == "postgres":
-        server = request.getfixturevalue("postgres")
+        server = lock_server(request)
         dsn = server.dsn(server.create_database())
         return f"PostgresLockManager({dsn!r}, session_timeout_ms={session_ms})"
     root = f"/test/processes-{uuid.uuid4().hex}"

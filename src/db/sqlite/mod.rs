@@ -291,13 +291,11 @@ fn inspect_pages(file: &Path, options: &OpenOptions) -> Result<(), DbError> {
         Ok(verdict) if verdict == "ok" => Ok(()),
         Ok(verdict) => Err(damaged(path, &verdict)),
         // A process died before it had switched the file to WAL. Only a writer can undo its change.
-        Err(error) if needs_rollback(&error) => Ok(()),
+        Err(error) if error.sqlite_extended_error_code() == Some(ffi::SQLITE_READONLY_ROLLBACK) => {
+            Ok(())
+        }
         Err(error) => Err(open_error(&path, &error)),
     }
-}
-
-fn needs_rollback(error: &rusqlite::Error) -> bool {
-    error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_READONLY_ROLLBACK)
 }
 
 fn damaged(path: String, found: &str) -> DbError {
