@@ -50,19 +50,21 @@ fn a_child_writes_until_it_dies() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
     let folder = Path::new(&folder);
     let mut told = fs::File::create(folder.join("told")).unwrap();
+    // One write for each line, because another thread may kill the process between two.
+    let mut tell = |line: String| told.write_all(line.as_bytes()).unwrap();
     let client = Client::with(folder.join("journal.db").to_str().unwrap(), small());
     for index in 0..COORDINATIONS {
         let name = format!("c{index}");
         // Long ones get segments of their own.
         let make = if index % 50 == 2 { long_begin } else { short_begin };
         client.put(forced(&name, index, make(&client, &name)));
-        writeln!(told, "{name} begun").unwrap();
+        tell(format!("{name} begun\n"));
         client.put(forced(&name, index, decide(Decision::Commit)));
-        writeln!(told, "{name} decided").unwrap();
+        tell(format!("{name} decided\n"));
         // Some stay open, so that their records outlive their segments.
         if index % 10 != 3 {
             client.put(forced(&name, index, end(Decision::Commit)));
-            writeln!(told, "{name} ended").unwrap();
+            tell(format!("{name} ended\n"));
         }
     }
     client.journal.close();
