@@ -22,6 +22,9 @@ use crate::model::ids::{ClusterId, InstanceId};
 pub const FOLDER: &str = "-instances";
 /// How often [`wait_for_exit`] polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Follows the time in an instance id, where older releases have random bytes. Every journal lists
+/// the ids of its live processes, so this tells their releases apart without a change of format.
+const READS_RUNS: u32 = 0x7275_6e31;
 
 /// Returns 16 bytes in hex: `prefix`, followed by random bytes from the operating system.
 fn random_hex(prefix: &[u8]) -> io::Result<String> {
@@ -35,8 +38,13 @@ fn random_hex(prefix: &[u8]) -> io::Result<String> {
 pub fn mint_instance_id() -> io::Result<InstanceId> {
     let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let bytes = u64::try_from(millis).unwrap_or(u64::MAX).to_be_bytes();
-    let text = random_hex(&bytes[2..])?;
+    let text = random_hex(&[&bytes[2..], &READS_RUNS.to_be_bytes()].concat())?;
     InstanceId::new(&text).map_err(io::Error::other)
+}
+
+/// Whether this instance belongs to a release that can read the records of workflow runs.
+pub fn can_read_runs(id: &InstanceId) -> bool {
+    id.as_str().get(12..20) == Some(&format!("{READS_RUNS:08x}"))
 }
 
 /// Generates a journal id.

@@ -17,6 +17,7 @@ use crate::model::time::Timestamp;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::Input;
+use crate::protocol::workflow::running_outcome;
 
 use super::Waiter;
 use super::core::{Core, Message, Submission};
@@ -180,7 +181,7 @@ impl EngineState {
 
     /// A workflow call begins with its run's epoch, which lets the journal detect a replaced owner.
     fn first_epoch(&self, request: &CoordinationRequest) -> u32 {
-        let run = request.calling_run().and_then(|run| self.table.recorded(&run));
+        let run = request.parent().and_then(|run| self.table.recorded(&run));
         run.and_then(|key| self.table.get(key)).map_or(1, |run| run.machine.epoch())
     }
 
@@ -204,11 +205,14 @@ impl EngineState {
             return self.conflict(core, key, submission);
         }
         let Submission { request, waiter, .. } = submission;
-        if entry.is_recorded() && request.is_workflow_run() {
-            // See `respond_from_journal`.
-            return entry.answer(core, vec![waiter], &entry.confirmed_outcome());
-        }
         if entry.machine.awaits_response() {
+            return entry.waiters.push(waiter);
+        }
+        if entry.machine.run().is_some() {
+            // A run may take years, so the caller learns only that it has started.
+            if entry.waiters.is_empty() && entry.is_recorded() {
+                return entry.answer(core, vec![waiter], &running_outcome());
+            }
             return entry.waiters.push(waiter);
         }
         let until = Some(core.clock.now() + request.timeout + core.ports.options.confirm_wait);
@@ -338,9 +342,6 @@ impl EngineState {
                 "could not write to the journal; recovery will finish this coordination"
             );
         }
-        if let Some(reply) = entry.suspend_reply.take() {
-            reply.send(Err(error.clone().into()));
-        }
         let waiters = entry.take_waiters();
         entry.answer(core, waiters, &unconfirmed_outcome());
         self.close_when_idle();
@@ -356,11 +357,7 @@ impl EngineState {
                 "this coordination was taken over by another process"
             );
             let request = entry.machine.request();
-            if request.kind == CoordinationType::SagaOrchestration && request.belongs_to_workflow()
-            {
-                // Cancel the workflow function, which could otherwise wait for days.
-                self.cancel_step(core, key, 0);
-            } else if request.kind == CoordinationType::TwoPhaseCommit {
+            if request.kind == CoordinationType::TwoPhaseCommit {
                 core.deliver_for_successor(Arc::clone(request));
             }
         }
@@ -373,10 +370,6 @@ impl EngineState {
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         self.keep_locks(core, &mut entry);
-        if let Some(reply) = entry.suspend_reply.take() {
-            // Another process took over the run, so it was not suspended.
-            reply.send(Ok(None));
-        }
         let followers = Follower::of_entry(&mut entry);
         self.followers.add(entry.id(), followers);
         self.close_when_idle();

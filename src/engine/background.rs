@@ -54,6 +54,7 @@ async fn run_maintenance(core: Weak<Core>) {
         let Some(core) = Core::running(&core) else {
             return;
         };
+        core.check_wall_clock();
         core.post(Message::MaintenanceTick);
         let may_adopt = core.clock.now().0 >= core.adopts_from.load(Ordering::Relaxed);
         if may_adopt && recovered_at.elapsed() >= core.ports.options.recovery_interval {

@@ -80,8 +80,8 @@ impl EngineState {
                 let Some(entry) = self.table.get(key) else { return };
                 let is_done =
                     matches!(command, Command::Abort { .. }) && entry.machine.is_aborting();
-                if entry.suspend_reply.is_some() {
-                    self.postpone(key, Task::Command(command), None);
+                if entry.machine.run().is_some() {
+                    core.command_run(id, command);
                 } else if entry.locks.is_reacquiring && !is_done && !Bug::LosesRedrive.is_planted()
                 {
                     // The state machine accepts no commands until it has reacquired its locks.
@@ -178,15 +178,15 @@ impl EngineState {
 
 impl Core {
     /// Handles a command for a coordination that this process does not drive.
-    fn command_elsewhere(&self, id: CoordinationId, command: Command) {
+    pub(super) fn command_elsewhere(&self, id: CoordinationId, command: Command) {
         match command {
             Command::Abort { reason, reply } => self.abort_elsewhere(&id, reason, false, reply),
             Command::Resolve { decision, reason, waiter } => {
                 let if_unknown = Err(EngineError::NotFound { id: id.to_string() });
                 self.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
             }
-            Command::Redrive { operation_id, reply, .. } => {
-                self.redrive_elsewhere(&operation_id, Some(&id), reply);
+            Command::Redrive { operation_id, reason, reply } => {
+                self.redrive_elsewhere(&operation_id, (Some(&id), reason), reply);
             }
         }
     }

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
-use crate::journal::{Answer, AnswerSink, JournalError, StoredCoordination};
+use crate::journal::{Answer, AnswerSink, Append, JournalError};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, LockError, LockId, RequesterId};
 use crate::model::operation::Operation;
@@ -42,11 +42,12 @@ use super::error::EngineError;
 use super::followers::Follower;
 use super::journal_health::JournalHealth;
 use super::late_stores::LateStores;
+use super::messages::SendReply;
 use super::open_work::OpenWork;
 use super::outages::Outage;
 use super::pauses::Pauses;
 use super::projections::{ProjectionEvent, Signals};
-use super::sleep::SuspendReply;
+use super::runs::{RunRequest, RunShared};
 use super::table::SlotKey;
 use super::whole_reads::{ConflictReply, ReadMarks};
 use super::{Found, Ports, Waiter};
@@ -106,12 +107,9 @@ pub(super) enum Message {
         id: CoordinationId,
         waiter: Waiter,
     },
-    /// Suspend a workflow run until this time, or until a message arrives.
-    Suspend {
-        id: CoordinationId,
-        until: Option<Timestamp>,
-        reply: SuspendReply,
-    },
+    /// A message for a workflow run.
+    Send(Append, SendReply),
+    Runs(RunRequest),
     Redrive {
         operation_id: String,
         coordination: Option<CoordinationId>,
@@ -125,10 +123,6 @@ pub(super) enum Message {
     Status {
         id: CoordinationId,
         reply: Reply<Result<Option<CoordinationResult>, EngineError>>,
-    },
-    FindAll {
-        ids: Vec<CoordinationId>,
-        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
     },
     Adopted {
         open: Vec<crate::journal::OpenCoordination>,
@@ -175,8 +169,8 @@ pub(super) enum Message {
         reply: ConflictReply,
     },
     MaintenanceTick,
-    /// The epochs that the journal has for this process's coordinations.
-    OwnersRead(Vec<(CoordinationId, u32)>),
+    /// The epochs that the journal has for this process's coordinations, and their message counts.
+    OwnersRead(Vec<(CoordinationId, u32, u64)>),
     /// Let the next batch of keys from large requests run.
     StartNextKeyBatch,
     Close(Reply<Result<(), EngineError>>),
@@ -193,11 +187,9 @@ impl Message {
                 waiter.send(Err(error.clone()));
             }
             Self::Command { command, .. } => command.fail(error.clone()),
-            Self::Redrive { reply, .. } => reply.send(Err(error.clone())),
+            Self::Redrive { reply, .. } | Self::Send(_, reply) => reply.send(Err(error.clone())),
             Self::Status { reply, .. } => reply.send(Err(error.clone())),
             Self::Find { reply, .. } => reply.send(Err(error.clone())),
-            Self::FindAll { reply, .. } => reply.send(Err(error.clone())),
-            Self::Suspend { reply, .. } => reply.send(Err(error.clone())),
             Self::ListActive(reply) | Self::ListDriven(reply) => reply.send(Err(error.clone())),
             Self::ListOpenWork { reply, .. } => reply.send(Err(error.clone())),
             Self::ReadGauges(reply) => reply.send(Err(error.clone())),
@@ -222,7 +214,11 @@ pub(super) struct Core {
     pub(super) timer: Notify,
     /// When this process resumes looking for ownerless coordinations.
     pub(super) adopts_from: AtomicI64,
+    pub(super) is_closing: AtomicBool,
     pub(super) closed: AtomicBool,
+    /// Whether the journal saves memory by suspending workflow runs.
+    pub(super) keeps_sleepers: AtomicBool,
+    pub(super) runs: RunShared,
     pub(super) clock: Clock,
     pub(super) ports: Ports,
     /// Wakes projections, and callers that are waiting for events.
@@ -250,7 +246,10 @@ impl Core {
             timer_at: AtomicI64::new(i64::MAX),
             timer: Notify::new(),
             adopts_from: AtomicI64::new(0),
+            is_closing: AtomicBool::new(false),
             closed: AtomicBool::new(false),
+            keeps_sleepers: AtomicBool::new(false),
+            runs: RunShared::default(),
             clock: Clock::start(),
             ports,
             signals: Arc::default(),
@@ -424,6 +423,12 @@ impl AnswerSink for JournalListener {
     fn owner_died(&self) {
         if let Some(core) = self.0.upgrade() {
             core.recover(super::reports::Collector::new(None));
+        }
+    }
+
+    fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
+        if let Some(core) = self.0.upgrade() {
+            core.message_arrived(run, messages, is_suspended);
         }
     }
 

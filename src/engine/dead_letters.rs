@@ -3,12 +3,19 @@
 //! Invariant: dead letters are derived from the records of open coordinations. No separate list is
 //! stored.
 
+use std::sync::{Arc, Mutex};
+
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
+use crate::journal::runs::RunFilter;
 use crate::journal::{HistoryFilter, Journal, JournalError, StoredCoordination};
+use crate::model::history::CallNumber;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::TransactionState;
+use crate::model::run::{MessageBody, RunState, call_id};
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
+use crate::model::value::Text;
 
 use super::Coordinator;
 use super::commands::Command;
@@ -37,6 +44,14 @@ pub struct DeadLetter {
     pub message: String,
     /// When the step was parked.
     pub parked_at: Timestamp,
+    /// For a step of a workflow: its run, and the number of the call.
+    pub call: Option<(CoordinationId, CallNumber)>,
+}
+
+impl DeadLetter {
+    fn belongs_to(&self, id: &CoordinationId) -> bool {
+        self.coordination == *id || self.call.as_ref().is_some_and(|(run, _)| run == id)
+    }
 }
 
 pub(super) fn work_of(step: &StepSummary) -> Work {
@@ -47,7 +62,21 @@ pub(super) fn work_of(step: &StepSummary) -> Work {
 fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
     let steps = stored.steps.iter().zip(&stored.request.operations);
     let parked = steps.filter(|(step, _)| step.state == StepState::Parked);
-    parked.map(|(step, operation)| {
+    let calls = stored.run.iter().flat_map(|run| &run.status.parked).map(|parked| {
+        let id = call_id(&stored.request.id, parked.call);
+        DeadLetter {
+            operation_id: format!("{id}:0"),
+            coordination: id,
+            store: stored.request.stores[0].clone(),
+            kind: parked.name.to_string(),
+            work: if parked.is_compensation { Work::Compensate } else { Work::Execute },
+            attempts: parked.attempts,
+            message: parked.message.clone(),
+            parked_at: parked.at,
+            call: Some((stored.request.id.clone(), parked.call)),
+        }
+    });
+    let steps = parked.map(|(step, operation)| {
         let work = work_of(step);
         DeadLetter {
             coordination: stored.request.id.clone(),
@@ -62,8 +91,44 @@ fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
             message: step.note.clone().unwrap_or_default(),
             // `updated_at` may be later, because a change of owner also updates the coordination.
             parked_at: step.parked_at.unwrap_or(stored.updated_at),
+            call: None,
         }
-    })
+    });
+    steps.chain(calls)
+}
+
+/// Extends a reply with the parked steps of the latest workflow runs.
+fn with_runs(
+    journal: &dyn Journal,
+    runs_max: usize,
+    reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
+) -> Reply<Result<Vec<DeadLetter>, EngineError>> {
+    let Some(runs) = journal.runs() else { return reply };
+    // Whichever list arrives second completes the reply.
+    let pending = Arc::new(Mutex::new((Some(reply), None)));
+    let add = move |letters: Result<Vec<DeadLetter>, EngineError>| {
+        let mut pending = lock(&pending);
+        let Some(first): Option<Result<Vec<DeadLetter>, EngineError>> = pending.1.take() else {
+            pending.1 = Some(letters);
+            return;
+        };
+        let reply = pending.0.take();
+        drop(pending);
+        let both = first.and_then(|first| Ok([first, letters?].concat())).map(|mut all| {
+            all.sort_by_key(|letter| letter.call.is_some());
+            all
+        });
+        if let Some(reply) = reply {
+            reply.send(both);
+        }
+    };
+    let filter =
+        RunFilter { states: vec![RunState::Parked], limit: runs_max, ..RunFilter::default() };
+    let letters = |found: Result<Vec<StoredCoordination>, JournalError>| {
+        Ok(found?.iter().flat_map(letters_of).collect())
+    };
+    runs.list_runs(filter, Reply::new(add.clone()).from_answer(letters));
+    Reply::new(add)
 }
 
 /// Lists all of a journal's parked steps and projections, newest coordination first.
@@ -77,11 +142,15 @@ pub fn dead_letters_of(
     id: CoordinationId,
     reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
 ) {
-    let letters = |found: Result<Option<StoredCoordination>, JournalError>| {
-        let open = found?.filter(|stored| stored.completed_at.is_none());
-        Ok(open.iter().flat_map(letters_of).collect())
+    // The id may be that of a step of a workflow.
+    let run = id.as_str().rsplit_once("//").and_then(|(run, _)| CoordinationId::new(run).ok());
+    let ids = run.into_iter().chain([id.clone()]).collect();
+    let letters = move |found: Result<Vec<StoredCoordination>, JournalError>| {
+        let found = found?;
+        let open = found.iter().filter(|stored| stored.completed_at.is_none());
+        Ok(open.flat_map(letters_of).filter(|letter| letter.belongs_to(&id)).collect())
     };
-    journal.find(id, reply.from_answer(letters));
+    journal.find_all(ids, reply.from_answer(letters));
 }
 
 /// Lists the parked projections, and the parked steps of the most recent coordinations that have
@@ -91,7 +160,7 @@ pub fn latest_dead_letters(
     coordinations_max: usize,
     reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
 ) {
-    let reply = with_projections(journal, reply);
+    let reply = with_projections(journal, with_runs(journal, coordinations_max, reply));
     let filter = HistoryFilter {
         states: vec![TransactionState::Failed],
         open: true,
@@ -114,7 +183,7 @@ pub(super) fn choose(
     let mut matching: Vec<DeadLetter> = letters
         .into_iter()
         .filter(|letter| letter.operation_id == operation_id)
-        .filter(|letter| coordination.is_none_or(|id| *id == letter.coordination))
+        .filter(|letter| coordination.is_none_or(|id| letter.belongs_to(id)))
         .collect();
     if matching.len() > 1 {
         let ids: Vec<_> = matching.into_iter().map(|letter| letter.coordination).collect();
@@ -154,7 +223,7 @@ impl EngineState {
         }
         match ids.pop() {
             Some(id) => self.command(core, id, Command::Redrive { operation_id, reason, reply }),
-            None => core.redrive_elsewhere(&operation_id, None, reply),
+            None => core.redrive_elsewhere(&operation_id, (None, reason), reply),
         }
     }
 }
@@ -164,13 +233,17 @@ impl Core {
     pub(super) fn redrive_elsewhere(
         &self,
         operation_id: &str,
-        coordination: Option<&CoordinationId>,
+        (coordination, reason): (Option<&CoordinationId>, Option<String>),
         reply: Reply<Result<bool, EngineError>>,
     ) {
         let (operation, coordination) = (operation_id.to_owned(), coordination.cloned());
-        let found = Reply::new(move |letters: Result<Vec<DeadLetter>, EngineError>| {
+        let found = self.reply(move |core, letters: Result<Vec<DeadLetter>, EngineError>| {
             let chosen =
                 letters.and_then(|letters| choose(letters, &operation, coordination.as_ref()));
+            if let Ok(Some(DeadLetter { call: Some((run, call)), .. })) = chosen {
+                let body = MessageBody::Retry { call: Some(call), reason };
+                return core.send(run, Text::default(), body, reply);
+            }
             reply.send(match chosen {
                 Ok(None) => Ok(false),
                 Ok(Some(letter)) => Err(EngineError::CannotRedrive {

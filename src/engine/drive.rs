@@ -14,6 +14,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
+use crate::protocol::workflow::RunInput;
 use crate::protocol::{Effect, Input, RouteEnd};
 
 use super::calls::StepCall;
@@ -25,6 +26,7 @@ use super::handover::Handover;
 use super::key_queues::KeyOrder;
 use super::left_locks::LeftBehind;
 use super::locking::FirstStarts;
+use super::messages::Senders;
 use super::orphans::Orphans;
 use super::outages::Outages;
 use super::owners::OwnerReads;
@@ -44,7 +46,8 @@ pub(super) struct EngineState {
     /// The buffer from the last batch of messages, reused for the next.
     pub(super) batch_buffer: Vec<Message>,
     /// Records to send to the journal together after the current batch of messages.
-    outgoing: Vec<Append>,
+    pub(super) outgoing: Vec<Append>,
+    pub(super) senders: Senders,
     /// Whether the current thread must call [`crate::journal::Journal::write_inline`] after
     /// releasing the lock.
     pub(super) has_journal_work: bool,
@@ -82,7 +85,11 @@ impl EngineState {
             Message::Submit(submission) => self.submit(core, submission),
             Message::JournalAnswered(answers) => {
                 for (token, answer) in answers {
-                    self.journal_answered(core, SlotKey::from_token(token), answer);
+                    if Senders::owns(token) {
+                        self.senders.answered(token, answer);
+                    } else {
+                        self.journal_answered(core, SlotKey::from_token(token), answer);
+                    }
                 }
             }
             Message::MachineInput { key, input } => self.machine_input(core, key, input),
@@ -100,13 +107,13 @@ impl EngineState {
             Message::TimerFired => self.timer_fired(core),
             Message::Command { id, command } => self.command(core, id, command),
             Message::Wait { id, waiter } => self.wait(core, id, waiter),
-            Message::Suspend { id, until, reply } => self.rest(core, &id, until, reply),
+            Message::Send(append, reply) => self.send(core, append, reply),
+            Message::Runs(request) => self.run_request(core, request),
             Message::Redrive { operation_id, coordination, reason, reply } => {
                 self.redrive(core, operation_id, (coordination, reason), reply);
             }
             Message::Find { id, reply } => self.find(core, &id, reply),
             Message::Status { id, reply } => self.status(core, &id, reply),
-            Message::FindAll { ids, reply } => self.find_all(core, ids, reply),
             Message::Adopted { open, report } => {
                 self.adopt(core, open, report);
                 self.open_admission(core);
@@ -171,6 +178,7 @@ impl EngineState {
         let now = core.clock.now();
         let Some(entry) = self.table.get_mut(key) else { return };
         entry.stepped_at = now;
+        entry.update_suspension(core);
         if entry.locks.is_reacquiring && matches!(input, Input::Locked { .. }) {
             entry.locks.is_reacquiring = false;
             entry.release_postponed(core);
@@ -191,7 +199,7 @@ impl EngineState {
     pub(super) fn effects(&mut self, core: &Core, key: SlotKey, effects: Vec<Effect>) {
         let Some(entry) = self.table.get_mut(key) else { return };
         let answers = effects.iter().any(|effect| matches!(effect, Effect::Answer(_)));
-        if answers && entry.pending_record.is_some() {
+        if answers && entry.pending_record.is_some() && entry.machine.run().is_none() {
             // The response is due while an earlier record is still being written. An abort is
             // written soon after it is decided, so the caller normally receives the decision once
             // it is certain. An in-doubt outcome is reported only a short time after the caller's
@@ -315,6 +323,7 @@ impl EngineState {
                     bus.emit(event);
                 }
             }
+            Effect::Run(effect) => self.run_effect(core, key, effect),
             Effect::Alert { message } => self.alert(core, key, message),
             Effect::SendSlip { attempt } => self.send_slip(core, key, attempt),
             Effect::Answer(outcome) => self.answer(core, key, &outcome, false),
@@ -357,6 +366,7 @@ impl EngineState {
     pub(super) fn remove(&mut self, core: &Core, key: SlotKey) -> Option<Box<Entry>> {
         let mut entry = self.table.remove(key)?;
         self.outages.forget(key);
+        core.release_run(key, &entry);
         core.observe_end(&entry);
         self.key_order.leave_all(core, &self.table, key, &entry);
         self.resume_adopted(core, entry.id());
@@ -388,6 +398,10 @@ impl EngineState {
                 }
                 self.pump(core, key);
                 self.reports.update(&self.table, key);
+            }
+            Answer::Outdated | Answer::Closed => {
+                entry.pending_effects.clear();
+                self.step(core, key, Input::Run(RunInput::Outdated));
             }
             Answer::Exists(stored) => self.begin_exists(core, key, &stored),
             Answer::VersionMismatch { stream, expected, actual } => {
@@ -433,10 +447,13 @@ impl EngineState {
         self.offer_held(core);
         self.read_owners(core);
         self.followers.query(core);
+        self.senders.expire(core.clock.now());
+        self.close_when_idle();
     }
 
     /// Empties the table and sends an error to all waiting callers.
     pub(super) fn fail_callers(&mut self, error: &EngineError) {
+        self.senders.fail(error);
         let mut waiters = Vec::new();
         for mut entry in self.table.drain() {
             waiters.append(&mut entry.take_waiters());

@@ -1,7 +1,8 @@
 //! Handles commands for a coordination that this process does not drive.
 //!
 //! An abort is written as a decision to the shared journal. The owning process finds it when it
-//! tries to record its own decision, and follows it. Invariants: only a two-phase commit is aborted
+//! tries to record its own decision, and follows it. A workflow run gets a message instead.
+//! Invariants: only a two-phase commit is aborted
 //! this way, because its process reports no outcome before the decision is recorded. An existing
 //! decision is never contradicted.
 
@@ -13,7 +14,7 @@ use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::CoordinationType;
 
 use super::commands::{Command, cannot_resolve};
-use super::core::{Core, Message};
+use super::core::Core;
 use super::error::EngineError;
 use super::queries::found_result;
 use super::{Found, Waiter};
@@ -39,10 +40,8 @@ impl Core {
                 Err(error) => return reply.send(Err(error)),
             };
             match this.upgrade() {
-                Some(core) if stored.is_asleep() => {
-                    let command = Command::Abort { reason, reply };
-                    let again = Message::Command { id: same_id, command };
-                    core.wake_stored(&stored, move |core| core.post(again));
+                Some(core) if is_open_run(&stored) => {
+                    core.command_run(same_id, Command::Abort { reason, reply });
                 }
                 Some(core) if core.may_abort(&stored) => core.decide_abort(&stored, reason, reply),
                 _ => reply.send(Ok(is_aborting(&stored))),
@@ -68,10 +67,8 @@ impl Core {
                 Ok(None) => return waiter.send(if_unknown),
                 Err(error) => return waiter.send(Err(error)),
             };
-            if let Some(core) = this.upgrade().filter(|_| stored.is_asleep()) {
-                let command = Command::Resolve { decision, reason, waiter };
-                let again = Message::Command { id: same_id, command };
-                return core.wake_stored(&stored, move |core| core.post(again));
+            if let Some(core) = this.upgrade().filter(|_| is_open_run(&stored)) {
+                return core.command_run(same_id, Command::Resolve { decision, reason, waiter });
             }
             let is_parked = stored.outcome.is_none() && stored.state == TransactionState::Failed;
             if stored.decision == Some(decision) && !is_parked {
@@ -127,6 +124,10 @@ impl Core {
     }
 }
 
-fn is_aborting(stored: &StoredCoordination) -> bool {
+fn is_open_run(stored: &StoredCoordination) -> bool {
+    stored.request.is_workflow_run() && stored.completed_at.is_none()
+}
+
+pub(super) fn is_aborting(stored: &StoredCoordination) -> bool {
     stored.decision == Some(Decision::Abort) && stored.completed_at.is_none()
 }

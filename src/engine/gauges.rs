@@ -53,7 +53,8 @@ fn progress_of(entry: &Entry) -> Progress {
     let machine = &entry.machine;
     if entry.is_queued() {
         Progress::Queued
-    } else if machine.is_parked() {
+    } else if machine.is_parked() || machine.run().is_some_and(|it| !it.status().parked.is_empty())
+    {
         Progress::Parked
     } else if machine.awaits_response() || !entry.is_recorded() {
         Progress::PendingRecord
@@ -78,7 +79,8 @@ impl Gauges {
                 self.parked += 1;
                 let steps = entry.machine.view().steps;
                 let parked = steps.iter().filter(|step| step.state == StepState::Parked);
-                self.parked_operations += parked.count() as u64;
+                let calls = entry.machine.run().map_or(0, |run| run.status().parked.len());
+                self.parked_operations += (parked.count() + calls) as u64;
             }
             Progress::Unfinished => {
                 self.unfinished += 1;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
+use crate::protocol::workflow::Workflow;
 
 use super::core::Core;
 use super::drive::EngineState;
@@ -75,12 +76,6 @@ impl Handover {
     }
 }
 
-/// The owner of a coordination that was handed over. No process has this name, so it is treated as
-/// a dead process.
-pub(super) fn no_owner() -> InstanceId {
-    InstanceId::new("nobody").expect("the constant is a valid id")
-}
-
 impl EngineState {
     /// Hands over coordinations that other processes may be able to resume.
     pub(super) fn offer_held(&mut self, core: &Core) {
@@ -116,6 +111,7 @@ impl EngineState {
     fn may_hand_over(&self, key: SlotKey) -> bool {
         self.table.get(key).is_some_and(|entry| {
             entry.machine.is_held()
+                && entry.machine.run().is_none_or(Workflow::is_idle)
                 && entry.pending_record.is_none()
                 && entry.pending_effects.is_empty()
         })
@@ -123,16 +119,14 @@ impl EngineState {
 
     fn hand_over(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get(key) else { return };
-        let record = Record::Adopted { owner: no_owner(), epoch: entry.machine.epoch() + 1 };
+        let record =
+            Record::Adopted { owner: InstanceId::nobody(), epoch: entry.machine.epoch() + 1 };
         self.record(core, key, record, Durability::Forced);
     }
 
     /// Called once the journal has recorded that no process drives this coordination.
     pub(super) fn handed_over(&mut self, core: &Core, key: SlotKey) {
         if let Some(entry) = self.table.get(key) {
-            if entry.suspend_reply.is_some() {
-                return self.suspended(core, key);
-            }
             tracing::info!(
                 coordination = %entry.id(),
                 "this process's code cannot continue the coordination; leaving it for a process \

@@ -16,8 +16,9 @@
 //!   collects the results. `orphans` resolves abandoned prepared transactions, and `left_locks`
 //!   handles abandoned locks. `followers` waits for the coordinations of live processes, and
 //!   `handover` passes them coordinations that need other code. `replaced` resolves transactions
-//!   that were prepared here before a takeover, and `sleep` suspends workflow runs. `partition`
-//!   publishes a cluster's state.
+//!   that were prepared here before a takeover. `partition` publishes a cluster's state.
+//! - **Workflows:** `runs` connects their state machines to the workers, and `messages` writes to
+//!   their inboxes.
 //! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` serve their
 //!   queries. `commands` executes their commands, `postponed` defers those that arrive too early,
 //!   and `elsewhere` handles those aimed at other processes. `whole_reads` validates their reads
@@ -57,6 +58,7 @@ mod last_resource;
 mod late_stores;
 mod left_locks;
 mod locking;
+mod messages;
 mod observing;
 pub mod open_work;
 pub mod operator;
@@ -76,8 +78,8 @@ mod queries;
 mod recovery;
 mod replaced;
 mod reports;
+mod runs;
 mod shutdown;
-mod sleep;
 mod standing;
 mod table;
 pub mod whole_reads;
@@ -86,6 +88,7 @@ pub use admission::too_large;
 pub use error::EngineError;
 pub use options::Options;
 pub use projections::ProjectionStatus;
+pub use runs::RunsAtRest;
 
 use std::sync::Arc;
 

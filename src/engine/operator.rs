@@ -11,20 +11,24 @@ use std::time::Duration;
 use crate::base::clock::now;
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
+use crate::journal::runs::RunSupport;
 use crate::journal::{
     Answer, AnswerSink, Append, Journal, JournalError, JournalStatus, StoredCoordination,
 };
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::CoordinationType;
+use crate::model::run::{Message, MessageBody};
 use crate::model::step::{StepState, StepSummary};
+use crate::model::value::Text;
 use crate::protocol::two_phase::{contradicted_outcome, is_held};
 
-use super::dead_letters::{choose, dead_letters, work_of};
+use super::dead_letters::{DeadLetter, choose, dead_letters, dead_letters_of, work_of};
 use super::error::EngineError;
-use super::handover::no_owner;
+use super::messages::{ONLY_ABORT, append_of, unavailable};
 use super::projections::is_projection;
+use super::runs::no_runs;
 
 /// How long the journal may take to write an operator's record.
 const WRITE_WAIT: Duration = Duration::from_secs(30);
@@ -47,6 +51,13 @@ pub fn resolve(
         }
         return refuse(format!("it has already finished as {}", outcome.state.as_str()));
     }
+    if stored.run.is_some() {
+        let body = MessageBody::Abort { reason: format!("resolved by an operator: {reason}") };
+        if decision == Decision::Commit || !send(journal, id, Text::default(), body)? {
+            return refuse(ONLY_ABORT.to_owned());
+        }
+        return find(journal, id);
+    }
     let status: JournalStatus = query(|reply| journal.status(reply))?;
     if status.instances_alive.contains(&stored.owner) {
         return refuse(
@@ -58,6 +69,27 @@ pub fn resolve(
         Err(reason) => return refuse(reason),
     }
     find(journal, id)
+}
+
+/// Sends a message to a workflow run. Returns false if there is no open run with this id. This call
+/// blocks. The caller must have opened the journal itself, and nothing else may be attached to it.
+pub fn send(
+    journal: &Arc<dyn Journal>,
+    run: &CoordinationId,
+    id: Text,
+    body: MessageBody,
+) -> Result<bool, EngineError> {
+    let runs = journal.runs().ok_or_else(|| unavailable(no_runs(None)))?;
+    let support: RunSupport = query(|reply| runs.enable(reply))?;
+    if support != RunSupport::Enabled {
+        return Err(unavailable(no_runs(Some(&support))));
+    }
+    let answers = Writer::attach(journal).write(vec![message_for(run, id, body)])?;
+    Ok(matches!(answers[..], [Answer::Recorded]))
+}
+
+fn message_for(run: &CoordinationId, id: Text, body: MessageBody) -> Append {
+    append_of(0, run.clone(), now(), Arc::new(Message { id, sent_at: now(), body }))
 }
 
 /// Describes what [`resolve`], or the process that drives the coordination, would record. This call
@@ -229,10 +261,16 @@ pub fn redrive(
     coordination: Option<&CoordinationId>,
     reason: Option<String>,
 ) -> Result<bool, EngineError> {
-    let (sender, letters) = mpsc::channel();
-    dead_letters(&**journal, Reply::new(move |found| drop(sender.send(found))));
-    let letters = letters.recv().unwrap_or(Err(EngineError::Closed))?;
+    let letters = query_engine(|reply| dead_letters(&**journal, reply))?;
     let Some(letter) = choose(letters, operation_id, coordination)? else { return Ok(false) };
+    if let Some((run, call)) = &letter.call {
+        return send(
+            journal,
+            run,
+            Text::default(),
+            MessageBody::Retry { call: Some(*call), reason },
+        );
+    }
     if let Some(streams) = journal.streams().filter(|_| is_projection(&letter)) {
         // The process that runs the projection notices the restart.
         let restarted = query(|reply| streams.restart_projection(letter.store, None, reply))?;
@@ -268,6 +306,14 @@ pub fn redrive_all(
         let mut batch = Vec::with_capacity(chunk.len());
         for (operation_id, id) in chunk {
             let found: Option<StoredCoordination> = query(|reply| journal.find(id.clone(), reply))?;
+            if found.is_none() {
+                let letters = query_engine(|reply| dead_letters_of(&**journal, id.clone(), reply))?;
+                let letters = letters.into_iter().filter(|it| it.operation_id == *operation_id);
+                batch.extend(letters.filter_map(|letter| letter.call).map(|(run, call)| {
+                    let (call, reason) = (Some(call), reason.map(str::to_owned));
+                    message_for(&run, Text::default(), MessageBody::Retry { call, reason })
+                }));
+            }
             let Some(stored) = found.filter(|it| !status.instances_alive.contains(&it.owner))
             else {
                 continue;
@@ -336,6 +382,14 @@ where
     Ok(receiver.recv().unwrap_or(Err(JournalError::Closed))?)
 }
 
+fn query_engine(
+    send: impl FnOnce(Reply<Result<Vec<DeadLetter>, EngineError>>),
+) -> Result<Vec<DeadLetter>, EngineError> {
+    let (sender, letters) = mpsc::channel();
+    send(Reply::new(move |found| drop(sender.send(found))));
+    letters.recv().unwrap_or(Err(EngineError::Closed))
+}
+
 /// Forwards the journal's responses to a [`Writer`].
 struct Listener(Mutex<mpsc::Sender<Answer>>);
 
@@ -360,7 +414,7 @@ fn append(
     if stored.is_asleep() {
         // Wake the run, so that the next process adopts it without waiting until it is due.
         stored.epoch += 1;
-        records.insert(0, Record::Adopted { owner: no_owner(), epoch: stored.epoch });
+        records.insert(0, Record::Adopted { owner: InstanceId::nobody(), epoch: stored.epoch });
     }
     let stored = &stored;
     let batch = records.into_iter().map(|record| forced(stored, record)).collect();

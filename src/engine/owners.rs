@@ -1,5 +1,5 @@
-//! Detects workflow runs, workflow steps and parked coordinations that another process has taken
-//! over.
+//! Detects workflow runs and parked coordinations that another process has taken over, and messages
+//! that the journal has failed to announce.
 //!
 //! A replaced owner normally finds out when it writes its next record. These coordinations write
 //! none while they wait, so a process that was paused would keep them forever. Invariant: a
@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use crate::journal::{JournalError, StoredCoordination};
 use crate::model::ids::CoordinationId;
-use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
+use crate::protocol::workflow::RunInput;
 
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::table::Entry;
 
-/// How often the journal is polled. Coordinations younger than this are skipped, which excludes
-/// most steps.
+/// How often the journal is polled. Runs younger than this are skipped.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The number of coordinations read per query.
 const BATCH_SIZE: usize = 250;
@@ -36,13 +35,9 @@ fn is_parked(entry: &Entry) -> bool {
     entry.machine.is_parked() && entry.pending_record.is_none()
 }
 
-/// Whether this is a workflow run or step that writes no record until its function returns.
+/// Whether this is a workflow run, which writes no record while it waits.
 fn writes_no_records(entry: &Entry) -> bool {
-    let request = entry.machine.request();
-    request.kind == CoordinationType::SagaOrchestration
-        && entry.is_recorded()
-        && entry.pending_record.is_none()
-        && request.belongs_to_workflow()
+    entry.machine.run().is_some() && entry.is_recorded() && entry.pending_record.is_none()
 }
 
 impl EngineState {
@@ -66,7 +61,13 @@ impl EngineState {
             let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
                 // An error is safe to ignore, because the next round polls again.
                 let found = found.into_iter().flatten();
-                let epochs = found.map(|stored| (stored.request.id.clone(), stored.epoch));
+                let epochs = found.map(|stored| {
+                    (
+                        stored.request.id.clone(),
+                        stored.epoch,
+                        stored.run.map_or(0, |run| run.messages),
+                    )
+                });
                 core.post(Message::OwnersRead(epochs.collect()));
             });
             core.ports.journal.find_all(portion.to_vec(), reply);
@@ -74,14 +75,16 @@ impl EngineState {
     }
 
     /// Drops the coordinations for which the journal has a higher epoch.
-    pub(super) fn owners_read(&mut self, core: &Core, epochs: Vec<(CoordinationId, u32)>) {
-        for (id, epoch) in epochs {
+    pub(super) fn owners_read(&mut self, core: &Core, epochs: Vec<(CoordinationId, u32, u64)>) {
+        for (id, epoch, messages) in epochs {
             let Some(key) = self.table.recorded(&id) else { continue };
             let is_replaced = |entry: &Entry| {
                 (writes_no_records(entry) || is_parked(entry)) && entry.machine.epoch() < epoch
             };
             if self.table.get(key).is_some_and(is_replaced) {
                 self.deposed(core, key);
+            } else if messages > 0 {
+                self.step_run(core, &id, RunInput::Notified(messages));
             }
         }
     }

@@ -19,6 +19,7 @@ use crate::protocol::lock_plan::PlannedLock;
 use crate::protocol::retry::Backoff;
 use crate::protocol::saga::{self, Saga};
 use crate::protocol::two_phase::{self, ParticipantPlan, TwoPhase};
+use crate::protocol::workflow::{Settings, Workflow};
 use crate::protocol::{Assignment, Coordination};
 
 use super::core::Core;
@@ -47,6 +48,10 @@ impl Core {
         let assignment = self.assignment(request, self.ports.journal.instance().clone(), epoch);
         let now = self.clock.now();
         Ok(match request.kind {
+            _ if request.is_workflow_run() => {
+                let (settings, seed) = self.run_plan(request)?;
+                Coordination::Workflow(Box::new(Workflow::new(assignment, settings, seed, now)))
+            }
             CoordinationType::TwoPhaseCommit => {
                 let plan = self.two_phase_plan(request);
                 Coordination::TwoPhase(TwoPhase::new(assignment, plan, now))
@@ -83,6 +88,11 @@ impl Core {
         let assignment = self.assignment(request, open.owner.clone(), open.epoch);
         let records = &open.records;
         Ok(match request.kind {
+            _ if request.is_workflow_run() => {
+                let (settings, seed) = self.run_plan(request)?;
+                let machine = Workflow::from_records(assignment, settings, seed, records);
+                Coordination::Workflow(Box::new(machine))
+            }
             CoordinationType::TwoPhaseCommit => {
                 let plan = self.two_phase_plan(request);
                 Coordination::TwoPhase(TwoPhase::from_records(assignment, plan, records))
@@ -107,6 +117,11 @@ impl Core {
                 Coordination::EventSourcing(Box::new(machine))
             }
         })
+    }
+
+    fn run_plan(&self, request: &CoordinationRequest) -> Result<(Settings, u64), Refusal> {
+        let refusal = |message| Refusal { code: "request.invalid", message };
+        Ok((self.run_settings(request).map_err(refusal)?, seed_of(&request.id)))
     }
 
     fn assignment(

@@ -127,7 +127,10 @@ impl Entry {
     /// pending decision does not count, because the view reports it as in doubt.
     fn is_ahead_of_journal(&self) -> bool {
         let has_steps = self.machine.request().kind.has_steps();
-        has_steps && self.pending_record.is_some() || self.awaits_operator_record()
+        // Only the journal has a run's summary.
+        self.machine.run().is_some()
+            || has_steps && self.pending_record.is_some()
+            || self.awaits_operator_record()
     }
 
     /// Responds to callers that are waiting for completion, if only an operator can finish the
@@ -191,6 +194,7 @@ impl Entry {
             updated_at: now,
             completed_at: None,
             locks: Vec::new(),
+            run: None,
         };
         Found { stored, active: true }
     }
@@ -230,7 +234,11 @@ impl EngineState {
         let result_of = |entry: &Entry| found_result(&entry.found(core).stored);
         let if_unknown = match self.table.lookup(id) {
             Lookup::Recorded(key) => {
-                let entry = self.table.get(key).filter(|entry| !entry.awaits_operator_record());
+                let is_current = |entry: &&Entry| match entry.machine.run() {
+                    Some(run) => run.is_outcome_current(),
+                    None => !entry.awaits_operator_record(),
+                };
+                let entry = self.table.get(key).filter(is_current);
                 if let Some(entry) = entry {
                     return reply.send(Ok(Some(result_of(entry))));
                 }
@@ -281,17 +289,6 @@ impl EngineState {
         });
     }
 
-    pub(super) fn find_all(
-        &mut self,
-        core: &Core,
-        ids: Vec<CoordinationId>,
-        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
-    ) {
-        self.flush(core);
-        let reply = reply.from_answer(|stored: Result<_, JournalError>| Ok(stored?));
-        core.ports.journal.find_all(ids, reply);
-    }
-
     pub(super) fn wait(&mut self, core: &Core, id: CoordinationId, waiter: Waiter) {
         // If the entry is never recorded, its waiters get their response from the journal.
         if let Lookup::Waiting(key) | Lookup::Beginning(key) | Lookup::Recorded(key) =
@@ -331,7 +328,8 @@ impl EngineState {
         id: &CoordinationId,
         decision: Decision,
     ) -> Result<Option<Vec<String>>, EngineError> {
-        let Some(entry) = self.table.recorded(id).and_then(|key| self.table.get(key)) else {
+        let entry = self.table.recorded(id).and_then(|key| self.table.get(key));
+        let Some(entry) = entry.filter(|entry| entry.machine.run().is_none()) else {
             return Ok(None);
         };
         let mut machine = entry.machine.clone();
@@ -366,17 +364,6 @@ impl Coordinator {
     /// Looks up one coordination, running or finished.
     pub fn describe(&self, id: CoordinationId, reply: Reply<Result<Option<Found>, EngineError>>) {
         self.core.post(Message::Find { id, reply });
-    }
-
-    /// Looks up several coordinations in the journal and returns those found, in no particular
-    /// order. All are read from the journal, because this process may still be driving one that
-    /// another has taken over.
-    pub fn describe_all(
-        &self,
-        ids: Vec<CoordinationId>,
-        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
-    ) {
-        self.core.post(Message::FindAll { ids, reply });
     }
 
     /// The current result of a coordination, running or finished.

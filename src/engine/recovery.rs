@@ -10,10 +10,13 @@
 //! wait until all open coordinations have requested their locks. A two-phase commit does not wait
 //! for a lock of a coordination that requires manual action.
 
+use std::sync::atomic::Ordering;
+
 use crate::journal::OpenCoordination;
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::protocol::Input;
+use crate::protocol::workflow::RunInput;
 
 use super::core::{Core, Message};
 use super::drive::EngineState;
@@ -35,6 +38,9 @@ impl EngineState {
                 core.observe_begin(entry);
             }
             self.step(core, key, Input::Resumed);
+            if self.is_closing && self.table.get(key).is_some_and(|it| it.machine.run().is_some()) {
+                self.step(core, key, Input::Run(RunInput::Closing));
+            }
         }
     }
 
@@ -91,6 +97,11 @@ impl EngineState {
 impl Core {
     /// Adopts the open coordinations of dead processes. `report` receives the results.
     pub(super) fn recover(&self, report: Collector) {
+        self.with_runs_enabled(|core| core.adopt_orphans(report));
+    }
+
+    fn adopt_orphans(&self, report: Collector) {
+        self.keeps_sleepers.store(self.ports.journal.keeps_sleepers(), Ordering::Relaxed);
         let reply = self.reply(move |core, open: Result<Vec<OpenCoordination>, _>| match open {
             Ok(open) => core.post(Message::Adopted { open, report }),
             Err(error) => {
@@ -98,7 +109,6 @@ impl Core {
                 core.post(Message::OpenAdmission);
             }
         });
-        let stores = self.ports.stores.iter().map(|(name, ..)| name.clone()).collect();
-        self.ports.journal.adopt(stores, reply);
+        self.ports.journal.adopt(self.adoptable_stores(), reply);
     }
 }

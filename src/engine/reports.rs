@@ -161,10 +161,8 @@ impl Collecting {
             TransactionState::Aborted => &mut self.report.compensated,
             // No caller is waiting yet, so wait for the final result.
             _ if self.reply.is_none() => return,
-            // A run may take years, and so may a step that it is waiting for.
-            _ if !view.steps.is_empty() && entry.machine.request().belongs_to_workflow() => {
-                &mut self.report.resumed
-            }
+            // A run may take years.
+            _ if entry.machine.run().is_some() => &mut self.report.resumed,
             _ if !entry.machine.is_quiet() || entry.pending_record.is_some() => return,
             _ if matches!(kind, OutcomeKind::Committed | OutcomeKind::Aborted) => {
                 &mut self.report.resumed

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::model::request::CoordinationType;
+use crate::protocol::workflow::RunInput;
 
 use super::Coordinator;
 use super::core::{Core, Message};
@@ -22,6 +23,8 @@ impl EngineState {
             self.abort_queued(core, key, "transaction.aborted.closed", message);
         }
         self.abort_lock_waits(core);
+        core.is_closing.store(true, Ordering::SeqCst);
+        self.step_all_runs(core, &RunInput::Closing);
         self.closing = Some(reply);
         self.is_closing = true;
         self.close_when_idle();
@@ -34,18 +37,21 @@ impl EngineState {
             return;
         }
         let is_busy = self.table.entries().any(|entry| {
+            if entry.machine.run().is_some() {
+                // A run resumes in the next process, so only its running calls are awaited.
+                return !entry.machine.is_quiet() || entry.pending_record.is_some();
+            }
             let request = entry.machine.request();
             // Projections continue independently of the coordination that appended the events.
             let is_delivering_events = request.kind == CoordinationType::EventSourcing
                 && !entry.machine.awaits_response()
                 && entry.pending_record.is_none();
-            // A choreographed saga continues in other processes, and a workflow resumes in the next
-            // process.
-            let continues_elsewhere = !request.needs_stores_here() || request.is_workflow_run();
+            // A choreographed saga continues in other processes.
+            let continues_elsewhere = !request.needs_stores_here();
             let needs_help = entry.machine.is_parked() || entry.machine.is_held();
             !needs_help && !continues_elsewhere && !is_delivering_events
         });
-        self.is_idle = !is_busy;
+        self.is_idle = !is_busy && !self.senders.is_waiting();
     }
 
     /// Responds to the caller of `close` if the engine is idle.

@@ -24,7 +24,6 @@ use super::followers::Follower;
 use super::locking::HeldLocks;
 use super::permits::Permit;
 use super::postponed::Postponed;
-use super::sleep::SuspendReply;
 use super::standing::Standing;
 
 /// A slot and its generation. The journal returns it with each response, packed into one number.
@@ -96,8 +95,6 @@ pub(super) struct Entry {
     /// The global position of the request's last event, once the journal has reported it.
     pub(super) events_through: Option<u64>,
     pub(super) locks: HeldLocks,
-    /// The caller that is waiting for this run's suspension to be recorded.
-    pub(super) suspend_reply: Option<SuspendReply>,
     /// The keys whose queues the coordination has joined. Most coordinations join none.
     pub(super) queued_keys: Option<Arc<[OrderingKey]>>,
     /// Whether a step of another coordination is waiting for this one, in which case it needs no
@@ -132,7 +129,6 @@ impl Entry {
             enlisted: None,
             events_through: None,
             locks: HeldLocks::default(),
-            suspend_reply: None,
             queued_keys: None,
             is_nested: false,
             permit: Permit::None,

@@ -4,11 +4,17 @@
 //! records themselves. Invariants: the first decision wins; a record for a step that is not in the
 //! request is ignored; two-phase commit and event sourcing coordinations have no steps.
 
+use std::sync::Arc;
+
 use super::StoredCoordination;
+use crate::model::history::CallNumber;
+use crate::model::ids::InstanceId;
 use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::run::MessageBody;
+use crate::model::sleep::WOKEN;
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
 
@@ -35,6 +41,7 @@ pub(super) fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordin
         updated_at: at,
         completed_at: None,
         locks: locks.clone(),
+        run: None,
     })
 }
 
@@ -45,19 +52,11 @@ pub(super) fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Rec
         Record::Adopted { owner, epoch } => {
             stored.owner = owner.clone();
             stored.epoch = *epoch;
-        }
-        Record::Decision { decision, reason, .. } => {
-            if stored.decision.is_none() {
-                stored.decision = Some(*decision);
-                stored.reason.clone_from(reason);
-                if stored.completed_at.is_none() {
-                    stored.state = match decision {
-                        Decision::Commit => TransactionState::Committing,
-                        Decision::Abort => TransactionState::Aborting,
-                    };
-                }
+            if let Some(run) = &mut stored.run {
+                run.wake_at = None;
             }
         }
+        Record::Decision { decision, reason, .. } => decide(stored, *decision, reason.clone()),
         Record::Heuristic { store, expected, message } => {
             if stored.completed_at.is_none() {
                 // Only an operator can finish the coordination now, whatever the other stores do.
@@ -85,8 +84,67 @@ pub(super) fn apply(stored: &mut StoredCoordination, at: Timestamp, record: &Rec
         | Record::StepFailed { .. }
         | Record::Parked { .. }
         | Record::Redriven { .. } => apply_to_step(stored, at, record),
+        Record::History { .. }
+        | Record::Message { .. }
+        | Record::Suspended { .. }
+        | Record::Sealed { .. } => apply_to_run(stored, record),
     }
     stored.updated_at = at;
+}
+
+/// Applies a record of a workflow run. Applying a run's records again, in order, changes nothing.
+fn apply_to_run(stored: &mut StoredCoordination, record: &Record) {
+    let is_asleep = stored.is_asleep();
+    let run = stored.run.get_or_insert_default();
+    let mut decided = None;
+    match record {
+        Record::History { number, status, .. } => {
+            (run.batches, run.status) = (run.batches.max(number + 1), Arc::clone(status));
+            if let Some(step) = stored.steps.first_mut().filter(|_| stored.completed_at.is_none()) {
+                (step.state, step.attempts) = (StepState::Executing, 1);
+                step.started_at.get_or_insert(stored.created_at);
+                step.note.clone_from(&status.message);
+            }
+        }
+        Record::Message { number, message } => {
+            run.messages = run.messages.max(number + 1);
+            run.wake_at = is_asleep.then_some(WOKEN);
+            // Whoever has sent a command must not find the call still parked.
+            let mut unpark = |is_chosen: &dyn Fn(CallNumber) -> bool| {
+                Arc::make_mut(&mut run.status).parked.retain(|parked| !is_chosen(parked.call));
+            };
+            match &message.body {
+                MessageBody::Retry { call, .. } => unpark(&|it| call.is_none_or(|call| call == it)),
+                MessageBody::Resolve { call, .. } => unpark(&|it| it == *call),
+                MessageBody::Abort { reason } => {
+                    let reason = Reason::new("transaction.aborted.requested", reason.clone());
+                    decided = Some((Decision::Abort, Some(reason)));
+                }
+                _ => {}
+            }
+        }
+        Record::Suspended { epoch, wake_at, .. } => {
+            (stored.owner, stored.epoch, run.wake_at) = (InstanceId::suspended(), *epoch, *wake_at);
+        }
+        Record::Sealed { outcome, .. } => (run.is_sealed, decided) = (true, Some((*outcome, None))),
+        _ => {}
+    }
+    if let Some((decision, reason)) = decided {
+        decide(stored, decision, reason);
+    }
+}
+
+/// Applies a decision, unless there is one.
+fn decide(stored: &mut StoredCoordination, decision: Decision, reason: Option<Reason>) {
+    if stored.decision.is_none() {
+        (stored.decision, stored.reason) = (Some(decision), reason);
+        if stored.completed_at.is_none() {
+            stored.state = match decision {
+                Decision::Commit => TransactionState::Committing,
+                Decision::Abort => TransactionState::Aborting,
+            };
+        }
+    }
 }
 
 /// Returns the initial step summaries of a coordination.

@@ -14,8 +14,7 @@
 //!    record is on disk. [`Durability::Accepted`] is acknowledged when the record's position in the
 //!    order is fixed, which may be earlier, but never before the check in rule 2.
 //!    [`Durability::Lazy`] is not acknowledged, and reaches the disk with the next commit or after
-//!    a short delay. [`Durability::Deferred`] may be delayed just as long, and is acknowledged when
-//!    it is on disk.
+//!    a short delay.
 //! 4. **Group commit**: a single writer takes all queued records and writes them in one commit. An
 //!    idle writer starts immediately. Records that arrive during a commit go into the next one.
 //! 5. When a write fails, pending begins get [`Answer::Failed`] and are dropped. All other records
@@ -34,6 +33,7 @@ mod reads;
 pub mod replicated;
 mod row;
 mod rules;
+pub mod runs;
 mod sleep;
 pub mod sqlite;
 pub mod streams;
@@ -60,9 +60,11 @@ use crate::model::outcome::{Decision, Outcome, StoreSummary, TransactionState};
 pub use crate::model::record::Durability;
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::run::RunSummary;
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 
+use self::runs::Runs;
 use self::streams::Streams;
 
 /// The maximum request size: half of SQLite's row size limit, to leave room for the results.
@@ -73,9 +75,7 @@ pub const REQUEST_BYTES_MAX: usize = 400 << 20;
 fn count_fitting<'a>(appends: impl Iterator<Item = &'a Append>, bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fitting = appends.take_while(|append| {
-        if let Record::Begin { request, .. } = &append.record {
-            bytes += request.json_size_bound();
-        }
+        bytes += append.record.json_size_bound();
         bytes <= bytes_max
     });
     fitting.count().max(1)
@@ -124,6 +124,11 @@ pub enum Answer {
     /// Another process now owns the coordination, or the workflow run that calls it, with a higher
     /// epoch.
     Deposed,
+    /// A workflow run has a message that its owner has not read, so it is neither suspended nor
+    /// ended.
+    Outdated,
+    /// A message was rejected, because its run has finished or is about to.
+    Closed,
     /// The record was not written and never will be.
     Failed(JournalError),
     /// A begin was sent but not confirmed. If it was written, this process adopts it later.
@@ -144,6 +149,10 @@ pub trait AnswerSink: Send + Sync {
     /// Called when another process has exited and its coordinations can be adopted. Only journals
     /// that are notified of process exits call this.
     fn owner_died(&self) {}
+
+    /// Called when a workflow run has a new message, and this many in total. If the run is
+    /// suspended, it can now be adopted. Runs of other processes may be reported too.
+    fn message_arrived(&self, _run: &CoordinationId, _messages: u64, _is_suspended: bool) {}
 
     /// Called with `Some` when the journal can no longer write, and with `None` when it recovers.
     fn health_changed(&self, error: Option<JournalError>);
@@ -179,6 +188,8 @@ pub struct StoredCoordination {
     /// The fencing tokens of its locks, from the begin record. Empty if that record has been
     /// removed.
     pub locks: Vec<u64>,
+    /// The state of a workflow run, once it has a history or a message.
+    pub run: Option<Box<RunSummary>>,
 }
 
 /// A coordination that has no end record.
@@ -480,8 +491,7 @@ pub trait Journal: Send + Sync {
         self.history(filter, reply.from_answer(move |found: Result<_, _>| found.map(requests)));
     }
 
-    /// Whether a workflow run can sleep without an owner process. A run owned by
-    /// [`InstanceId::asleep`] uses no memory, and [`Journal::adopt`] takes it over when it is due.
+    /// Whether suspending a workflow run saves memory.
     fn keeps_sleepers(&self) -> bool {
         false
     }
@@ -507,6 +517,11 @@ pub trait Journal: Send + Sync {
 
     /// The event streams, if this journal supports them.
     fn streams(&self) -> Option<&dyn Streams> {
+        None
+    }
+
+    /// The workflow runs, if this journal supports them.
+    fn runs(&self) -> Option<&dyn Runs> {
         None
     }
 

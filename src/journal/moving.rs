@@ -54,6 +54,8 @@ pub struct MovedCoordination {
     pub stored: StoredCoordination,
     /// If it is open, its records starting with the begin, each with its epoch and time.
     pub records: Vec<(u32, Timestamp, Record)>,
+    /// If it is a workflow run, its history and its messages.
+    pub run_records: Vec<(Timestamp, Record)>,
 }
 
 /// The data that has changed since it was copied.

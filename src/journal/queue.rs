@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use super::{Answer, AnswerSink, Append, Durability, JournalError};
 use crate::db::segments::PreparedSegment;
+use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
 
@@ -48,11 +49,6 @@ impl Pending {
     pub(super) fn runs_if_written(&self) -> bool {
         matches!(&self.append.record, Record::Begin { request, .. }
             if request.kind != CoordinationType::TwoPhaseCommit)
-    }
-
-    /// Whether the record triggers a commit, rather than waiting for the next one.
-    fn is_urgent(&self) -> bool {
-        self.is_awaited() && self.append.durability != Durability::Deferred
     }
 }
 
@@ -134,7 +130,7 @@ impl<R> QueuedWork<R> {
 
     fn push_pending(&mut self, pending: Pending) {
         self.queued_count += 1;
-        self.urgent += usize::from(pending.is_urgent());
+        self.urgent += usize::from(pending.is_awaited());
         self.appends.push_back(pending);
     }
 
@@ -157,7 +153,7 @@ impl<R> QueuedWork<R> {
         // Keep the queue's capacity, because callers will refill it.
         let count = self.appends.len().min(batch_max);
         let batch: Vec<Pending> = self.appends.drain(..count).collect();
-        self.urgent -= batch.iter().filter(|pending| pending.is_urgent()).count();
+        self.urgent -= batch.iter().filter(|pending| pending.is_awaited()).count();
         self.taken_count += batch.len() as u64;
         if self.appends.is_empty() {
             self.oldest = None;
@@ -178,8 +174,8 @@ impl<R> QueuedWork<R> {
 }
 
 /// The journal's listener, once one is attached.
-#[derive(Default)]
-pub(super) struct Listener(OnceLock<Arc<dyn AnswerSink>>);
+#[derive(Clone, Default)]
+pub(super) struct Listener(Arc<OnceLock<Arc<dyn AnswerSink>>>);
 
 impl Listener {
     /// Sets the listener. The port allows only one call, so a second listener is ignored.
@@ -200,6 +196,12 @@ impl Listener {
     pub(super) fn events_appended(&self, through: u64) {
         if let Some(sink) = self.get() {
             sink.events_appended(through);
+        }
+    }
+
+    pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
+        if let Some(sink) = self.get() {
+            sink.message_arrived(run, messages, is_suspended);
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::StoredCoordination;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
@@ -15,6 +16,8 @@ use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, root_of};
+use crate::model::run::RunSummary;
+use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 use crate::model::value::{Value, detached};
 
@@ -47,6 +50,29 @@ impl RequestColumns {
         let bytes = Some(bytes).filter(|bytes| !bytes.is_empty());
         Ok(Self { operations, metadata, bodies, bytes })
     }
+}
+
+/// The column `steps_summary` of a workflow run. For other coordinations it is a list of steps.
+#[derive(Serialize, Deserialize)]
+struct StepsAndRun<Steps, Run> {
+    steps: Steps,
+    run: Run,
+}
+
+/// Encodes the column `steps_summary`.
+pub(super) fn steps_summary(stored: &StoredCoordination) -> serde_json::Result<String> {
+    match &stored.run {
+        Some(run) => serde_json::to_string(&StepsAndRun { steps: &stored.steps, run }),
+        None => serde_json::to_string(&stored.steps),
+    }
+}
+
+fn decode_steps(text: &str) -> Result<(Vec<StepSummary>, Option<Box<RunSummary>>), String> {
+    if !text.starts_with('{') {
+        return Ok((json("steps_summary", text)?, None));
+    }
+    let StepsAndRun { steps, run } = json("steps_summary", text)?;
+    Ok((steps, run))
 }
 
 /// The raw column values, as returned by the database.
@@ -102,6 +128,7 @@ impl CoordinationRow<'_> {
         };
         let decision = self.decision.map(|text| parsed("decision", text, Decision::parse));
         let reason = self.reason_code.zip(self.reason_message);
+        let (steps, run) = decode_steps(self.steps_summary)?;
         Ok(StoredCoordination {
             request: Arc::new(request),
             owner: InstanceId::new(self.owner).map_err(|error| invalid("owner", &error))?,
@@ -111,7 +138,8 @@ impl CoordinationRow<'_> {
             reason: reason.map(|(code, message)| Reason { code, message }),
             outcome: self.outcome.map(|text| json("outcome", text)).transpose()?,
             stores: json("stores_summary", self.stores_summary)?,
-            steps: json("steps_summary", self.steps_summary)?,
+            steps,
+            run,
             created_at: self.created_at,
             updated_at: self.updated_at,
             completed_at: self.completed_at,

@@ -7,6 +7,7 @@ use super::queue::Pending;
 use super::{Answer, JournalError, StoredCoordination};
 use crate::model::ids::InstanceId;
 use crate::model::record::Record;
+use crate::protocol::workflow::{Admission, admit};
 
 /// Returns the response for a record that must not be written, or `None` if it should be written.
 /// `stored` is the coordination's current state, `own` is this process, and `path` names the
@@ -18,6 +19,10 @@ pub(super) fn response_if_skipped(
     path: &str,
 ) -> Option<Answer> {
     let append = &pending.append;
+    let is_message = matches!(append.record, Record::Message { .. });
+    if is_message && stored.is_none_or(|stored| !stored.request.is_workflow_run()) {
+        return Some(Answer::Closed);
+    }
     let Some(stored) = stored else {
         let reason = format!(
             "a {} record of '{}' has no begin record before it; the begin was rejected or \
@@ -35,7 +40,7 @@ pub(super) fn response_if_skipped(
             Some(if is_same { Answer::Recorded } else { Answer::Deposed })
         }
         Record::Adopted { .. } => None,
-        _ if append.epoch < stored.epoch => Some(Answer::Deposed),
+        _ if append.epoch < stored.epoch && !is_message => Some(Answer::Deposed),
         Record::Decision { decision, .. } => match stored.decision {
             None => None,
             Some(first) if may_be_written && first == *decision => Some(Answer::Recorded),
@@ -44,6 +49,16 @@ pub(super) fn response_if_skipped(
         Record::End { .. } if may_be_written && stored.completed_at.is_some() => {
             Some(Answer::Recorded)
         }
-        _ => None,
+        record => match admit(stored.run.as_deref(), stored.completed_at.is_some(), record) {
+            Admission::Write => None,
+            Admission::Repeated => Some(Answer::Recorded),
+            Admission::Outdated => Some(Answer::Outdated),
+            Admission::Closed => Some(Answer::Closed),
+            Admission::Gap => {
+                let reason =
+                    format!("an earlier part of the history of '{}' was not written", append.id);
+                Some(Answer::Failed(JournalError::Unavailable { path: path.to_owned(), reason }))
+            }
+        },
     }
 }

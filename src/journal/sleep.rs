@@ -1,8 +1,7 @@
-//! Logic for sleeping workflow runs, shared by all journals. Does no I/O.
+//! Logic for suspended workflow runs, shared by all journals. Does no I/O.
 //!
-//! A workflow run is a saga with one step, which replays the function from the start. The records
-//! from before it slept are therefore not needed to resume it. Invariant: the only record written
-//! for a sleeping run is a change of owner.
+//! Invariant: a run is resumed from its begin record and its history alone, so a journal need not
+//! keep its other records.
 
 use std::sync::Arc;
 
@@ -11,9 +10,16 @@ use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
 impl StoredCoordination {
-    /// Whether this is a sleeping run, which has no owner process.
+    /// Whether this is a suspended run, which has no owner process.
     pub fn is_asleep(&self) -> bool {
         self.completed_at.is_none() && self.owner.is_asleep()
+    }
+
+    /// When a suspended run is due, in RFC 3339.
+    pub(super) fn wake_time(&self) -> Option<String> {
+        let wake_at = self.run.as_ref().and_then(|run| run.wake_at).map(Timestamp::to_rfc3339);
+        let encoded = || self.owner.encoded_wake_time().map(str::to_owned);
+        wake_at.or_else(encoded).filter(|_| self.is_asleep())
     }
 }
 
@@ -27,22 +33,13 @@ pub(super) fn begin_record_of(stored: &StoredCoordination) -> Record {
     }
 }
 
-fn is_sleep(record: &Record) -> bool {
-    matches!(record, Record::Adopted { owner, .. } if owner.is_asleep())
-}
-
-/// The records needed to resume a coordination: those since it last slept, or all if it never
-/// slept.
-pub(super) fn records_since_sleep(
+/// The records from which a coordination is resumed.
+pub(super) fn records_to_resume(
     stored: &StoredCoordination,
-    mut records: Vec<(Timestamp, Record)>,
+    records: impl FnOnce() -> Vec<(Timestamp, Record)>,
 ) -> Vec<(Timestamp, Record)> {
-    let first = records.iter().rposition(|(_, record)| is_sleep(record)).map_or(0, |last| last + 1);
-    let has_begin = matches!(records.first(), Some((_, Record::Begin { .. })));
-    if first == 0 && has_begin {
-        return records;
+    if stored.request.is_workflow_run() {
+        return vec![(stored.created_at, begin_record_of(stored))];
     }
-    records.drain(..first);
-    records.insert(0, (stored.created_at, begin_record_of(stored)));
-    records
+    records()
 }

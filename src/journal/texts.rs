@@ -30,12 +30,14 @@ impl Texts {
 
     /// Whether any of the strings occurs in these JSON columns.
     pub(super) fn match_columns(&self, columns: [&str; 3]) -> bool {
-        columns.into_iter().any(|column| {
-            let bytes = column.as_bytes();
-            let mut found = self.0.find_overlapping_iter(column);
-            found
-                .any(|found| is_word_start(bytes, found.start()) && is_word_end(bytes, found.end()))
-        })
+        columns.into_iter().any(|column| self.match_json(column))
+    }
+
+    /// Whether any of the strings occurs in this JSON.
+    pub(super) fn match_json(&self, json: &str) -> bool {
+        let bytes = json.as_bytes();
+        let mut found = self.0.find_overlapping_iter(json);
+        found.any(|found| is_word_start(bytes, found.start()) && is_word_end(bytes, found.end()))
     }
 
     /// Whether any of the strings occurs in a coordination. A coordination that cannot be encoded

@@ -2,6 +2,7 @@
 //! use it, and it depends on no other.
 
 pub mod event;
+pub mod history;
 pub mod ids;
 pub mod lock;
 pub mod notes;
@@ -11,6 +12,7 @@ pub mod record;
 pub mod request;
 mod request_form;
 pub mod resource;
+pub mod run;
 pub mod size;
 pub mod sleep;
 pub mod step;

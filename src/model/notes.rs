@@ -26,15 +26,17 @@ pub const HELD_LOCKS_KEY: &str = "unanimity.held_locks";
 /// entry is a list `[store, key, is_shared]`. The locks are held until the request finishes.
 pub const READ_LOCKS_KEY: &str = "unanimity.read_locks";
 
-/// The `metadata` key that marks the start of a workflow run. The saga's only step calls the
-/// workflow function, and may take years.
+/// The `metadata` key that marks a request as a workflow run. Its value is the run's start time.
 pub const WORKFLOW_KEY: &str = "unanimity.workflow";
 
-/// The `metadata` key for the id of the workflow run that called this step.
+/// The `metadata` key for the id of the workflow run that made this call.
 pub const RUN_KEY: &str = "unanimity.run";
 
-/// The `metadata` key for the position of a call within its run, and the history that the workflow
-/// function received before the call.
+/// The `metadata` key for the labels of a workflow run, a map of strings.
+pub const LABELS_KEY: &str = "unanimity.labels";
+
+/// The `metadata` key under which earlier releases stored the position of a call, and what the
+/// workflow function had received before it.
 pub const HISTORY_KEY: &str = "unanimity.told";
 
 /// The `metadata` key for the return value of a transaction function.
@@ -48,7 +50,8 @@ pub const WORKFLOWS_STORE: &str = "workflows";
 /// and to keys that the package adds.
 pub(super) fn is_internal_key(key: &str) -> bool {
     is_trace_key(key)
-        || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY, WORKFLOW_KEY].contains(&key)
+        || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY].contains(&key)
+        || [WORKFLOW_KEY, LABELS_KEY, HISTORY_KEY].contains(&key)
 }
 
 impl CoordinationRequest {
@@ -61,29 +64,27 @@ impl CoordinationRequest {
     /// Whether this is a workflow run. The next process resumes a run, so a service never waits for
     /// one to finish.
     pub fn is_workflow_run(&self) -> bool {
-        self.metadata.get(WORKFLOW_KEY).is_some()
+        self.kind == CoordinationType::SagaOrchestration
+            && self.operations.len() == 1
+            && self.metadata.get(WORKFLOW_KEY).is_some()
     }
 
-    /// Whether this is a workflow run or one of its steps. Incompatible or faulty workflow code is
-    /// not the caller's error, and a fixed version may resume the run.
-    pub fn belongs_to_workflow(&self) -> bool {
-        self.is_workflow_run() || self.metadata.get(RUN_KEY).is_some()
-    }
-
-    /// The workflow run that made this call. The request begins with that run's epoch, so only the
-    /// run's owner can begin it. Messages are excluded: they belong to a run, but any process can
-    /// send them.
-    pub fn calling_run(&self) -> Option<CoordinationId> {
+    /// The run whose call this is: a transaction or a child workflow. The request begins with the
+    /// parent's epoch, so only the parent's owner can begin it, and it is kept while the parent is
+    /// open. The messages of earlier releases name a run too, but any process could send them.
+    pub fn parent(&self) -> Option<CoordinationId> {
         let run = self.metadata.get(RUN_KEY)?.as_text()?;
         let is_message = self.kind == CoordinationType::EventualConsistency;
         CoordinationId::new(run).ok().filter(|_| !is_message)
     }
 
-    /// Whether this is a plain workflow step. The workflow function receives its result before the
-    /// decision, and usually calls the next step immediately.
-    pub fn is_step_of_run(&self) -> bool {
-        let work = self.operations.first().and_then(|operation| operation.body.get("work"));
-        work.and_then(Value::as_text) == Some("step") && self.metadata.get(RUN_KEY).is_some()
+    /// The labels of a workflow run.
+    pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        let labels = match self.metadata.get(LABELS_KEY) {
+            Some(Value::Map(labels)) => labels.as_slice(),
+            _ => &[],
+        };
+        labels.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_text()?)))
     }
 
     /// Whether the caller holds the lock on this resource.
@@ -139,10 +140,10 @@ mod tests {
             ..request()
         };
         let run = CoordinationId::new("order").ok();
-        assert_eq!(of_run(CoordinationType::TwoPhaseCommit).calling_run(), run);
-        assert_eq!(of_run(CoordinationType::SagaOrchestration).calling_run(), run);
-        assert_eq!(of_run(CoordinationType::EventualConsistency).calling_run(), None);
-        assert_eq!(request().calling_run(), None);
+        assert_eq!(of_run(CoordinationType::TwoPhaseCommit).parent(), run);
+        assert_eq!(of_run(CoordinationType::SagaOrchestration).parent(), run);
+        assert_eq!(of_run(CoordinationType::EventualConsistency).parent(), None);
+        assert_eq!(request().parent(), None);
     }
 
     #[test]

@@ -7,10 +7,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::history::Entry;
 use super::ids::{InstanceId, StoreName};
 use super::outcome::{Decision, Outcome, Receipt, StoreSummary};
 use super::request::CoordinationRequest;
+use super::run::{Message, RunStatus};
 use super::step::{StepSummary, Work};
+use super::time::Timestamp;
 use super::value::Value;
 
 /// How durable a record must be before subsequent effects may leave the process.
@@ -20,9 +23,6 @@ pub enum Durability {
     Lazy,
     /// The record's position in the journal is fixed, but it may still be lost in a crash.
     Accepted,
-    /// The record is on disk. Like a lazy record, it waits for the next group commit instead of
-    /// triggering one.
-    Deferred,
     /// The record is on disk.
     Forced,
 }
@@ -30,7 +30,7 @@ pub enum Durability {
 impl Durability {
     /// Whether the record is on disk by the time the journal acknowledges it.
     pub fn is_on_disk(self) -> bool {
-        self >= Self::Deferred
+        self == Self::Forced
     }
 }
 
@@ -144,6 +144,38 @@ pub enum Record {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
+    /// The next entries of a workflow run's history. They are kept as long as the run.
+    History {
+        /// The number of earlier batches.
+        number: u64,
+        /// The entries.
+        entries: Arc<[Entry]>,
+        /// The run's status after them.
+        status: Arc<RunStatus>,
+    },
+    /// A message for a workflow run. Any process may append one, regardless of its epoch.
+    Message {
+        /// The number of earlier messages. The journal sets it.
+        number: u64,
+        /// The message.
+        message: Arc<Message>,
+    },
+    /// The owner of a workflow run gives it up until it is due, or has a new message.
+    Suspended {
+        /// The number of messages that the owner has read. If there are more, this is rejected.
+        seen: u64,
+        /// Higher than the previous epoch.
+        epoch: u32,
+        /// When the run is due.
+        wake_at: Option<Timestamp>,
+    },
+    /// The outcome of a workflow run is final, and its inbox is closed. The end record needs this.
+    Sealed {
+        /// The number of messages that the owner has read. If there are more, this is rejected.
+        seen: u64,
+        /// Commit if the function has returned, otherwise abort.
+        outcome: Decision,
+    },
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -165,6 +197,26 @@ impl Record {
             Self::StepFailed { .. } => "step_failed",
             Self::Parked { .. } => "parked",
             Self::Redriven { .. } => "redriven",
+            Self::History { .. } => "history",
+            Self::Message { .. } => "message",
+            Self::Suspended { .. } => "suspended",
+            Self::Sealed { .. } => "sealed",
+        }
+    }
+
+    /// Whether only a workflow run has this kind of record.
+    pub fn is_of_run(&self) -> bool {
+        use Record::{History, Message, Sealed, Suspended};
+        matches!(self, History { .. } | Message { .. } | Suspended { .. } | Sealed { .. })
+    }
+
+    /// An upper bound on the JSON length of the values that make a record large.
+    pub fn json_size_bound(&self) -> usize {
+        match self {
+            Self::Begin { request, .. } => request.json_size_bound(),
+            Self::History { entries, .. } => entries.iter().map(Entry::json_size_bound).sum(),
+            Self::Message { message, .. } => message.json_size_bound(),
+            _ => 0,
         }
     }
 }

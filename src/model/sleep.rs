@@ -1,72 +1,75 @@
-//! The pseudo-owner of a suspended workflow run. It encodes the time at which a process should
-//! adopt the run.
+//! The pseudo-owner of a suspended workflow run, which takes the place of a process id.
 //!
-//! It is stored in place of a process id. Invariants: the owner names for one store sort by time,
-//! with untimed ones last, and no real process has such a name.
+//! Release 3d7cb57c encoded the wake-up time in that name, and a run keeps such a name until it is
+//! woken. Invariant: all pseudo-owners are in the range [`ASLEEP`], and no process has such a name.
 
 use super::ids::{InstanceId, StoreName};
 use super::time::Timestamp;
 
-/// The maximum number of due runs that one adoption pass wakes.
+/// The maximum number of due runs that one adoption pass wakes, per workflow.
 pub const WOKEN_MAX: usize = 1_000;
+
+/// The bounds of the range that contains all pseudo-owner names.
+pub const ASLEEP: [&str; 2] = [PREFIX, "asleep-"];
+
+/// The wake-up time of a run that has a new message. It has passed on every clock.
+pub const WOKEN: Timestamp = Timestamp(0);
 
 const PREFIX: &str = "asleep, ";
 const UNTIL: &str = " until ";
-const MESSAGE: &str = "a message";
-
-fn text(store: &StoreName, until: &str) -> String {
-    format!("{PREFIX}{store}{UNTIL}{until}")
-}
 
 impl InstanceId {
-    /// The pseudo-owner for a run of this store that is suspended until `until`, or until a message
-    /// arrives. Returns `None` if the name would be too long.
-    pub fn asleep(store: &StoreName, until: Option<Timestamp>) -> Option<Self> {
-        let until = until.map_or_else(|| MESSAGE.to_owned(), Timestamp::to_rfc3339);
-        Self::new(&text(store, &until)).ok()
+    /// The pseudo-owner of a suspended run.
+    pub fn suspended() -> Self {
+        Self::new("asleep, no owner").expect("the constant is a valid id")
+    }
+
+    /// The owner of a coordination that was handed over. No process has this name, so it is treated
+    /// as a dead process.
+    pub fn nobody() -> Self {
+        Self::new("nobody").expect("the constant is a valid id")
     }
 
     /// Whether this is the pseudo-owner of a suspended run rather than a process.
     pub fn is_asleep(&self) -> bool {
-        is_asleep(self.as_str())
+        self.as_str().starts_with(PREFIX)
     }
 
-    /// Whether a run with this owner is due to wake up.
-    pub fn is_due_to_wake(&self, now: Timestamp) -> bool {
-        let until = self.as_str().rsplit_once(UNTIL).filter(|_| self.is_asleep());
-        until.is_some_and(|(_, until)| until <= now.to_rfc3339().as_str())
+    /// The wake-up time, in RFC 3339, if an earlier release has encoded one in this name.
+    pub fn encoded_wake_time(&self) -> Option<&str> {
+        let (_, time) = self.as_str().rsplit_once(UNTIL).filter(|_| self.is_asleep())?;
+        (time.as_bytes().get(4) == Some(&b'-')).then_some(time)
     }
 }
 
-/// See [`InstanceId::is_asleep`].
-pub fn is_asleep(owner: &str) -> bool {
-    owner.starts_with(PREFIX)
+/// The key under which a cluster finds a suspended run. The keys of one workflow sort by time, with
+/// untimed ones last. The names of earlier pseudo-owners are such keys.
+pub fn wake_key(store: &StoreName, wake_at: Option<Timestamp>) -> String {
+    let time = wake_at.map_or_else(|| "a message".to_owned(), Timestamp::to_rfc3339);
+    format!("{PREFIX}{store}{UNTIL}{time}")
 }
 
-/// The range of owner names for this store's runs that are due to wake up.
-pub fn due_owners(store: &StoreName, now: Timestamp) -> [String; 2] {
-    [text(store, ""), text(store, &now.to_rfc3339())]
+/// The range of keys of this workflow's runs that are due to wake up.
+pub fn due_keys(store: &StoreName, now: Timestamp) -> [String; 2] {
+    [format!("{PREFIX}{store}{UNTIL}"), wake_key(store, Some(now))]
 }
-
-/// The bounds of the range that contains all pseudo-owner names.
-pub const ASLEEP: [&str; 2] = [PREFIX, "asleep-"];
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn owners_sort_by_time_and_those_without_one_come_last() {
+    fn keys_sort_by_time_and_those_without_one_come_last() {
         let store = StoreName::new("workflow order").unwrap();
-        let owner = |until| InstanceId::asleep(&store, until).unwrap();
         let (early, late) = (Timestamp(1_000_000), Timestamp(2_000_000_000_000_000));
-        let owners = [owner(Some(early)), owner(Some(late)), owner(None)];
-        assert!(owners.is_sorted(), "{owners:?}");
-        assert_eq!(owners.each_ref().map(|it| it.is_due_to_wake(early)), [true, false, false]);
-        let [first, last] = due_owners(&store, early);
-        let is_due = |it: &InstanceId| (first.as_str()..=last.as_str()).contains(&it.as_str());
-        assert_eq!(owners.each_ref().map(is_due), [true, false, false]);
-        assert!(owners.iter().all(|it| (ASLEEP[0]..ASLEEP[1]).contains(&it.as_str())));
-        assert!(!InstanceId::new("a-process").unwrap().is_asleep());
+        let keys = [Some(early), Some(late), None].map(|at| wake_key(&store, at));
+        assert!(keys.is_sorted(), "{keys:?}");
+        let [first, last] = due_keys(&store, early);
+        assert_eq!(keys.each_ref().map(|it| (&first..=&last).contains(&it)), [true, false, false]);
+        let owners = keys.map(|key| InstanceId::new(&key).unwrap());
+        assert!(owners.iter().all(InstanceId::is_asleep) && InstanceId::suspended().is_asleep());
+        assert_eq!(owners[0].encoded_wake_time(), Some(early.to_rfc3339().as_str()));
+        assert_eq!(owners[2].encoded_wake_time(), None);
+        assert!(!InstanceId::nobody().is_asleep());
     }
 }

@@ -67,6 +67,7 @@ mod result_reference;
 mod sql;
 pub mod sqlite;
 mod worker;
+pub mod workflows;
 
 #[cfg(all(test, feature = "mysql"))]
 #[path = "../../tests/engine/support/empty_data.rs"]
@@ -426,6 +427,11 @@ pub trait Participant: Send + Sync {
 
     /// Returns the store as a last resource, if it can be one.
     fn last_resource(&self) -> Option<&dyn last_resource::LastResource> {
+        None
+    }
+
+    /// The worker, if this participant is a workflow.
+    fn workflow_worker(&self) -> Option<&dyn workflows::WorkflowWorker> {
         None
     }
 

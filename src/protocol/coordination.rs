@@ -11,6 +11,7 @@ use super::event_sourcing::EventSourcing;
 use super::eventual::Eventual;
 use super::saga::Saga;
 use super::two_phase::TwoPhase;
+use super::workflow::Workflow;
 
 /// The state machine of one coordination.
 #[derive(Clone, Debug)]
@@ -26,6 +27,18 @@ pub enum Coordination {
     EventSourcing(Box<EventSourcing>),
     /// Operations are accepted durably and delivered later.
     Eventual(Box<Eventual>),
+    /// A workflow run.
+    Workflow(Box<Workflow>),
+}
+
+impl Coordination {
+    /// The machine, if this is a workflow run.
+    pub fn run(&self) -> Option<&Workflow> {
+        match self {
+            Self::Workflow(machine) => Some(machine),
+            _ => None,
+        }
+    }
 }
 
 impl Deref for Coordination {
@@ -38,6 +51,7 @@ impl Deref for Coordination {
             Self::Saga(machine) => &**machine,
             Self::EventSourcing(machine) => &**machine,
             Self::Eventual(machine) => &**machine,
+            Self::Workflow(machine) => &**machine,
         }
     }
 }
@@ -50,6 +64,7 @@ impl DerefMut for Coordination {
             Self::Saga(machine) => &mut **machine,
             Self::EventSourcing(machine) => &mut **machine,
             Self::Eventual(machine) => &mut **machine,
+            Self::Workflow(machine) => &mut **machine,
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::model::step::{StepResults, Work};
 
 use super::key_order::OrderingKey;
 use super::lock_plan::PlannedLock;
+use super::workflow::RunEffect;
 
 /// An action that a machine requests.
 #[derive(Clone, Debug, PartialEq)]
@@ -93,6 +94,8 @@ pub enum Effect {
         /// The index in [`Effect::EnterTurns`].
         turn: usize,
     },
+    /// An effect of a workflow run.
+    Run(RunEffect),
     /// Respond to the caller. Deliveries may continue afterwards.
     Answer(Outcome),
     /// Publish an event. Nothing waits for it.

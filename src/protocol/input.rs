@@ -3,6 +3,7 @@
 //! All machines share one input type, so the driver does not need to know which machine it is
 //! stepping. A machine ignores or rejects inputs that do not apply to it.
 
+use super::workflow::RunInput;
 use crate::model::ids::{StoreName, StreamId};
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::record::Reason;
@@ -113,6 +114,8 @@ pub enum Input {
         /// The operator's reason.
         reason: String,
     },
+    /// An input for a workflow run.
+    Run(RunInput),
     /// The time returned by [`super::Machine::deadline`] has passed.
     TimeReached,
     /// The machine was rebuilt from records after a crash or a takeover.
@@ -142,6 +145,7 @@ impl Input {
             Self::Overruled(_) => "Overruled",
             Self::AbortRequested { .. } => "AbortRequested",
             Self::Resolved { .. } => "Resolved",
+            Self::Run(_) => "Run",
             Self::TimeReached => "TimeReached",
             Self::Resumed => "Resumed",
         }

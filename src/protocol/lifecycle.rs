@@ -222,7 +222,7 @@ impl<R: MachineRule> Lifecycle<R> {
             success: outcome.is_success(),
             state: outcome.state.as_str(),
             duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
-            is_workflow_run: self.request().is_workflow_run(),
+            is_workflow_run: false,
         };
         let record = Record::End { outcome: outcome.clone(), stores, steps };
         effects.reserve(5);

@@ -9,7 +9,7 @@
 //!
 //! Effects are listed in the order in which they may become visible. No effect that follows an
 //! [`Effect::Record`] may leave the process until that record has the required durability. For
-//! [`Durability::Forced`] and [`Durability::Deferred`], the record must be on disk. For
+//! [`Durability::Forced`], the record must be on disk. For
 //! [`Durability::Accepted`], its position in the journal must be fixed. [`Durability::Lazy`]
 //! requires no wait. Effects between two such records may run concurrently.
 //!
@@ -42,7 +42,6 @@
 //! [`Acknowledgement::Unknown`]: crate::model::outcome::Acknowledgement::Unknown
 //! [`StepAnswer::Unknown`]: crate::model::step::StepAnswer::Unknown
 //! [`Durability::Forced`]: crate::model::record::Durability::Forced
-//! [`Durability::Deferred`]: crate::model::record::Durability::Deferred
 //! [`Durability::Accepted`]: crate::model::record::Durability::Accepted
 //! [`Durability::Lazy`]: crate::model::record::Durability::Lazy
 
@@ -69,6 +68,7 @@ mod steps;
 pub mod table;
 pub mod two_phase;
 pub mod whole_reads;
+pub mod workflow;
 
 pub use coordination::Coordination;
 pub use effect::{Effect, TwoPhaseCall};

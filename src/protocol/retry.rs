@@ -39,9 +39,14 @@ impl Backoff {
     pub fn delay(&self, attempt: u32) -> Duration {
         let bound = self.base.saturating_mul(1_u32 << attempt.min(20)).min(self.cap);
         let half = bound / 2;
-        let spread = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).saturating_add(1);
-        half + Duration::from_micros(mix(self.seed ^ u64::from(attempt)) % spread)
+        half + jitter(half, self.seed ^ u64::from(attempt))
     }
+}
+
+/// A duration of at most `most` that depends only on the seed.
+pub(super) fn jitter(most: Duration, seed: u64) -> Duration {
+    let spread = u64::try_from(most.as_micros()).unwrap_or(u64::MAX).saturating_add(1);
+    Duration::from_micros(mix(seed) % spread)
 }
 
 /// The `SplitMix64` finalizer (Steele, Lea and Flood, 2014), which maps similar seeds to very

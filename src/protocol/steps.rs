@@ -635,15 +635,6 @@ pub(super) fn unsupported_operation_alert(
     trouble: &str,
 ) -> String {
     let operation = &request.operations[step];
-    if request.belongs_to_workflow() {
-        // The participant's message says what the run is waiting for.
-        let run = request.calling_run().filter(|_| !request.is_workflow_run());
-        return format!(
-            "the run '{}' of {} {trouble}; start a compatible version, or abort the run",
-            run.as_ref().unwrap_or(&request.id),
-            operation.store
-        );
-    }
     format!(
         "coordination '{}' is waiting for a process that supports operation '{}' (type '{}' of \
          store '{}'): {trouble}; start a version that supports it, or resolve the coordination",

@@ -8,7 +8,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -31,7 +31,6 @@ use crate::answers::{
 use crate::convert::{Class, OnMissingClass, from_value, object_of};
 use crate::once::intern;
 use crate::traces::TracedCall;
-use crate::workflows::{LaterAnswer, WorkAnswer};
 use crate::{errors, streams};
 
 /// A request's Python objects, which are also passed to its stores.
@@ -44,8 +43,6 @@ pub(crate) struct Caller {
     pub(crate) cause: Mutex<Option<Py<PyAny>>>,
     /// The results of the operations' statements.
     pub(crate) results: Mutex<BTreeMap<String, Value>>,
-    /// Whether a workflow's participant did the work in this process, and so knows its result.
-    pub(crate) knows_result: AtomicBool,
 }
 
 impl participants::Caller for Caller {
@@ -57,8 +54,8 @@ impl participants::Caller for Caller {
 
 impl Caller {
     pub(crate) fn new(context: Py<PyAny>, operations: Vec<Py<PyAny>>) -> Self {
-        let (cause, results, knows_result) = Default::default();
-        Self { context, operations, cause, results, knows_result }
+        let (cause, results) = Default::default();
+        Self { context, operations, cause, results }
     }
 
     pub(crate) fn of(attachment: Option<&Attachment>) -> Option<&Self> {
@@ -71,8 +68,6 @@ impl Caller {
 pub(crate) enum Argument {
     Prepare(Box<PrepareCall>),
     Execute(Box<ExecuteCall>),
-    /// The id, operation and attempt number, for a workflow's participant.
-    Work(Box<ExecuteCall>),
     Event(Arc<StreamEvent>),
     Id(CoordinationId),
     Nothing,
@@ -233,7 +228,7 @@ impl Argument {
     fn about(&self) -> Option<&CoordinationId> {
         match self {
             Self::Prepare(call) => Some(call.id()),
-            Self::Execute(call) | Self::Work(call) => Some(call.id()),
+            Self::Execute(call) => Some(call.id()),
             Self::Event(event) => Some(&event.coordination),
             Self::Id(id) | Self::Proposal { id, .. } => Some(id),
             Self::Traced(inner) => inner.1.about(),
@@ -270,9 +265,6 @@ impl Argument {
                 (prepare_request(py, &call, attachment, trace)?,).into_pyobject(py)?
             }
             Self::Execute(call) => (operation_request(py, &call, trace)?,).into_pyobject(py)?,
-            Self::Work(call) => {
-                (call.id().as_str(), operation_of(py, &call)?, call.attempt).into_pyobject(py)?
-            }
             Self::Traced(inner) => return inner.1.make(py, attachment, trace),
             Self::Event(event) => (streams::event(py, &event)?,).into_pyobject(py)?,
             Self::Id(id) => (id.as_str(),).into_pyobject(py)?,
@@ -391,10 +383,6 @@ impl PendingCall {
 
     /// Sends the result to the reply. Fails only with an exit exception, such as Ctrl-C.
     pub(crate) fn returned(self, answer: &Bound<'_, PyAny>) -> PyResult<()> {
-        if let Ok(later) = answer.cast_exact::<LaterAnswer>() {
-            later.get().keep(self);
-            return Ok(());
-        }
         let origin = || format!("{}: {}()", self.method.owner, self.method.name);
         match self.reply {
             CallReply::Vote(reply) => reply.send(vote_of(answer, origin)),
@@ -402,16 +390,6 @@ impl PendingCall {
                 reply.send(acknowledgement_of(answer, decision, origin));
             }
             CallReply::Step(work, reply) => {
-                if let Some(answer) =
-                    answer.cast_exact::<WorkAnswer>().ok().and_then(|it| it.get().take())
-                {
-                    if let Some(caller) = Caller::of(self.attachment.as_ref()) {
-                        let is_done = matches!(answer, StepAnswer::Done { .. });
-                        caller.knows_result.store(is_done, Ordering::Relaxed);
-                    }
-                    reply.send(answer);
-                    return Ok(());
-                }
                 let (answer, exit_exception) = step_answer_of(answer, work, origin);
                 reply.send(answer);
                 return exit_exception.map_or(Ok(()), Err);

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -23,12 +22,11 @@ use unanimity::engine::{self, EngineError, Found, RecoveryReport, Waiter};
 use unanimity::journal::StoredCoordination;
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind};
-use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::observe::{AlertCounters, Observer, Tally};
 use unanimity::participants::Attachment;
 
-use crate::bridge::{Bridge, Item, Shared};
+use crate::bridge::{Bridge, Shared};
 use crate::budget::{Budget, LimitExceeded};
 use crate::call::Caller;
 use crate::convert::{Class, from_value, to_value};
@@ -44,7 +42,7 @@ use crate::runtime::Engine;
 use crate::start::{self, StartArguments};
 use crate::streams::Streams;
 use crate::traces::Tracer;
-use crate::workflows::{self, WorkAnswer};
+use crate::workflows::Runs;
 use crate::{consensus, errors, explain, locks, records, runtime, traces, watch, whole_reads};
 
 /// A store's name, and the method that commits its enlisted transaction.
@@ -245,35 +243,6 @@ impl Coordinator {
         })
     }
 
-    /// Submits a workflow run or one of its steps, which needs no concurrency slot. `work.over`
-    /// receives the result or error, unless the work was done in this process. Returns false if
-    /// `coordinate` must be used instead.
-    fn submit_work(
-        &self,
-        id: &str,
-        operation: &Bound<'_, PyAny>,
-        metadata: &Bound<'_, PyAny>,
-        context: Py<PyAny>,
-        work: Py<PyAny>,
-    ) -> PyResult<bool> {
-        let py = operation.py();
-        errors::guarded(py, || {
-            let Some(parts) = workflows::saga_of(id, operation, metadata)? else {
-                return Ok(false);
-            };
-            let caller = Arc::new(Caller::new(context, vec![operation.clone().unbind()]));
-            let waiter = self.work_waiter(work, Arc::clone(&caller));
-            self.engine(py)?.coordinate_from(parts, Some(caller), waiter, true);
-            Ok(true)
-        })
-    }
-
-    /// Wraps the result of completed work. Raises `InvalidRequest` if the result cannot be
-    /// recorded.
-    fn work_done(&self, result: &Bound<'_, PyAny>) -> PyResult<WorkAnswer> {
-        WorkAnswer::done(result, self.engine(result.py())?.result_bytes_max())
-    }
-
     /// Explains how a request would be coordinated. See `explain.rs`.
     fn explain(&self, py: Python<'_>, request: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         explain::explain(py, self.engine(py)?, request)
@@ -314,48 +283,6 @@ impl Coordinator {
     fn wait_for(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
         let id = checked_id(py, id)?;
         self.engine(py)?.wait_for(id, result_to(&self.bridge, future));
-        Ok(())
-    }
-
-    /// Provisionally suspends a workflow run, pending `sleep_until` or `wake`. Completes the future
-    /// with the run's new epoch, or `None` if it was not suspended. `until` is in microseconds
-    /// since the Unix epoch.
-    fn rest(
-        &self,
-        py: Python<'_>,
-        id: &str,
-        until: Option<i64>,
-        future: Py<PyAny>,
-    ) -> PyResult<()> {
-        let id = checked_id(py, id)?;
-        let reply = reply_to_future(&self.bridge, future, |py, epoch: Option<u32>| {
-            Ok(epoch.into_pyobject(py)?.into_any().unbind())
-        });
-        self.engine(py)?.rest(id, until.map(Timestamp), reply);
-        Ok(())
-    }
-
-    /// Keeps a suspended run asleep until `until`, or until it is woken.
-    fn sleep_until(
-        &self,
-        py: Python<'_>,
-        id: &str,
-        store: &str,
-        epoch: u32,
-        until: Option<i64>,
-    ) -> PyResult<()> {
-        let id = checked_id(py, id)?;
-        if let Ok(store) = StoreName::new(store) {
-            self.engine(py)?.sleep_until(&id, &store, epoch, until.map(Timestamp));
-        }
-        Ok(())
-    }
-
-    /// Wakes a run if it is suspended.
-    fn wake(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
-        let id = checked_id(py, id)?;
-        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
-        self.engine(py)?.wake(id, reply);
         Ok(())
     }
 
@@ -478,6 +405,11 @@ impl Coordinator {
     /// Starts a consistent read across stores. See `whole_reads.rs`.
     fn begin_read(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<Py<PyAny>> {
         whole_reads::begin(py, &self.bridge, self.engine(py)?, future)
+    }
+
+    /// The journal's workflow runs.
+    fn runs(&self) -> Runs {
+        Runs::new(&self.bridge, &self.engine)
     }
 
     /// The journal's event streams.
@@ -616,24 +548,6 @@ impl Coordinator {
             found.map_or_else(|| Ok(py.None()), |found| records::stored(py, &found.stored))
         });
         self.engine(py)?.describe(id, reply);
-        Ok(())
-    }
-
-    /// Fetches what a replay needs to know about these calls of a workflow run, as a list with a
-    /// row or `None` for each. See [`workflows::call_row`].
-    fn describe_calls(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
-        let asked = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
-        let reply =
-            reply_to_future(&self.bridge, future, move |py, found: Vec<StoredCoordination>| {
-                let found: HashMap<_, _> =
-                    found.iter().map(|it| (it.request.id.as_str(), it)).collect();
-                let row =
-                    |id: &String| found.get(id.as_str()).map(|it| workflows::call_row(py, it));
-                let rows =
-                    ids.iter().map(|id| row(id).transpose()).collect::<PyResult<Vec<_>>>()?;
-                Ok(PyList::new(py, rows)?.into_any().unbind())
-            });
-        self.engine(py)?.describe_all(asked, reply);
         Ok(())
     }
 
@@ -780,26 +694,6 @@ impl Coordinator {
         reply_to_future(&self.bridge, future, move |py, result: CoordinationResult| {
             count_if_refused(&tally, &result);
             result_to_python(py, &result, attachment.as_ref())
-        })
-    }
-
-    /// Like [`Self::counted`], for `submit_work`.
-    fn work_waiter(&self, work: Py<PyAny>, caller: Arc<Caller>) -> Waiter {
-        let (bridge, tally) = (Arc::clone(&self.bridge), Arc::clone(&self.numbers.tally));
-        Reply::new(move |answer: Result<CoordinationResult, EngineError>| {
-            if caller.knows_result.load(Ordering::Relaxed) {
-                return;
-            }
-            bridge.push(Item::Run(Box::new(move |py| {
-                let over = match answer {
-                    Ok(result) => {
-                        count_if_refused(&tally, &result);
-                        result_to_python(py, &result, Some(&(caller as Attachment)))?
-                    }
-                    Err(error) => errors::of_engine(py, &error).into_value(py).into_any(),
-                };
-                work.call_method1(py, intern!(py, "over"), (over,)).map(drop)
-            })));
         })
     }
 

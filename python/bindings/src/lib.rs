@@ -73,6 +73,7 @@ fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(call::is_cut_off, module)?)?;
     module.add("WORKFLOW_KEY", notes::WORKFLOW_KEY)?;
     module.add("RUN_KEY", notes::RUN_KEY)?;
+    module.add("LABELS_KEY", notes::LABELS_KEY)?;
     module.add("HISTORY_KEY", notes::HISTORY_KEY)?;
     module.add("RESULT_KEY", notes::RESULT_KEY)?;
     module.add("HELD_LOCKS_KEY", notes::HELD_LOCKS_KEY)?;

@@ -15,6 +15,7 @@ use unanimity::model::request::CoordinationType;
 use unanimity::model::step::{StepAnswer, Work};
 use unanimity::model::value::Value;
 use unanimity::observe;
+use unanimity::participants::workflows::WorkflowWorker;
 use unanimity::participants::{
     Abilities, DeliveryCall, EndedCoordination, EventCall, ExecuteCall, Participant,
     ParticipantError, PrepareCall,
@@ -24,6 +25,7 @@ use crate::answers::done_of;
 use crate::bridge::{Item, Shared};
 use crate::call::{Argument, Call, CallReply, MakeArguments, Method, ReplyFn};
 use crate::traces::{TracedCall, Traces};
+use crate::workflows::PythonWorker;
 
 /// Adapts a user's object as a participant.
 pub(crate) struct PythonStore {
@@ -44,8 +46,8 @@ pub(crate) struct PythonStore {
     compensable: HashSet<String>,
     /// The allowed types of a `compensation`, or `None` for any.
     compensation_types: Option<HashSet<String>>,
-    /// Whether the store's operations are called with [`Argument::Work`].
-    runs_workflow: bool,
+    /// Set if the store stands for a workflow.
+    worker: Option<PythonWorker>,
 }
 
 impl PythonStore {
@@ -70,6 +72,7 @@ impl PythonStore {
             owner: owner.clone(),
             name: "cancel",
         });
+        let worker = Some(adapter.getattr("worker")?).filter(|it| !it.is_none());
         Ok(Self {
             bridge: Arc::clone(bridge),
             traces,
@@ -84,7 +87,7 @@ impl PythonStore {
             cancel,
             compensable: adapter.getattr("compensable")?.extract()?,
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
-            runs_workflow: adapter.getattr("runs_workflow")?.extract()?,
+            worker: worker.map(|it| PythonWorker::adapt(bridge, it, owner.clone())).transpose()?,
             name,
         })
     }
@@ -136,6 +139,10 @@ impl PythonStore {
 impl Participant for PythonStore {
     fn abilities(&self) -> Abilities {
         Abilities { lists_prepared: self.list_prepared.is_some(), single_writer: false }
+    }
+
+    fn workflow_worker(&self) -> Option<&dyn WorkflowWorker> {
+        self.worker.as_ref().map(|worker| worker as _)
     }
 
     fn missing_for(&self, kind: CoordinationType) -> Option<&'static str> {
@@ -217,8 +224,6 @@ impl Participant for PythonStore {
             return reply.send(StepAnswer::Failed { message, retryable: false });
         };
         let (request, step, work) = (Arc::clone(&call.request), call.step, call.work);
-        let is_short = self.runs_workflow && work == Work::Execute;
-        let argument = if is_short { Argument::Work } else { Argument::Execute };
         self.bridge.push(Item::Call(Call {
             method: Arc::clone(method),
             attachment: call.attachment.clone(),
@@ -227,7 +232,7 @@ impl Participant for PythonStore {
                 &request.id,
                 work.into(),
                 Some(&request.operations[step].id),
-                argument(Box::new(call)),
+                Argument::Execute(Box::new(call)),
             ),
             reply: CallReply::Step(work, reply),
         }));

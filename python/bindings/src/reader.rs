@@ -17,13 +17,15 @@ use unanimity::db::postgres::migration::{self, BUS, Change, JOURNAL, LOCKS};
 use unanimity::engine::dead_letters::{dead_letters_of, latest_dead_letters};
 use unanimity::engine::held_locks::held_locks;
 use unanimity::engine::{EngineError, operator};
+use unanimity::journal::runs::RunQuery;
 use unanimity::journal::streams::Streams;
 use unanimity::journal::{
     self, Journal, JournalError, JournalOptions, Removable, StoredCoordination,
 };
 use unanimity::model::ids::CoordinationId;
+use unanimity::model::run::MessageBody;
 
-use crate::{coordinator, errors, locks, records, runtime, streams};
+use crate::{coordinator, errors, locks, records, runtime, streams, workflows};
 
 /// Restores a backup of a PostgreSQL journal into an empty database. Returns the same as
 /// `JournalReader.backup`.
@@ -197,6 +199,55 @@ impl JournalReader {
         let Ok(id) = CoordinationId::new(id) else { return Ok(None) };
         let found = wait_for_answer(py, |reply| self.journal.find(id, reply))?;
         found.map(|stored| records::stored(py, &stored)).transpose()
+    }
+
+    /// Reads the records of a workflow run, for `RunHistory`.
+    fn read_run(&self, py: Python<'_>, id: &str) -> PyResult<Option<String>> {
+        let (Ok(id), Some(runs)) = (CoordinationId::new(id), self.journal.runs()) else {
+            return Ok(None);
+        };
+        workflows::text_of_log(wait_for_answer(py, |reply| {
+            runs.read_run(id, RunQuery::ALL, reply);
+        })?)
+    }
+
+    /// Lists workflow runs, newest first.
+    fn list_runs(&self, py: Python<'_>, filter: &Bound<'_, PyDict>) -> PyResult<Vec<Py<PyAny>>> {
+        let Some(runs) = self.journal.runs() else { return Ok(Vec::new()) };
+        let filter = workflows::filter_of(filter)?;
+        let found = wait_for_answer(py, |reply| runs.list_runs(filter, reply))?;
+        found.iter().map(|stored| workflows::row_of(py, stored)).collect()
+    }
+
+    /// Sends a message to a workflow run. Returns false if there is no open run with this id.
+    fn send(
+        &self,
+        run_id: &str,
+        topic: &str,
+        value: &Bound<'_, PyAny>,
+        id: &str,
+    ) -> PyResult<bool> {
+        let py = value.py();
+        let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
+        let body = workflows::body_of(topic, value, journal.request_bytes_max())?;
+        py.detach(|| operator::send(journal, &run, id.into(), body))
+            .map_err(|error| errors::of_engine(py, &error))
+    }
+
+    /// Ends a step of a workflow run as an operator has decided.
+    fn resolve_call(
+        &self,
+        py: Python<'_>,
+        run_id: &str,
+        call: u32,
+        outcome: &str,
+        reason: String,
+    ) -> PyResult<bool> {
+        let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
+        let decision = coordinator::decision(py, outcome)?;
+        let body = MessageBody::Resolve { call, decision, reason };
+        py.detach(|| operator::send(journal, &run, "".into(), body))
+            .map_err(|error| errors::of_engine(py, &error))
     }
 
     fn resolve(

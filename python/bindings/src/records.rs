@@ -17,6 +17,7 @@ use unanimity::model::time::Timestamp;
 
 use crate::convert::{Class, from_value};
 use crate::once::{OnceCell, intern};
+use crate::workflows;
 
 /// Builds the public result object. `cause` is the first exception raised by a store.
 pub(crate) fn result(
@@ -125,6 +126,9 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     dict.set_item("created_at", stored.created_at.0)?;
     dict.set_item("updated_at", stored.updated_at.0)?;
     dict.set_item("completed_at", stored.completed_at.map(|at| at.0))?;
+    if stored.run.is_some() || request.is_workflow_run() {
+        dict.set_item("run", workflows::row_of(py, stored)?)?;
+    }
     Ok(dict.into_any().unbind())
 }
 

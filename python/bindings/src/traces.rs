@@ -216,7 +216,7 @@ fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Detail)>) {
             });
             let mut details: Vec<_> = notes.collect();
             details.push(("is_resumed", Detail::Truth(*is_resumed)));
-            let first = request.operations.first().filter(|_| request.belongs_to_workflow());
+            let first = request.operations.first().filter(|_| request.is_workflow_run());
             if let Some(operation) = first
                 && let Some(work) = operation.body.get("work").and_then(|work| work.as_text())
             {

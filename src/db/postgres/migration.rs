@@ -223,8 +223,8 @@ pub const LATE_GROUPS: Addition = Addition {
 pub static JOURNAL: Schema = Schema {
     version_table: "unanimity_journal_schema",
     steps: &[include_str!("../migrations/postgres_journal/0001_journal.sql")],
-    accepted: 1,
-    additions: &[BYTES, EVENTS],
+    accepted: JOURNAL_SCHEMA_WITH_RUNS as usize,
+    additions: &[BYTES, EVENTS, RUNS],
 };
 
 /// A column and a function for the binary data of arrays.
@@ -262,8 +262,40 @@ pub async fn create_event_tables(client: &Client, label: &str) -> Result<bool, D
     Ok(client.query_one(sql, &[]).await.map_err(failed)?.get(0))
 }
 
-/// The latest schema version of the journal's tables.
+/// The tables of workflow runs.
+const RUNS: Addition = Addition {
+    table: "workflow_runs",
+    is_applied: "to_regclass('workflow_runs') IS NOT NULL",
+    sql: include_str!("../migrations/postgres_journal/added_runs.sql"),
+    without: "workflows are unavailable",
+};
+
+/// Returns whether the tables of workflow runs exist and may be used. With `may_create`, creates
+/// them if they are missing.
+pub async fn create_run_tables(
+    client: &Client,
+    label: &str,
+    may_create: bool,
+) -> Result<bool, DbError> {
+    for _ in 0..EVENTS_ATTEMPTS {
+        if !may_create || add(client, label, &RUNS).await? != Added::Later {
+            break;
+        }
+    }
+    // An application may have a table with one of these names.
+    let sql = "SELECT count(*) = 3 FROM pg_index i JOIN pg_class t ON t.oid = i.indrelid \
+               JOIN pg_attribute a ON a.attrelid = t.oid AND a.attnum = 1 \
+               WHERE i.indisprimary AND a.attname = 'run_id' AND has_table_privilege(t.oid, 'INSERT') \
+               AND t.oid IN (to_regclass('workflow_runs'), to_regclass('workflow_records'), \
+               to_regclass('workflow_labels'))";
+    let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));
+    Ok(client.query_one(sql, &[]).await.map_err(failed)?.get(0))
+}
+
+/// The schema version of a new journal.
 pub const JOURNAL_SCHEMA_KNOWN: u32 = 1;
+/// The schema version of a journal that stores the records of workflow runs.
+pub const JOURNAL_SCHEMA_WITH_RUNS: u32 = 2;
 
 /// The advisory locks that [`migrate_schema`] holds for the two schemas.
 const LOCKS_KEY: &str = "hashtextextended('unanimity_schema', 0)";

@@ -17,9 +17,15 @@ const STEPS: [&str; 5] = [
     include_str!("../migrations/sqlite/0005_lists.sql"),
 ];
 
-/// The latest schema version.
+/// The schema version that a journal has once it is opened.
 #[expect(clippy::cast_possible_truncation, reason = "a handful of steps")]
 pub const SCHEMA_KNOWN: u32 = STEPS.len() as u32;
+
+/// The step that adds the tables of workflow runs. It is applied only when they are needed, because
+/// older releases cannot open the journal afterwards.
+pub const RUNS_STEP: &str = include_str!("../migrations/sqlite/0006_runs.sql");
+/// The version after [`RUNS_STEP`].
+pub const SCHEMA_WITH_RUNS: u32 = SCHEMA_KNOWN + 1;
 
 /// A kind of database file, with its migration steps.
 #[derive(Debug)]
@@ -46,7 +52,7 @@ pub struct Addition {
 pub static JOURNAL: Schema = Schema {
     application_id: APPLICATION_ID,
     steps: &STEPS,
-    accepted: SCHEMA_KNOWN,
+    accepted: SCHEMA_WITH_RUNS,
     added: Addition {
         is_applied: "SELECT EXISTS (SELECT 1 FROM pragma_table_info('coordination_transactions') \
              WHERE name = 'bytes')",

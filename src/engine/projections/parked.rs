@@ -33,6 +33,7 @@ fn letter_of(projection: Projection) -> Option<DeadLetter> {
         attempts: parked.attempts,
         message: format!("event {}: {}", parked.position, parked.message),
         parked_at: parked.at,
+        call: None,
     })
 }
 

@@ -11,19 +11,19 @@ use std::sync::atomic::Ordering;
 use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
-use super::instances;
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, get};
 use super::validation::CachedCoordination;
 use super::values::Timestamptz;
+use super::{instances, run_table};
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::journal::OpenCoordination;
-use crate::journal::sleep::records_since_sleep;
+use crate::journal::sleep::records_to_resume;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
-use crate::model::sleep::{ASLEEP, WOKEN_MAX, due_owners};
+use crate::model::sleep::ASLEEP;
 use crate::model::time::Timestamp;
 
 /// Selects the owners of open coordinations. Skips the pseudo-owners of sleeping runs, of which
@@ -32,11 +32,6 @@ const OWNERS: &str = "SELECT DISTINCT owner FROM coordination_transactions \
      WHERE completed_at IS NULL AND owner < $2 AND owner <> $1 \
      UNION ALL SELECT DISTINCT owner FROM coordination_transactions \
      WHERE completed_at IS NULL AND owner >= $3 AND owner <> $1";
-
-/// Selects the pseudo-owners of sleeping runs that are due, given one range per store.
-const DUE: &str = "SELECT found.owner FROM unnest($1::text[], $2::text[]) AS due(first, last), \
-     LATERAL (SELECT t.owner FROM coordination_transactions t WHERE t.completed_at IS NULL \
-         AND t.owner >= due.first AND t.owner <= due.last ORDER BY t.owner LIMIT $3) AS found";
 
 const OPEN: &str = "SELECT coordination_id, coordination_type, participating_stores \
      FROM coordination_transactions WHERE completed_at IS NULL \
@@ -63,11 +58,12 @@ pub(super) async fn adopt(
     let parameters: [&(dyn ToSql + Sync); 3] = [&inner.own.as_str(), &ASLEEP[0], &ASLEEP[1]];
     let rows = connection.query_prepared(OWNERS, &parameters).await?;
     let owners = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<String>>>()?;
-    let due = due_owners_of(connection, stores).await?;
+    let has_runs = inner.are_runs_enabled.load(Ordering::Acquire);
+    let due = if has_runs { run_table::due(connection, stores, now()).await? } else { Vec::new() };
     if owners.is_empty() && due.is_empty() && abandoned.is_empty() {
         return Ok(Vec::new());
     }
-    let mut dead = due;
+    let mut dead = Vec::new();
     if !owners.is_empty() {
         let alive = instances::list(connection, inner, Some(&owners)).await?.alive;
         // An instance without a row is dead.
@@ -75,24 +71,21 @@ pub(super) async fn adopt(
         dead.extend(owners.into_iter().filter(is_dead));
     }
     let claim = Claim::new(inner, &dead, abandoned);
-    let ids = claim.candidates(connection, stores).await?;
-    let mut found = Vec::new();
-    for portion in ids.chunks(inner.options.portion.max(1)) {
+    let has_orphans = !dead.is_empty() || !abandoned.is_empty();
+    let ids = if has_orphans { claim.candidates(connection, stores).await? } else { Vec::new() };
+    let (mut found, size) = (Vec::new(), inner.options.portion.max(1));
+    let portions = ids.chunks(size).map(|ids| (ids, false));
+    for (portion, are_due) in portions.chain(due.chunks(size).map(|ids| (ids, true))) {
         failpoint::hit("before_record", "adopted");
         failpoint::hit("before_sync", "adopted");
-        found.extend(claim.claim(connection, portion).await?);
+        found.extend(if are_due {
+            claim.wake(connection, portion).await?
+        } else {
+            claim.claim(connection, portion).await?
+        });
         failpoint::hit("after_record", "adopted");
     }
     with_records(connection, found).await
-}
-
-async fn due_owners_of(connection: &Connection, stores: &[StoreName]) -> Result<Vec<String>> {
-    let at = now();
-    let (first, last): (Vec<String>, Vec<String>) =
-        stores.iter().map(|store| due_owners(store, at)).map(|[first, last]| (first, last)).unzip();
-    let count = i64::try_from(WOKEN_MAX).unwrap_or(i64::MAX);
-    let rows = connection.query_prepared(DUE, &[&first, &last, &count]).await?;
-    rows.iter().map(|row| get(row, 0)).collect()
 }
 
 struct Claim<'a> {
@@ -152,6 +145,28 @@ impl<'a> Claim<'a> {
             connection.query(&sql, &[&ids, &self.dead, &self.own, &self.abandoned, &at]).await?;
         rows.iter().map(StoredRow::read).collect()
     }
+
+    /// Claims suspended runs. One that has been suspended again since it was found is merely woken
+    /// early. Resuming a run needs no record of its owners, so none is written.
+    async fn wake(&self, connection: &Connection, ids: &[String]) -> Result<Vec<StoredRow>> {
+        let sql = format!(
+            "WITH picked AS (SELECT coordination_id FROM coordination_transactions \
+                 WHERE coordination_id = ANY($1::text[]) AND completed_at IS NULL \
+                 AND owner >= $4 AND owner < $5 FOR UPDATE SKIP LOCKED), \
+             claimed AS (UPDATE coordination_transactions t SET owner = $2::text, \
+                 epoch = t.epoch + 1, version = t.version + 1, updated_at = $3::timestamptz \
+                 FROM picked p WHERE t.coordination_id = p.coordination_id RETURNING t.*), \
+             woken AS (UPDATE workflow_runs r SET wake_at = NULL, \
+                 state = CASE WHEN r.state <> 'asleep' THEN r.state \
+                     WHEN strpos(c.steps_summary::text, '\"status\":{{\"state\":\"waiting\"') > 0 \
+                     THEN 'waiting' ELSE 'running' END \
+                 FROM claimed c WHERE r.run_id = c.coordination_id) \
+             SELECT {COLUMNS} FROM claimed t"
+        );
+        let (at, [first, last]) = (Timestamptz(now()), ASLEEP);
+        let rows = connection.query(&sql, &[&ids, &self.own, &at, &first, &last]).await?;
+        rows.iter().map(StoredRow::read).collect()
+    }
 }
 
 /// Loads the records of each coordination, and sorts the coordinations in begin order.
@@ -173,7 +188,8 @@ async fn with_records(
         let stored = Arc::new(one.stored.clone());
         let cached = CachedCoordination { stored, version: one.version };
         let later = records.remove(one.stored.request.id.as_str()).unwrap_or_default();
-        if i64::try_from(later.len() + 1) != Ok(one.version) {
+        let is_run = one.stored.request.is_workflow_run();
+        if !is_run && i64::try_from(later.len() + 1) != Ok(one.version) {
             return Err(StorageError::Corrupt(format!(
                 "coordination '{}' has {} records, expected {}",
                 one.stored.request.id,
@@ -183,7 +199,7 @@ async fn with_records(
         }
         let stored = Arc::clone(&cached.stored);
         let mut found = one.open(later);
-        found.records = records_since_sleep(&stored, found.records);
+        found.records = records_to_resume(&stored, || std::mem::take(&mut found.records));
         open.push((cached, found));
     }
     Ok(open)

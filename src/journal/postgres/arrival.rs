@@ -17,6 +17,7 @@ use super::error::{Connection, Result, StorageError};
 use super::event_table;
 use super::events::signed;
 use super::options::PostgresJournalOptions;
+use super::run_table;
 use super::shared::Inner;
 use super::table::{first, get};
 use super::validation::{RecordRow, RowChange};
@@ -27,7 +28,7 @@ use crate::db::instance;
 use crate::db::postgres::copy::TableRows;
 use crate::db::postgres::migration::{
     BUS, BYTES, JOURNAL, JOURNAL_SCHEMA_KNOWN, LATE_GROUPS, add, create_event_tables,
-    migrate_journal, migrate_schema,
+    create_run_tables, migrate_journal, migrate_schema,
 };
 use crate::db::postgres::{Server, describe};
 use crate::journal::JournalError;
@@ -136,7 +137,9 @@ impl PostgresArrival {
         }
         migrate_journal(&connection.client, label).await?;
         add(&connection.client, label, &BYTES).await?;
-        if !create_event_tables(&connection.client, label).await? {
+        if !create_event_tables(&connection.client, label).await?
+            || !create_run_tables(&connection.client, label, true).await?
+        {
             return Err(self.refused(
                 "its event tables are missing; have the owner of the journal's tables run the \
                  output of `unanimity migrate --print-sql`",
@@ -241,7 +244,7 @@ fn parse_mark(mark: &str) -> Option<(&str, Copied)> {
 
 /// Builds the row of a moved coordination, including its records if it is open.
 fn change_of(moved: MovedCoordination) -> Result<RowChange> {
-    let MovedCoordination { stored, records } = moved;
+    let MovedCoordination { stored, records, run_records } = moved;
     let (mut begun_by, mut begun_epoch) = (stored.owner.clone(), stored.epoch);
     let mut rows = Vec::new();
     let mut version = 0;
@@ -255,9 +258,18 @@ fn change_of(moved: MovedCoordination) -> Result<RowChange> {
             .map_err(|error| StorageError::InvalidData(error.to_string()))?;
         rows.push(RecordRow { version, epoch, at, kind: record.kind(), body });
     }
-    let (before, version_before, version) = (None, 0, version.max(1));
-    let records = rows;
-    Ok(RowChange { stored, before, version_before, version, begun_by, begun_epoch, records })
+    let run_rows = run_records.iter().filter_map(|(at, it)| RecordRow::of_run(*at, it).transpose());
+    let run_records = run_rows.collect::<serde_json::Result<_>>();
+    let run_records = run_records.map_err(|error| StorageError::InvalidData(error.to_string()))?;
+    let (version, records) = (version.max(1), rows);
+    Ok(RowChange {
+        version,
+        begun_by,
+        begun_epoch,
+        records,
+        run_records,
+        ..RowChange::begin(stored)
+    })
 }
 
 async fn write(
@@ -328,6 +340,10 @@ impl Destination for PostgresArrival {
                 ["coordination_operations", "coordination_records", "coordination_transactions"]
             {
                 let sql = format!("DELETE FROM {table} WHERE coordination_id = ANY($1::text[])");
+                connection.query(&sql, &[&ids]).await?;
+            }
+            for table in run_table::TABLES {
+                let sql = format!("DELETE FROM {table} WHERE run_id = ANY($1::text[])");
                 connection.query(&sql, &[&ids]).await?;
             }
             write(connection, statements, by).await
@@ -405,6 +421,7 @@ impl Destination for PostgresArrival {
             let begin =
                 format!("UPDATE {} SET version = {JOURNAL_SCHEMA_KNOWN}", JOURNAL.version_table);
             connection.batch_execute(&begin).await?;
+            connection.batch_execute(&run_table::version_sql()).await?;
             let meta = "UPDATE journal_meta SET key = 'cluster', value = $2 WHERE key = $1";
             connection.query(meta, &[&ARRIVING, &cluster.as_str()]).await.map(drop)
         })?;
@@ -419,7 +436,8 @@ impl Destination for PostgresArrival {
             let sql = format!(
                 "TRUNCATE coordination_transactions, coordination_operations, \
                  coordination_records, coordination_events, coordination_event_snapshots, \
-                 coordination_projections; DELETE FROM journal_meta; \
+                 coordination_projections, workflow_records, workflow_runs, workflow_labels; \
+                 DELETE FROM journal_meta; \
                  UPDATE {} SET version = {JOURNAL_SCHEMA_KNOWN}",
                 JOURNAL.version_table
             );

@@ -15,11 +15,13 @@ use tokio::runtime::Builder;
 
 use super::error::{Connection, Result, StorageError};
 use super::options::PostgresJournalOptions;
+use super::run_table;
 use super::shared::Inner;
 use super::table::{first, get};
 use crate::db::instance;
 use crate::db::postgres::migration::{
-    BYTES, JOURNAL_SCHEMA_KNOWN, add, create_event_tables, migrate_journal,
+    BYTES, JOURNAL, JOURNAL_SCHEMA_WITH_RUNS, add, create_event_tables, create_run_tables,
+    migrate_journal,
 };
 use crate::db::postgres::{Server, describe};
 use crate::db::private;
@@ -78,10 +80,12 @@ pub(super) async fn write(connection: &Connection, file: &Path) -> Result<Backup
     connection.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
     let tokens = connection.query("SELECT last_value FROM lock_fencing_token_seq", &[]).await?;
     let tokens: i64 = first(&tokens)?;
-    let head = format!("{MARK}{JOURNAL_SCHEMA_KNOWN}\n{TOKENS}{tokens}\n");
+    let schema = run_table::version(connection).await?;
+    let head = format!("{MARK}{schema}\n{TOKENS}{tokens}\n");
     output.put(head.as_bytes()).map_err(failed)?;
     let event_tables = if has_events(connection).await? { &EVENT_TABLES[..] } else { &[] };
-    for table in TABLES.iter().chain(event_tables) {
+    let run_tables = if schema == JOURNAL_SCHEMA_WITH_RUNS { &run_table::TABLES[..] } else { &[] };
+    for table in TABLES.iter().chain(event_tables).chain(run_tables) {
         let rows = connection.query(COLUMNS, &[table]).await?;
         let columns: &str = first(&rows)?;
         let from = format!("COPY {table} ({columns})");
@@ -153,6 +157,7 @@ pub fn restore(dsn: &str, file: &Path) -> Result<BackupSummary, JournalError> {
         migrate_journal(&connection.client, inner.label()).await?;
         add(&connection.client, inner.label(), &BYTES).await?;
         let keeps_events = create_event_tables(&connection.client, inner.label()).await?;
+        create_run_tables(&connection.client, inner.label(), true).await?;
         let known = connection.query("SELECT 1 FROM coordination_transactions LIMIT 1", &[]).await;
         let has_events = if keeps_events { has_events(&connection).await } else { Ok(false) };
         if !known.map_err(|error| error.at(inner.label()))?.is_empty()
@@ -196,7 +201,7 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
     next(&mut line)?;
     let schema = number(&line, MARK)
         .ok_or_else(|| invalid("the file is not a backup of a PostgreSQL journal"))?;
-    if schema > i64::from(JOURNAL_SCHEMA_KNOWN) {
+    if schema > i64::from(JOURNAL_SCHEMA_WITH_RUNS) {
         return Err(invalid("the backup was made by a newer release; install that release"));
     }
     next(&mut line)?;
@@ -223,6 +228,12 @@ async fn read(connection: &Connection, file: &Path, keeps_events: bool) -> Resul
                         coalesce((SELECT max(global_position) FROM coordination_events), 0)";
         connection.query(position, &[&POSITIONS_GAP]).await?;
     }
+    // The runs of an earlier release's backup are indexed when the version is raised again.
+    let version = format!(
+        "UPDATE {} SET version = {schema} WHERE version <> {schema}",
+        JOURNAL.version_table
+    );
+    connection.batch_execute(&version).await?;
     connection.batch_execute(&max_out_timeouts_sql()).await?;
     let summary = summary(connection).await?;
     connection.batch_execute("COMMIT").await?;

@@ -5,16 +5,21 @@
 //! nothing if any row is not in the state that its change expects. The only exception is a begin
 //! whose stream versions do not match, which is skipped.
 
+use std::collections::HashMap;
+use std::sync::Mutex;
+
 use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
 use super::events::{self, EventColumns};
+use super::run_table::{self, RunColumns};
 use super::table::get;
 use super::validation::RowChange;
 use super::values::{Timestamptz, number_array, text_array, without_nul};
+use crate::base::sync::lock;
 use crate::journal::progress::{Progress, error_message};
-use crate::journal::row::RequestColumns;
+use crate::journal::row::{self, RequestColumns};
 use crate::journal::{Answer, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
@@ -29,18 +34,70 @@ type Parameters<'b> = Vec<Parameter<'b>>;
 
 /// The statements that write a batch.
 pub(super) struct Statements {
+    /// For a batch that needs none of the optional tables and columns.
     write: Statement,
-    /// For a batch with binary data stored outside the JSON. `None` if the tables have no column
-    /// for it.
-    write_with_bytes: Option<Statement>,
-    /// For a batch that appends events. Also writes binary data if that column exists. `None` if
-    /// there are no event tables.
-    write_with_events: Option<Statement>,
+    /// Whether there is a column for binary data outside the JSON.
+    has_bytes: bool,
+    has_events: bool,
+    /// For other batches, by their parts. Each is prepared when it is first needed.
+    others: Mutex<HashMap<Parts, Statement>>,
+}
+
+/// The optional parts of a batch.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Parts {
+    bytes: bool,
+    runs: bool,
+    events: bool,
+}
+
+impl Parts {
+    /// Each function sees the rows written by the functions before it, and raises an error if they
+    /// are missing.
+    fn sql(self) -> String {
+        let (mut calls, mut count, mut clause) = (Vec::new(), 0, String::new());
+        let call = |name: &str, before: usize, parameters: usize| {
+            let marks = (before + 1..=before + parameters).map(|number| format!("${number}"));
+            format!("{name}({})", marks.collect::<Vec<_>>().join(","))
+        };
+        calls.push(call("unanimity_journal_write", count, PARAMETERS));
+        count += PARAMETERS;
+        if self.bytes {
+            calls.push(call("unanimity_journal_write_bytes", count, 2));
+            count += 2;
+        }
+        if self.runs {
+            let notify;
+            (clause, notify) = run_table::write_sql(count);
+            calls.push(notify);
+            count += run_table::PARAMETERS;
+        }
+        if self.events {
+            // Called last, because it blocks other writers until the commit.
+            calls.push(call("unanimity_journal_append_events", count, events::PARAMETERS));
+        }
+        format!("{clause}SELECT {}", calls.join(", "))
+    }
 }
 
 impl Statements {
     pub(super) fn has_bytes(&self) -> bool {
-        self.write_with_bytes.is_some()
+        self.has_bytes
+    }
+
+    async fn for_parts(&self, connection: &Connection, parts: Parts) -> Result<Statement> {
+        if parts == Parts::default() {
+            return Ok(self.write.clone());
+        }
+        if parts.events && !self.has_events {
+            return Err(StorageError::InvalidData("it has no event tables".to_owned()));
+        }
+        if let Some(statement) = lock(&self.others).get(&parts) {
+            return Ok(statement.clone());
+        }
+        let statement = connection.prepare(&parts.sql()).await?;
+        lock(&self.others).insert(parts, statement.clone());
+        Ok(statement)
     }
 }
 
@@ -50,71 +107,20 @@ pub(super) async fn prepare(
     has_bytes: bool,
     has_events: bool,
 ) -> Result<Statements> {
-    // Each function sees the rows written by the functions before it, and raises an error if they
-    // are missing.
-    let mut functions = Functions::default();
-    functions.call("unanimity_journal_write", PARAMETERS);
-    let write = connection.prepare(&functions.sql()).await?;
-    let mut write_with_bytes = None;
-    if has_bytes {
-        functions.call("unanimity_journal_write_bytes", 2);
-        write_with_bytes = Some(connection.prepare(&functions.sql()).await?);
-    }
-    let mut write_with_events = None;
-    if has_events {
-        // Called last, because it blocks other writers until the commit.
-        functions.call("unanimity_journal_append_events", events::PARAMETERS);
-        write_with_events = Some(connection.prepare(&functions.sql()).await?);
-    }
-    Ok(Statements { write, write_with_bytes, write_with_events })
-}
-
-/// Builds a statement that calls several SQL functions.
-#[derive(Default)]
-struct Functions {
-    calls: Vec<String>,
-    parameters: usize,
-}
-
-impl Functions {
-    fn call(&mut self, name: &str, parameters: usize) {
-        let before = self.parameters;
-        self.parameters += parameters;
-        let marks = (before + 1..=self.parameters).map(|number| format!("${number}"));
-        self.calls.push(format!("{name}({})", marks.collect::<Vec<_>>().join(",")));
-    }
-
-    fn sql(&self) -> String {
-        format!("SELECT {}", self.calls.join(", "))
-    }
+    let write = connection.prepare(&Parts::default().sql()).await?;
+    Ok(Statements { write, has_bytes, has_events, others: Mutex::default() })
 }
 
 /// Writes the changes, and returns the response to each begin that appends events. The changes of
-/// rejected begins are not written.
+/// rejected begins are not written. `has_runs` says whether the tables of runs are in use.
 pub(super) async fn write<'a>(
     connection: &Connection,
     statements: &Statements,
     changes: impl Iterator<Item = &'a RowChange>,
+    has_runs: bool,
 ) -> Result<Vec<(CoordinationId, Answer)>> {
-    let mut batch = Batch { detaches_bytes: statements.has_bytes(), ..Batch::default() };
-    for change in changes {
-        batch.push(change)?;
-    }
-    if batch.events.is_empty() {
-        write_batch(connection, statements, &batch).await?;
-        return Ok(Vec::new());
-    }
-    let Some(with_events) = &statements.write_with_events else {
-        return Err(StorageError::InvalidData("it has no event tables".to_owned()));
-    };
-    let mut parameters = batch.parameters();
-    if statements.has_bytes() {
-        parameters.extend([&batch.bytes.ids as Parameter<'_>, &batch.bytes.contents]);
-    }
-    parameters.extend(batch.events.parameters());
-    let rows = connection.query(with_events, &parameters).await?;
-    let answers = rows.first().map(|row| get::<Vec<i64>>(row, row.len() - 1)).transpose()?;
-    batch.events.answers(&answers.unwrap_or_default())
+    let batch = Batch { detaches_bytes: statements.has_bytes, has_runs, ..Batch::default() };
+    write_batch(connection, statements, batch, changes).await
 }
 
 /// Writes coordinations moved from another journal. Their events are written separately.
@@ -123,29 +129,39 @@ pub(super) async fn write_moved<'a>(
     statements: &Statements,
     changes: impl Iterator<Item = &'a RowChange>,
 ) -> Result<()> {
-    let (detaches_bytes, has_events) = (statements.has_bytes(), true);
-    let mut batch = Batch { detaches_bytes, has_events, ..Batch::default() };
+    let (detaches_bytes, has_events, has_runs) = (statements.has_bytes, true, true);
+    let batch = Batch { detaches_bytes, has_events, has_runs, ..Batch::default() };
+    write_batch(connection, statements, batch, changes).await.map(drop)
+}
+
+async fn write_batch<'a>(
+    connection: &Connection,
+    statements: &Statements,
+    mut batch: Batch<'a>,
+    changes: impl Iterator<Item = &'a RowChange>,
+) -> Result<Vec<(CoordinationId, Answer)>> {
     for change in changes {
         batch.push(change)?;
     }
-    write_batch(connection, statements, &batch).await
-}
-
-/// Writes a batch without events.
-async fn write_batch(
-    connection: &Connection,
-    statements: &Statements,
-    batch: &Batch<'_>,
-) -> Result<()> {
+    let (bytes, events) = (!batch.bytes.ids.is_empty(), !batch.events.is_empty());
+    let parts = Parts { bytes, runs: !batch.runs.is_empty(), events };
+    let statement = statements.for_parts(connection, parts).await?;
     let mut parameters = batch.parameters();
-    let statement = match &statements.write_with_bytes {
-        Some(with_bytes) if !batch.bytes.ids.is_empty() => {
-            parameters.extend([&batch.bytes.ids as Parameter<'_>, &batch.bytes.contents]);
-            with_bytes
-        }
-        _ => &statements.write,
-    };
-    connection.query(statement, &parameters).await.map(drop)
+    if parts.bytes {
+        parameters.extend([&batch.bytes.ids as Parameter<'_>, &batch.bytes.contents]);
+    }
+    if parts.runs {
+        parameters.extend(batch.runs.parameters());
+    }
+    if parts.events {
+        parameters.extend(batch.events.parameters());
+    }
+    let rows = connection.query(&statement, &parameters).await?;
+    if !parts.events {
+        return Ok(Vec::new());
+    }
+    let answers = rows.first().map(|row| get::<Vec<i64>>(row, row.len() - 1)).transpose()?;
+    batch.events.answers(&answers.unwrap_or_default())
 }
 
 #[derive(Default)]
@@ -163,6 +179,8 @@ struct Batch<'a> {
     events: EventColumns<'a>,
     /// Whether the events of these coordinations are already in the tables.
     has_events: bool,
+    has_runs: bool,
+    runs: RunColumns<'a>,
 }
 
 /// Binary data stored outside the JSON, for the few coordinations that have any.
@@ -280,6 +298,9 @@ impl<'a> Batch<'a> {
                 }
             }
         }
+        if stored.run.is_some() || (self.has_runs && stored.request.is_workflow_run()) {
+            self.runs.push(change);
+        }
         if !change.is_ended() {
             self.records.push(change);
         }
@@ -355,7 +376,7 @@ impl<'a> StateColumns<'a> {
         self.reason_messages.push(reason.map(|reason| without_nul(&reason.message)));
         self.outcomes.push(stored.outcome.as_ref().map(json).transpose()?);
         self.stores.push(json(&stored.stores)?);
-        self.steps.push(json(&stored.steps)?);
+        self.steps.push(row::steps_summary(stored).map_err(|error| invalid(&error))?);
         Ok(())
     }
 }

@@ -70,7 +70,7 @@ pub(super) struct Instances {
 
 /// Opens the connection that holds this instance's lock, and writes its row.
 pub(super) async fn join(inner: &Inner) -> Result<Connection> {
-    let connection = inner.connect_for_keys().await?;
+    let connection = inner.connect_to_listen().await?;
     // Take the lock first, so that other instances never see the row without the lock.
     lock(&connection, &inner.own).await?;
     heartbeat(&connection, &inner.own).await?;

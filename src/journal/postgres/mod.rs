@@ -7,7 +7,7 @@
 //! `table` decodes rows. `deliveries` detects commits that overlap a read of the stores, `backup`
 //! dumps and restores the tables, and `arrival` receives a journal moved from a file. `events`
 //! appends the events of begin records, `streams` implements the port for event readers and
-//! projections, and `event_table` holds their SQL.
+//! projections, and `event_table` holds their SQL. `runs` and `run_table` store workflow runs.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -28,6 +28,8 @@ mod options;
 mod pool;
 mod queue;
 mod reader;
+mod run_table;
+mod runs;
 mod shared;
 mod streams;
 mod table;
@@ -55,6 +57,7 @@ use self::queue::{Removal, Request};
 use self::reader::Reader;
 use self::shared::Inner;
 use self::writer::Writer;
+use super::runs::Runs;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, BackupSummary, HistoryFilter, Journal, JournalError, JournalReply,
@@ -64,7 +67,7 @@ use crate::base::clock::now;
 use crate::base::sync::lock;
 use crate::db::instance;
 use crate::db::postgres::migration::{
-    BYTES, PendingAddition, create_event_tables, has_journal, migrate_journal,
+    BYTES, PendingAddition, create_event_tables, create_run_tables, has_journal, migrate_journal,
 };
 use crate::db::postgres::{Server, is_address};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
@@ -211,6 +214,8 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
     inner.has_bytes.store(has_bytes, Ordering::Relaxed);
     let has_events = create_event_tables(&connection.client, label).await?;
     inner.has_events.store(has_events, Ordering::Relaxed);
+    let has_run_tables = create_run_tables(&connection.client, label, true).await?;
+    inner.has_run_tables.store(has_run_tables, Ordering::Release);
     let opened = async {
         let fsync = connection.query("SELECT current_setting('fsync')", &[]).await?;
         if fsync.first().is_some_and(|row| row.get::<_, &str>(0) == "off") {
@@ -311,6 +316,10 @@ impl Journal for PostgresJournal {
              the owner of the journal's tables run the output of `unanimity migrate \
              --print-sql` and grant the privileges, then restart the service",
         )
+    }
+
+    fn runs(&self) -> Option<&dyn Runs> {
+        Some(self)
     }
 
     fn meter(&self) -> Option<&Meter> {

@@ -13,11 +13,13 @@ use super::deliveries::ReadMark;
 use super::shared::Inner;
 use super::streams::StreamQuery;
 use crate::journal::queue::{self, Listener, QueuedWork};
+use crate::journal::runs::{RunFilter, RunQuery, RunSupport};
 use crate::journal::{
     Append, BackupSummary, HistoryFilter, JournalError, JournalReply, JournalStatus, Meter,
     OpenCoordination, Removable, StoredCoordination,
 };
 use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
 
@@ -40,6 +42,9 @@ pub(super) enum Request {
     /// Records which coordinations are open when a read of the stores begins.
     BeginRead(Arc<Inner>, JournalReply<ReadMark>),
     ReadConflicts(Arc<ReadMark>, Arc<ReadSet>, JournalReply<Vec<Conflict>>),
+    EnableRuns(JournalReply<RunSupport>),
+    ReadRun(CoordinationId, RunQuery, JournalReply<Option<RunLog>>),
+    ListRuns(RunFilter, JournalReply<Vec<StoredCoordination>>),
     /// A query from the `Streams` port.
     Streams(Box<dyn StreamQuery>),
 }
@@ -57,7 +62,11 @@ impl queue::Request for Request {
     fn fail(self, error: JournalError) {
         match self {
             Self::UnknownOf(_, reply) => reply.send(Err(error)),
-            Self::Find(_, reply) | Self::History(_, reply) => reply.send(Err(error)),
+            Self::Find(_, reply) | Self::History(_, reply) | Self::ListRuns(_, reply) => {
+                reply.send(Err(error));
+            }
+            Self::EnableRuns(reply) => reply.send(Err(error)),
+            Self::ReadRun(_, _, reply) => reply.send(Err(error)),
             Self::Status(reply) => reply.send(Err(error)),
             Self::Adopt(_, reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),

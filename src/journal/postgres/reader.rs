@@ -19,9 +19,8 @@ use super::queue::{Removal, Request};
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
-use super::{backup, deliveries, event_table, instances};
+use super::{backup, deliveries, event_table, instances, run_table, runs};
 use crate::base::clock::now;
-use crate::db::postgres::migration::JOURNAL_SCHEMA_KNOWN;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
 };
@@ -42,13 +41,14 @@ const REMOVE: &str = "WITH old AS (SELECT coordination_id FROM coordination_tran
          AND {kinds} \
          AND NOT EXISTS (SELECT 1 FROM coordination_transactions run \
              WHERE run.coordination_id IN (split_part(ended.coordination_id, '//', 1), \
-                 split_part(ended.coordination_id, '///', 1) || '/') \
+                 split_part(ended.coordination_id, '///', 1) || '/', \
+             substring(ended.coordination_id FROM '^(.*)//')) \
              AND run.completed_at IS NULL) \
          ORDER BY created_at LIMIT $2 \
          FOR UPDATE SKIP LOCKED), \
      operations AS (DELETE FROM coordination_operations o USING old \
          WHERE o.coordination_id = old.coordination_id), \
-     removed AS (DELETE FROM coordination_transactions t USING old \
+     {runs}removed AS (DELETE FROM coordination_transactions t USING old \
          WHERE t.coordination_id = old.coordination_id RETURNING 1) \
      SELECT count(*) FROM removed";
 
@@ -64,7 +64,8 @@ const COUNT_ENDED: &str = "SELECT count(*) FROM coordination_transactions ended 
      AND {kinds} \
      AND NOT EXISTS (SELECT 1 FROM coordination_transactions run \
          WHERE run.coordination_id IN (split_part(ended.coordination_id, '//', 1), \
-             split_part(ended.coordination_id, '///', 1) || '/') \
+             split_part(ended.coordination_id, '///', 1) || '/', \
+             substring(ended.coordination_id FROM '^(.*)//')) \
          AND run.completed_at IS NULL)";
 
 /// Serves requests, each on a separate connection.
@@ -156,6 +157,19 @@ impl Reader<'_> {
                     deliveries::conflicts(connection, &mark, &read).await
                 };
                 reply.send(with_retries(self.inner, &self.by_key, conflicts).await);
+            }
+            Request::EnableRuns(reply) => {
+                reply
+                    .send(self.with_retries(async |it, inner| runs::enable(it, inner).await).await);
+            }
+            Request::ReadRun(id, query, reply) => {
+                let read = async |it: &Connection, _: &Inner| run_table::read(it, &id, query).await;
+                reply.send(self.with_retries(read).await);
+            }
+            Request::ListRuns(filter, reply) => {
+                let list =
+                    async |it: &Connection, inner: &Inner| runs::list(it, inner, &filter).await;
+                reply.send(self.with_retries(list).await);
             }
             // The writer handles these.
             Request::Adopt(_, reply) => reply.send(Err(JournalError::Closed)),
@@ -330,7 +344,7 @@ async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus>
     Ok(JournalStatus {
         location: format!("PostgreSQL {}", inner.label()),
         engine: format!("PostgreSQL {version}"),
-        schema: JOURNAL_SCHEMA_KNOWN,
+        schema: run_table::version(connection).await?,
         states,
         instances_alive: instances.alive,
         processes: instances.processes,
@@ -363,7 +377,16 @@ async fn remove(
     if let Removable::EventData(positions) = removable {
         return event_table::remove_data(connection, positions).await;
     }
-    let sql = REMOVE.replace("{kinds}", &removable.condition());
+    // Another process may have enabled the tables of runs.
+    let tables =
+        if run_table::are_enabled(connection).await? { &run_table::TABLES[..] } else { &[] };
+    let delete = |table: &&str| {
+        format!(
+            "of_{table} AS (DELETE FROM {table} w USING old WHERE w.run_id = old.coordination_id), "
+        )
+    };
+    let sql = REMOVE.replace("{runs}", &tables.iter().map(delete).collect::<String>());
+    let sql = sql.replace("{kinds}", &removable.condition());
     let rows = connection.query(&sql, &[&cutoff, &portion]).await?;
     let count: i64 = first(&rows)?;
     Ok(u64::try_from(count).unwrap_or(0))

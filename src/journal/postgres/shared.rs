@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::error::{Connection, Result};
 use super::options::PostgresJournalOptions;
 use super::queue::{Queue, Request};
+use super::run_table;
 use crate::base::sync::lock;
 use crate::db::postgres::{ConnectionOptions, Server, SynchronousCommit};
 use crate::journal::JournalError;
@@ -36,6 +37,9 @@ pub(super) struct Inner {
     pub(super) has_bytes: AtomicBool,
     /// Whether the event tables existed when the journal was opened.
     pub(super) has_events: AtomicBool,
+    /// Whether the tables of workflow runs exist, and whether runs may be recorded.
+    pub(super) has_run_tables: AtomicBool,
+    pub(super) are_runs_enabled: AtomicBool,
     /// Whether this process has tried to create the index for reads of the stores.
     pub(super) has_tried_index: AtomicBool,
     /// The reader's channel, for requests that need not wait for queued records.
@@ -66,6 +70,8 @@ impl Inner {
             has_writer_exited,
             has_bytes: AtomicBool::new(false),
             has_events: AtomicBool::new(false),
+            has_run_tables: AtomicBool::new(false),
+            are_runs_enabled: AtomicBool::new(false),
             has_tried_index: AtomicBool::new(false),
             reader: OnceLock::new(),
             adoptions: AtomicU32::new(0),
@@ -121,6 +127,22 @@ impl Inner {
     pub(super) async fn connect_for_keys(&self) -> Result<Connection> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         Connection::open(&self.server, &options).await
+    }
+
+    /// Like [`Self::connect_for_keys`], and reports the messages that other processes announce.
+    pub(super) async fn connect_to_listen(&self) -> Result<Connection> {
+        let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
+        let listener = self.queue.listener.clone();
+        let notified = move |notification: tokio_postgres::Notification| {
+            if let Some((run, count, is_asleep)) =
+                run_table::parse_notification(notification.payload())
+            {
+                listener.message_arrived(&run, count, is_asleep);
+            }
+        };
+        let connection = Connection::open_to_listen(&self.server, &options, notified).await?;
+        connection.batch_execute(&format!("LISTEN {}", run_table::CHANNEL)).await?;
+        Ok(connection)
     }
 
     /// When this instance last reconnected, if it has ever lost its connection.

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::journal::queue::Pending;
-use crate::journal::{Answer, Append, JournalError, StoredCoordination, fold, rules};
+use crate::journal::{Answer, Append, JournalError, StoredCoordination, fold, rules, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -46,6 +46,20 @@ pub(super) struct RowChange {
     pub(super) begun_epoch: u32,
     /// Excludes the begin, which is stored in the coordination's row.
     pub(super) records: Vec<RecordRow>,
+    /// The rows for `workflow_records`. Their `version` is their number.
+    pub(super) run_records: Vec<RecordRow>,
+    /// Whether it adds a message to a run.
+    pub(super) has_message: bool,
+    /// Whether that message must be announced, because this process does not own the run.
+    pub(super) notifies_others: bool,
+}
+
+impl RecordRow {
+    /// The row of `workflow_records` for a record, if it has one.
+    pub(super) fn of_run(at: Timestamp, record: &Record) -> serde_json::Result<Option<Self>> {
+        let Some((kind, version)) = runs::key_of(record) else { return Ok(None) };
+        Ok(Some(Self { version, epoch: 0, at, kind, body: serde_json::to_string(record)? }))
+    }
 }
 
 impl RowChange {
@@ -53,10 +67,21 @@ impl RowChange {
         self.stored.completed_at.is_some()
     }
 
-    fn begin(stored: StoredCoordination) -> Self {
+    pub(super) fn begin(stored: StoredCoordination) -> Self {
         let (begun_by, begun_epoch) = (stored.owner.clone(), stored.epoch);
         let (version_before, version, records) = (0, 1, Vec::new());
-        Self { stored, before: None, version_before, version, begun_by, begun_epoch, records }
+        Self {
+            stored,
+            before: None,
+            version_before,
+            version,
+            begun_by,
+            begun_epoch,
+            records,
+            run_records: Vec::new(),
+            has_message: false,
+            notifies_others: false,
+        }
     }
 
     fn of_existing(existing: &CachedCoordination) -> Self {
@@ -67,6 +92,15 @@ impl RowChange {
     }
 
     fn add(&mut self, append: &Append) -> Result<(), serde_json::Error> {
+        if append.record.is_of_run() {
+            let mut record = append.record.clone();
+            runs::number_message(&self.stored, &mut record);
+            self.run_records.extend(RecordRow::of_run(append.at, &record)?);
+            self.has_message |= matches!(record, Record::Message { .. });
+            self.version += 1;
+            fold::apply(&mut self.stored, append.at, &record);
+            return Ok(());
+        }
         let body = serde_json::to_string(&append.record)?;
         self.version += 1;
         fold::apply(&mut self.stored, append.at, &append.record);
@@ -124,7 +158,7 @@ impl<'a> Validator<'a> {
                 Answer::Exists(Box::new(existing.clone()))
             };
         }
-        if let Some(run) = request.calling_run() {
+        if let Some(run) = request.parent() {
             if self.existing(&run).is_some_and(|run| run.epoch > *epoch) {
                 return Answer::Deposed;
             }
@@ -150,11 +184,15 @@ impl<'a> Validator<'a> {
     }
 
     fn add(&mut self, append: &Append) -> Answer {
+        let own = self.own;
         let Some(change) = self.change_of(&append.id) else {
             return self.failed(format!("unknown coordination '{}'", append.id));
         };
         match change.add(append) {
-            Ok(()) => Answer::Recorded,
+            Ok(()) => {
+                change.notifies_others = change.has_message && change.stored.owner != *own;
+                Answer::Recorded
+            }
             Err(error) => self.failed(format!("cannot serialize the record: {error}")),
         }
     }

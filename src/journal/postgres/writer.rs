@@ -240,7 +240,8 @@ impl<'a> Writer<'a> {
                 Ok(Vec::new())
             } else {
                 hit_failpoints(&["before_record", "before_sync"], batch);
-                batch::write(connection, statements, changes.iter()).await
+                let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
+                batch::write(connection, statements, changes.iter(), has_runs).await
             };
             let error = match written {
                 Ok(appended) => {
@@ -349,6 +350,10 @@ impl<'a> Writer<'a> {
     /// Applies the committed changes to the view.
     fn update_view(&mut self, changes: Vec<RowChange>) {
         for change in changes {
+            if let Some(run) = change.stored.run.as_ref().filter(|_| change.has_message) {
+                let (id, is_asleep) = (&change.stored.request.id, change.stored.is_asleep());
+                self.inner.queue.listener.message_arrived(id, run.messages, is_asleep);
+            }
             let (stored, version) = (Arc::new(change.stored), change.version);
             self.view.insert(stored.request.id.clone(), CachedCoordination { stored, version });
         }
@@ -507,7 +512,7 @@ impl Drop for Writer<'_> {
 /// the calling run.
 fn ids_of(append: &Append) -> impl Iterator<Item = CoordinationId> {
     let run = match &append.record {
-        Record::Begin { request, .. } => request.calling_run(),
+        Record::Begin { request, .. } => request.parent(),
         _ => None,
     };
     std::iter::once(append.id.clone()).chain(run)

@@ -171,7 +171,10 @@ fn describe(change: &MoveChange) -> (String, &'static str) {
 /// Converts a coordination to its records. A file journal keeps no records for finished or sleeping
 /// coordinations, so those are rebuilt from the state.
 fn change_of(moved: MovedCoordination) -> MoveChange {
-    let MovedCoordination { stored, records } = moved;
+    let MovedCoordination { stored, records, run_records } = moved;
+    if stored.run.is_some() {
+        return MoveChange::Coordination(records_of_run(stored, run_records));
+    }
     if records.is_empty() {
         return MoveChange::Coordination(records_of(stored));
     }
@@ -198,6 +201,29 @@ fn records_of(stored: StoredCoordination) -> Vec<(Timestamp, Record)> {
         records.push((at, Record::StepStarted { step: 0, work: Work::Execute, attempt }));
     }
     records.push((last_at, Record::Adopted { owner, epoch }));
+    records
+}
+
+/// The records that lead to the state of a workflow run.
+fn records_of_run(
+    stored: StoredCoordination,
+    mut records: Vec<(Timestamp, Record)>,
+) -> Vec<(Timestamp, Record)> {
+    let is_message = |(_, record): &(Timestamp, Record)| matches!(record, Record::Message { .. });
+    // Messages go first, so that the status is that of the latest batch.
+    records.sort_by_key(|record| !is_message(record));
+    records.insert(0, (stored.created_at, begin_record_of(&stored)));
+    let (at, wake_at) = (stored.completed_at.unwrap_or(stored.updated_at), stored.wake_time());
+    let (is_asleep, run) = (stored.is_asleep(), stored.run.unwrap_or_default());
+    if let Some(outcome) = stored.decision.filter(|_| run.is_sealed) {
+        records.push((at, Record::Sealed { seen: run.messages, outcome }));
+    }
+    if let Some(outcome) = stored.outcome {
+        records.push((at, Record::End { outcome, stores: stored.stores, steps: stored.steps }));
+    } else if is_asleep {
+        let wake_at = wake_at.and(run.wake_at);
+        records.push((at, Record::Suspended { seen: run.messages, epoch: stored.epoch, wake_at }));
+    }
     records
 }
 

@@ -3,7 +3,7 @@
 //! `crate::cluster` is the cluster port, and `protocol/replica` holds the rules for records.
 //! `queue` proposes records, and this file serves queries. `deliveries` detects commits that
 //! overlap a read of the stores, `streams` handles events, `retention` removes old coordinations,
-//! and `arrival` receives a moved journal.
+//! `runs` reads workflow runs, and `arrival` receives a moved journal.
 //!
 //! Invariants: at most one proposal is in flight, and records that arrive in the meantime go into
 //! the next one (group commit); a record whose response was lost is proposed again, ahead of all
@@ -18,6 +18,7 @@ mod duties_test;
 mod identity;
 mod queue;
 mod retention;
+mod runs;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,8 @@ use std::time::{Duration, Instant};
 
 pub use self::arrival::ClusterArrival;
 use self::queue::Inner;
-use super::sleep::records_since_sleep;
+use super::runs::Runs;
+use super::sleep::records_to_resume;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, Meter,
@@ -189,7 +191,7 @@ fn adopted(
     for it in replica.open_coordinations().filter(|it| it.owner == *own) {
         let is_adoption =
             |record: &Record| matches!(record, Record::Adopted { epoch, .. } if *epoch == it.epoch);
-        if !it.records.iter().any(|(_, record)| is_adoption(record)) {
+        if !it.records.iter().rev().any(|(_, record)| is_adoption(record)) {
             continue;
         }
         let key = (it.request.id.clone(), it.epoch);
@@ -200,7 +202,7 @@ fn adopted(
                 id: it.request.id.clone(),
                 owner: it.owner.clone(),
                 epoch: it.epoch,
-                records: records_since_sleep(&stored, it.records.clone()),
+                records: records_to_resume(&stored, || it.records.clone()),
             });
         }
         still_open.insert(key);
@@ -289,6 +291,10 @@ impl Journal for ReplicatedJournal {
     }
 
     fn streams(&self) -> Option<&dyn Streams> {
+        Some(self)
+    }
+
+    fn runs(&self) -> Option<&dyn Runs> {
         Some(self)
     }
 

@@ -209,6 +209,8 @@ impl Inner {
             }
             ReplicaAnswer::Decided(decision) => Answer::Decided(decision),
             ReplicaAnswer::Deposed => Answer::Deposed,
+            ReplicaAnswer::Outdated => Answer::Outdated,
+            ReplicaAnswer::Closed => Answer::Closed,
             ReplicaAnswer::Exists(standing) => match fold_records(&standing) {
                 Some(stored) => Answer::Exists(Box::new(stored)),
                 None => unavailable(format!(
@@ -346,6 +348,13 @@ impl ReplicaListener for ClusterListener {
         });
         if let Some(through) = appended {
             inner.listener.events_appended(through);
+        }
+        for effect in effects {
+            if let Effect::MessageArrived { run, messages, owner } = effect
+                && (owner == own || owner.is_asleep())
+            {
+                inner.listener.message_arrived(run, *messages, owner.is_asleep());
+            }
         }
         let is_end =
             |it: &Effect| matches!(it, Effect::SessionEnded { instance } if instance != own);

@@ -21,10 +21,11 @@ const REMOVE_BATCH_MAX: u32 = 500;
 /// Whether this coordination was started by a workflow run that is still open.
 pub(super) fn is_needed(replica: &Replica, id: &CoordinationId) -> bool {
     let id = id.as_str();
-    // The id of the run may itself end with a slash.
+    // Earlier releases need the outermost run too, whose id may end with a slash.
     let end = id.find("//").map(|at| at + usize::from(id[at..].starts_with("///")));
-    let run = end.and_then(|end| CoordinationId::new(&id[..end]).ok());
-    run.and_then(|run| replica.coordination(&run)).is_some_and(|run| run.ended_at().is_none())
+    let runs = [end, id.rfind("//")].into_iter().flatten();
+    runs.filter_map(|end| replica.coordination(&CoordinationId::new(&id[..end]).ok()?))
+        .any(|run| run.ended_at().is_none())
 }
 
 impl ReplicatedJournal {

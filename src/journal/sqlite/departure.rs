@@ -31,10 +31,13 @@ use crate::db::postgres::copy::TableRows;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{self as database, Location};
+use crate::journal::StoredCoordination;
 use crate::journal::moving::{Changes, Copied, FinalRows, MovedCoordination};
+use crate::journal::runs::RunQuery;
 use crate::journal::sleep::begin_record_of;
 use crate::journal::{Journal as _, JournalError, fold};
 use crate::model::ids::{ClusterId, CoordinationId, StreamId};
+use crate::model::record::Record;
 use crate::model::sleep::ASLEEP;
 use crate::model::stream::StreamEvent;
 
@@ -108,6 +111,12 @@ impl Departure {
         done.map_err(|error| error.at(&self.path))
     }
 
+    /// A coordination that is moved as its row, and with its history if it is a workflow run.
+    fn without_records(&self, stored: StoredCoordination) -> Result<MovedCoordination> {
+        let run_records = super::run_table::records(&self.connection, &stored, RunQuery::ALL)?;
+        Ok(MovedCoordination { stored, records: Vec::new(), run_records })
+    }
+
     fn sync(&self) -> Result<()> {
         let synced = WriteAheadLog::of(&self.file).sync();
         synced.map_err(|error| StorageError::Sync(error.to_string()))
@@ -158,12 +167,15 @@ impl Departure {
             let (mut found, mut bytes) = (Vec::new(), 0);
             while let Some(row) = rows.next()? {
                 let stored = table::read(row)?;
-                bytes += stored.request.json_size_bound();
+                let moved = self.without_records(stored)?;
+                bytes += moved.stored.request.json_size_bound();
+                bytes +=
+                    moved.run_records.iter().map(|(_, it)| it.json_size_bound()).sum::<usize>();
                 if bytes > bytes_max && !found.is_empty() {
                     break;
                 }
                 let number = row.get("rowid")?;
-                found.push((number, MovedCoordination { stored, records: Vec::new() }));
+                found.push((number, moved));
             }
             Ok(found)
         };
@@ -252,8 +264,7 @@ impl Departure {
             let found = table::find(&self.connection, id)?;
             let finished =
                 found.filter(|stored| stored.completed_at.is_some() || stored.is_asleep());
-            let moved = finished.map(|stored| MovedCoordination { stored, records: Vec::new() });
-            changes.finished.extend(moved);
+            changes.finished.extend(finished.map(|it| self.without_records(it)).transpose()?);
         }
         for stream in &changes.streams {
             changes.snapshots.extend(event_table::load_snapshot(&self.connection, stream)?);
@@ -387,16 +398,32 @@ impl Departure {
         let mut by_id: BTreeMap<CoordinationId, (i64, MovedCoordination)> = BTreeMap::new();
         for entry in log::read_rows(&self.connection)? {
             let record = (entry.epoch, entry.at, entry.record);
-            if let Some((_, known)) = by_id.get_mut(&entry.id) {
+            let is_run = match &record.2 {
+                Record::Begin { request, .. } => request.is_workflow_run(),
+                _ => !by_id.contains_key(&entry.id),
+            };
+            let row = if is_run { table::find(&self.connection, &entry.id)? } else { None };
+            if let Some(stored) = row.filter(|stored| stored.run.is_some()) {
+                // A run's state is in its row, and not in these records.
+                by_id.insert(entry.id, (entry.position, self.without_records(stored)?));
+            } else if let Some((_, known)) = by_id.get_mut(&entry.id) {
+                if known.stored.run.is_some() {
+                    continue;
+                }
                 fold::apply(&mut known.stored, record.1, &record.2);
                 known.records.push(record);
             } else if let Some(stored) = fold::from_begin(record.1, &record.2) {
-                let moved = MovedCoordination { stored, records: vec![record] };
+                let moved =
+                    MovedCoordination { stored, records: vec![record], run_records: Vec::new() };
                 by_id.insert(entry.id, (entry.position, moved));
             } else if let Some(stored) = table::find(&self.connection, &entry.id)? {
                 // The run has slept, so its begin is only in its row.
                 let begin = (stored.epoch, stored.created_at, begin_record_of(&stored));
-                let moved = MovedCoordination { stored, records: vec![begin, record] };
+                let moved = MovedCoordination {
+                    stored,
+                    records: vec![begin, record],
+                    run_records: Vec::new(),
+                };
                 by_id.insert(entry.id, (entry.position, moved));
             }
         }

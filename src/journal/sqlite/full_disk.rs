@@ -23,11 +23,13 @@ use crate::db::segments::SegmentLog;
 use crate::db::sqlite::migration::SCHEMA_KNOWN;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::queue::Listener;
+use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, StoredCoordination,
 };
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
+use crate::model::run::RunLog;
 
 /// Runs each query on tables that are brought up to date in memory.
 struct FullDiskReader {
@@ -108,7 +110,29 @@ impl FullDiskJournal {
     }
 }
 
+impl Runs for FullDiskJournal {
+    fn is_enabled(&self) -> bool {
+        false
+    }
+
+    fn enable(&self, reply: JournalReply<RunSupport>) {
+        reply.send(Err(self.disk_full()));
+    }
+
+    fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
+        reply.send(self.reader.answer(|tables| super::runs::read(tables, (&id, query), None)));
+    }
+
+    fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
+        reply.send(self.reader.answer(|tables| super::runs::list(tables, &filter)));
+    }
+}
+
 impl Journal for FullDiskJournal {
+    fn runs(&self) -> Option<&dyn Runs> {
+        Some(self)
+    }
+
     fn cluster(&self) -> &ClusterId {
         &self.cluster
     }

@@ -131,8 +131,10 @@ impl Import<'_> {
                 record: entry.record.clone(),
                 durability: Durability::Lazy,
             };
-            let pending = Pending { has_response: true, ..Pending::new(append) };
-            let Verdict::Write(versions) = self.validate(view, entry, &pending)? else { continue };
+            let mut pending = Pending { has_response: true, ..Pending::new(append) };
+            let Verdict::Write(versions) = self.validate(view, entry, &mut pending)? else {
+                continue;
+            };
             let (position, before) = (view.tail() + 1, frames.bytes().len());
             frames.push(position, |bytes| log::encode(&pending.append, bytes))?;
             view.add_written(&pending.append, frames.bytes().len() - before, versions)?;
@@ -144,7 +146,7 @@ impl Import<'_> {
         &mut self,
         view: &mut View,
         entry: &LogEntry,
-        pending: &Pending,
+        pending: &mut Pending,
     ) -> Result<Verdict> {
         let tables = &self.opening.connection;
         let is_begin = matches!(entry.record, Record::Begin { .. });

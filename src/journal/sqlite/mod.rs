@@ -12,7 +12,7 @@
 //! `event_table` define their rows. `streams` assigns versions to events. `serve`, `serve_streams`
 //! and `query` handle requests, `ahead` overlays the records not yet applied, and `full_disk` reads
 //! a journal on a full disk. `deliveries` uses the `outline` of each record to detect commits that
-//! overlap a read of the stores.
+//! overlap a read of the stores. `runs`, `run_table` and `doorbell` store workflow runs.
 //!
 //! Invariants: only the writer writes to the log, and only under the log lock; the tables are
 //! derived from the log; a segment is removed only after its records are durable in the tables; an
@@ -27,6 +27,7 @@ mod catch_up;
 mod committer;
 mod deliveries;
 mod departure;
+mod doorbell;
 mod error;
 mod event_table;
 pub(super) mod full_disk;
@@ -42,6 +43,8 @@ mod portion;
 mod query;
 mod queue;
 mod reader;
+mod run_table;
+mod runs;
 mod serve;
 mod serve_streams;
 mod spin;
@@ -57,6 +60,7 @@ mod tests;
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -70,6 +74,7 @@ pub use self::options::JournalOptions;
 use self::ahead::Overlay;
 use self::committer::Committer;
 use self::deliveries::Deliveries;
+use self::doorbell::Doorbell;
 use self::error::{LOG_FOLDER, Result, StorageError};
 use self::long_records::LongRecords;
 use self::queue::Queue;
@@ -77,6 +82,7 @@ use self::reader::Reader;
 use self::table_writer::{TableWriter, Tables};
 use self::view::View;
 use self::writer::{Parts, Writer};
+use super::runs::Runs;
 use super::streams::Streams;
 use super::{
     AnswerSink, Append, BackupSummary, HistoryFilter, Journal, JournalError, JournalReply,
@@ -107,6 +113,9 @@ pub struct SqliteJournal {
     /// Describes the missing records, if this is a copy without its log.
     missing: Option<String>,
     is_backup: bool,
+    /// Whether workflow runs may be recorded.
+    has_runs: Arc<AtomicBool>,
+    doorbell: Mutex<Option<Doorbell>>,
     writer: Mutex<Option<JoinHandle<()>>>,
     /// The id of the process that opened the journal. A forked child inherits the struct but not
     /// the threads.
@@ -178,6 +187,8 @@ impl SqliteJournal {
             instances,
             missing,
             is_backup,
+            has_runs: Arc::default(),
+            doorbell: Mutex::default(),
             writer: Mutex::new(Some(thread)),
             process: std::process::id(),
         })
@@ -458,6 +469,10 @@ impl Journal for SqliteJournal {
         Some(self)
     }
 
+    fn runs(&self) -> Option<&dyn Runs> {
+        Some(self)
+    }
+
     fn meter(&self) -> Option<&Meter> {
         Some(&self.queue.meter)
     }
@@ -513,6 +528,8 @@ impl Journal for SqliteJournal {
         if std::process::id() != self.process {
             return;
         }
+        let doorbell = lock(&self.doorbell).take();
+        drop(doorbell);
         self.queue.shut(JournalError::Closed);
         self.deliveries.close();
         let thread = lock(&self.writer).take();
@@ -530,5 +547,7 @@ impl Journal for SqliteJournal {
 impl Drop for SqliteJournal {
     fn drop(&mut self) {
         self.close();
+        // Only a forked child still has one, and must not wait for its parent's thread.
+        std::mem::forget(self.doorbell.get_mut().map(Option::take));
     }
 }

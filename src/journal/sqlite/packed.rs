@@ -15,6 +15,7 @@ use crate::model::operation::Operation;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, TransactionState};
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
+use crate::model::run::{RunStatus, RunSummary};
 use crate::model::step::{StepState, StepSummary};
 use crate::model::time::Timestamp;
 use crate::model::value::{Entry, Text, Typed, Value};
@@ -179,7 +180,21 @@ fields! {
     }
     StoredCoordination {
         request, owner, epoch, state, decision, reason, outcome, stores, steps, created_at,
-        updated_at, completed_at, locks
+        updated_at, completed_at, locks, run
+    }
+    RunSummary { batches, messages, is_sealed, wake_at, status }
+}
+
+impl Pack for RunStatus {
+    fn pack(&self, buffer: &mut PackBuffer) {
+        match serde_json::to_vec(self) {
+            Ok(json) => pack_bytes(&json, buffer),
+            Err(_) => buffer.is_full = true,
+        }
+    }
+
+    fn unpack(left: &mut &[u8]) -> Option<Self> {
+        serde_json::from_slice(unpack_bytes(left)?).ok()
     }
 }
 
@@ -223,6 +238,26 @@ impl<T: Pack> Pack for Arc<T> {
 
     fn unpack(left: &mut &[u8]) -> Option<Self> {
         T::unpack(left).map(Self::new)
+    }
+}
+
+impl<T: Pack> Pack for Box<T> {
+    fn pack(&self, buffer: &mut PackBuffer) {
+        (**self).pack(buffer);
+    }
+
+    fn unpack(left: &mut &[u8]) -> Option<Self> {
+        T::unpack(left).map(Self::new)
+    }
+}
+
+impl Pack for bool {
+    fn pack(&self, buffer: &mut PackBuffer) {
+        u8::from(*self).pack(buffer);
+    }
+
+    fn unpack(left: &mut &[u8]) -> Option<Self> {
+        Some(u8::unpack(left)? != 0)
     }
 }
 

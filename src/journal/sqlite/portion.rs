@@ -6,7 +6,7 @@
 //! records are rewritten, because that process may have replaced them with an older state.
 //! Invariants: a batch and its watermark are written in one transaction; writing a batch twice, or
 //! after another process has, changes nothing; up to the watermark, the records of open
-//! coordinations are in `journal_log` (for a run, only those since it last slept), so that segments
+//! coordinations are in `journal_log` (for a run, only its changes of owner), so that segments
 //! can be removed.
 
 use std::collections::HashSet;
@@ -18,10 +18,10 @@ use super::error::{Result, StorageError};
 use super::log::{self, LogEntry};
 use super::streams::AppendedEvents;
 use super::view::{OpenRecord, Summary, View};
-use super::{event_table, lock_rows, table};
+use super::{event_table, lock_rows, run_table, table};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::{Progress, error_message};
-use crate::journal::row::RequestColumns;
+use crate::journal::row::{self, RequestColumns};
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -85,6 +85,8 @@ struct ProjectedCoordination {
     positions: Vec<i64>,
     /// The records of an open coordination up to the watermark.
     open_records: Vec<LogEntry>,
+    /// The history records and messages of a workflow run, as far as its row counts them.
+    run_records: Vec<(Timestamp, Record)>,
 }
 
 impl TableBatch {
@@ -122,7 +124,10 @@ impl TableBatch {
                 at: open.at,
                 record: open.record.clone(),
             });
+            let written = view.row_position(cached).unwrap_or(0);
+            let run_records = cached.run_records.iter().filter(|it| it.position > written);
             Some(ProjectedCoordination {
+                run_records: run_records.map(|it| (it.at, it.record.clone())).collect(),
                 id: id.clone(),
                 last_position: cached.last_position(),
                 has_row: view.row_position(cached) == Some(cached.last_position()),
@@ -161,9 +166,10 @@ impl TableBatch {
         if self.coordinations.iter().any(ProjectedCoordination::is_asleep) {
             table::index_sleepers(transaction)?;
         }
+        let has_runs = run_table::exist(transaction)?;
         let mut rows = Vec::with_capacity(self.coordinations.len());
         for coordination in &self.coordinations {
-            coordination.write(transaction, before)?;
+            coordination.write(transaction, before, has_runs)?;
             rows.push((coordination.id.clone(), coordination.last_position));
         }
         for appended in self.events.iter().filter(|appended| appended.log_position > before) {
@@ -179,13 +185,19 @@ impl ProjectedCoordination {
         matches!(&self.summary, Summary::Unpacked(stored) if stored.is_asleep())
     }
 
-    fn write(&self, transaction: &Transaction<'_>, before: i64) -> Result<()> {
+    fn write(&self, transaction: &Transaction<'_>, before: i64, has_runs: bool) -> Result<()> {
         if self.has_row && self.open_records.is_empty() {
             return Ok(());
         }
         let stored = &*self.summary.get();
         if !self.has_row {
             upsert(transaction, stored)?;
+            if has_runs {
+                run_table::index(transaction, stored)?;
+            }
+        }
+        for (at, record) in &self.run_records {
+            run_table::insert(transaction, &self.id, *at, record)?;
         }
         for entry in &self.open_records {
             log::insert_row(transaction, &stored.owner, entry)?;
@@ -236,7 +248,7 @@ fn upsert(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
         stored.reason.as_ref().map(|reason| reason.message.as_str()),
         stored.outcome.as_ref().map(json).transpose()?,
         json(&stored.stores)?,
-        json(&stored.steps)?,
+        row::steps_summary(stored).map_err(|error| serialize_error(&error))?,
         columns.bytes,
     ])?;
     upsert_operations(connection, stored, &columns.bodies)

@@ -11,9 +11,8 @@ use rusqlite::types::Value as SqlValue;
 
 use super::ahead::Overlay;
 use super::error::{Result, StorageError};
-use super::{event_table, table};
+use super::{event_table, run_table, table};
 use crate::db::instance::Instances;
-use crate::db::sqlite::migration::SCHEMA_KNOWN;
 use crate::journal::{HistoryFilter, JournalStatus, Removable, Space};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
@@ -25,8 +24,9 @@ pub(super) const STATES: &str =
 
 // A coordination that finished before the cutoff also began before it, and `created_at` is indexed.
 // A record added to a finished coordination keeps it in the log, and therefore in the tables too.
-// Coordinations started by a workflow run (`RUN//3`) are kept until the run has finished. The id of
-// the run may itself end with a slash.
+// Coordinations started by a workflow run (`RUN//3`) are kept until the run has finished. Its id is
+// the part before the last `//`. Earlier releases need the outermost run too, whose id is the part
+// before the first `//`, and may end with a slash.
 pub(super) const ENDED: &str = "FROM coordination_transactions \
     WHERE created_at < ?1 AND completed_at < ?1 \
     AND NOT EXISTS (SELECT 1 FROM distributed_locks l \
@@ -34,7 +34,10 @@ pub(super) const ENDED: &str = "FROM coordination_transactions \
     AND NOT EXISTS (SELECT 1 FROM lock_wait_queue q \
         WHERE q.coordination_id = coordination_transactions.coordination_id) \
     AND NOT EXISTS (SELECT 1 FROM coordination_transactions run \
-        WHERE run.completed_at IS NULL AND run.coordination_id IN (\
+        WHERE instr(coordination_transactions.coordination_id, '//') \
+        AND run.completed_at IS NULL AND run.coordination_id IN (\
+        substr(rtrim(coordination_transactions.coordination_id, \
+            replace(coordination_transactions.coordination_id, '/', '')), -2, -200), \
         substr(coordination_transactions.coordination_id, 1, \
             instr(coordination_transactions.coordination_id, '//') - 1), \
         substr(coordination_transactions.coordination_id, 1, \
@@ -128,7 +131,7 @@ pub(super) fn status(
     Ok(JournalStatus {
         location: path.to_owned(),
         engine: format!("SQLite {}", rusqlite::version()),
-        schema: SCHEMA_KNOWN,
+        schema: run_table::version(connection)?,
         states: ahead.states(connection)?,
         instances_alive: instances.alive(),
         processes: instances.processes(),
@@ -220,5 +223,6 @@ pub(super) fn remove_ended(
     ] {
         connection.prepare_cached(sql)?.execute([&ids_json])?;
     }
+    run_table::remove(connection, &ids_json)?;
     Ok(ids.len())
 }

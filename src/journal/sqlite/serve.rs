@@ -15,13 +15,13 @@ use super::portion::TableBatch;
 use super::queue::{self, TableResult};
 use super::table_writer::{self, Tables, Task};
 use super::writer::Writer;
-use super::{log, query, table};
+use super::{log, query, run_table, table};
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::db::instance::Liveness;
 use crate::db::segments::{Batch, LogError};
 use crate::journal::queue::Request as _;
-use crate::journal::sleep::records_since_sleep;
+use crate::journal::sleep::records_to_resume;
 use crate::journal::{
     Append, Durability, JournalError, JournalReply, OpenCoordination, Removable,
     StoredCoordination, WatchedRead,
@@ -397,7 +397,7 @@ impl Writer {
                 continue;
             }
             let is_free = if owner.is_asleep() {
-                owner.is_due_to_wake(at)
+                stored.wake_time().is_some_and(|due| due <= at.to_rfc3339())
             } else {
                 let probe = || self.instances.probe(owner);
                 matches!(owners.entry(owner.clone()).or_insert_with(probe), Liveness::Dead(_))
@@ -430,7 +430,7 @@ impl Writer {
     /// Loads the sleeping runs that are due back into the view. The caller adopts them.
     fn load_due_sleepers(&mut self, stores: &[StoreName], at: Timestamp) -> Result<()> {
         let Some(tables) = self.tables.reading() else { return Ok(()) };
-        for stored in table::due_sleepers(tables, stores, at, WOKEN_MAX)? {
+        for stored in run_table::due(tables, stores, at, WOKEN_MAX)? {
             // An entry in the view is newer than the row.
             if self.view.get(&stored.request.id).is_none() {
                 self.view.load_from_row(stored);
@@ -447,7 +447,7 @@ impl Writer {
             id: id.clone(),
             owner: stored.owner.clone(),
             epoch: stored.epoch,
-            records: records_since_sleep(&stored, records.collect()),
+            records: records_to_resume(&stored, || records.collect()),
         })
     }
 }

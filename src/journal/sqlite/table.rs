@@ -2,14 +2,13 @@
 //!
 //! Invariant: rows are read back exactly as `portion` wrote them.
 
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{Connection, OptionalExtension, Row};
 use serde::de::DeserializeOwned;
 
 use super::error::{Result, StorageError};
 use crate::journal::row::{self, CoordinationRow};
 use crate::journal::{HistoryFilter, StoredCoordination};
-use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::sleep::due_owners;
+use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
 
 /// The columns that [`read`] needs.
@@ -63,7 +62,8 @@ pub(super) fn find_all(
     connection.prepare_cached(&sql)?.query_and_then([ids], read)?.collect()
 }
 
-/// Creates the index that [`due_sleepers`] uses. This is deferred until the first run sleeps, so
+/// Creates the index that separates suspended runs from other open coordinations.
+/// This is deferred until the first run sleeps, so
 /// that journals without sleeping runs never pay for the table scan.
 pub(super) fn index_sleepers(connection: &Connection) -> Result<()> {
     connection.execute_batch(
@@ -80,34 +80,6 @@ pub(super) fn has_sleepers(connection: &Connection) -> Result<bool> {
             "SELECT 1 FROM sqlite_master WHERE name = 'idx_coordination_transactions_owner'",
         )?
         .exists([])?)
-}
-
-/// The sleeping runs of these stores that are due, at most `count` per store.
-pub(super) fn due_sleepers(
-    connection: &Connection,
-    stores: &[StoreName],
-    now: Timestamp,
-    count: usize,
-) -> Result<Vec<StoredCoordination>> {
-    let mut found = Vec::new();
-    if !has_sleepers(connection)? {
-        return Ok(found);
-    }
-    let sql = format!(
-        "SELECT {COLUMNS} FROM coordination_transactions \
-         INDEXED BY idx_coordination_transactions_owner \
-         WHERE completed_at IS NULL AND owner >= ?1 AND owner <= ?2 ORDER BY owner LIMIT ?3"
-    );
-    let mut statement = connection.prepare_cached(&sql)?;
-    let count = i64::try_from(count).unwrap_or(i64::MAX);
-    for store in stores {
-        let [first, last] = due_owners(store, now);
-        let mut rows = statement.query(params![first, last, count])?;
-        while let Some(row) = rows.next()? {
-            found.push(read(row)?);
-        }
-    }
-    Ok(found)
 }
 
 /// Decodes a row selected with [`COLUMNS`].
@@ -155,7 +127,7 @@ fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {
     columns.decode().map_err(StorageError::Corrupt)
 }
 
-fn text<'a>(row: &'a Row<'_>, index: usize) -> Result<&'a str> {
+pub(super) fn text<'a>(row: &'a Row<'_>, index: usize) -> Result<&'a str> {
     Ok(row.get_ref(index)?.as_str().map_err(rusqlite::Error::from)?)
 }
 

@@ -11,7 +11,7 @@ use super::streams::{self, VersionAssignment};
 use super::table;
 use super::view::View;
 use crate::journal::queue::Pending;
-use crate::journal::{Answer, JournalError, StoredCoordination, rules};
+use crate::journal::{Answer, JournalError, StoredCoordination, rules, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
@@ -30,7 +30,7 @@ pub(super) enum Verdict {
 pub(super) fn validate(
     connection: &Connection,
     view: &mut View,
-    pending: &Pending,
+    pending: &mut Pending,
     context: &Context<'_>,
 ) -> Result<Verdict> {
     let id = &pending.append.id;
@@ -59,7 +59,12 @@ pub(super) fn validate(
     }
     let stored = view.get(id).map(|existing| existing.summary.get());
     let answer = rules::response_if_skipped(stored.as_deref(), pending, context.own, context.path);
-    let Some(answer) = answer else { return Ok(Verdict::Write(None)) };
+    let Some(answer) = answer else {
+        if let Some(stored) = &stored {
+            runs::number_message(stored, &mut pending.append.record);
+        }
+        return Ok(Verdict::Write(None));
+    };
     view.remove_unchanged(id);
     let is_written = matches!(answer, Answer::Recorded);
     Ok(if is_written { Verdict::AlreadyWritten } else { Verdict::Reject(answer) })
@@ -85,7 +90,7 @@ fn is_deposed_from_run(
     request: &CoordinationRequest,
     epoch: u32,
 ) -> Result<bool> {
-    let Some(run) = request.calling_run() else { return Ok(false) };
+    let Some(run) = request.parent() else { return Ok(false) };
     Ok(match view.get(&run) {
         Some(cached) => cached.summary.get().epoch > epoch,
         None => table::find(connection, &run)?.is_some_and(|stored| stored.epoch > epoch),

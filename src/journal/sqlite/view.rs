@@ -19,8 +19,8 @@ use super::packed::{PackBuffer, Packed};
 use super::portion::Projected;
 use super::streams::{self, UnprojectedEvents, VersionAssignment};
 use super::{log, table};
-use crate::journal::{Answer, Append, StoredCoordination, fold};
-use crate::model::ids::CoordinationId;
+use crate::journal::{Answer, Append, StoredCoordination, fold, runs};
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 
@@ -73,8 +73,11 @@ pub(super) struct CachedCoordination {
     pub(super) summary: Summary,
     /// The log positions of its records, in ascending order.
     pub(super) positions: Vec<i64>,
-    /// Its records while it is open. For a run that has slept, only those since it last slept.
+    /// Its records while it is open. For a workflow run, only its begin and its changes of owner
+    /// since it was last suspended.
     pub(super) records: Vec<OpenRecord>,
+    /// The history records and messages of a workflow run that may not be in the tables yet.
+    pub(super) run_records: VecDeque<OpenRecord>,
     /// The position of its latest record and the value of `View::foreign_writes`, both as of when
     /// this process last wrote its row.
     row: Option<(i64, u64)>,
@@ -83,7 +86,7 @@ pub(super) struct CachedCoordination {
 impl CachedCoordination {
     fn new(summary: Summary) -> Self {
         let (positions, records) = (Vec::new(), Vec::new());
-        Self { summary, positions, records, row: None }
+        Self { summary, positions, records, run_records: VecDeque::new(), row: None }
     }
 
     pub(super) fn is_ended(&self) -> bool {
@@ -112,10 +115,18 @@ impl CachedCoordination {
         record: &Record,
         buffer: &mut PackBuffer,
     ) {
+        // Only the position of a record in `journal_log`, and the latest one, are ever needed.
+        let is_kept = |last: &mut i64| self.records.last().is_some_and(|it| it.position == *last);
+        if record.is_of_run() && !self.records.is_empty() {
+            self.positions.pop_if(|last| !is_kept(last));
+        }
         self.positions.push(position);
+        if runs::key_of(record).is_some() {
+            self.run_records.push_back(OpenRecord { position, epoch, at, record: record.clone() });
+        }
         if self.summary.add(at, record, buffer) {
             self.records = Vec::new();
-        } else {
+        } else if !record.is_of_run() {
             if self.records.len() < EXACT_CAPACITY_MAX {
                 self.records.reserve_exact(1);
             }
@@ -130,6 +141,16 @@ pub(super) struct UnprojectedRecord {
     pub(super) id: CoordinationId,
     /// The length of its payload in the log.
     pub(super) bytes: usize,
+}
+
+/// A message that was added to a run's inbox.
+pub(super) struct Arrival {
+    pub(super) id: CoordinationId,
+    pub(super) owner: InstanceId,
+    /// The number of messages in the inbox.
+    pub(super) messages: u64,
+    /// Whether this process wrote it.
+    pub(super) is_from_here: bool,
 }
 
 /// The values are boxed to limit peak memory: while the map grows, the old table and one of twice
@@ -151,6 +172,8 @@ pub(super) struct View {
     /// The greatest id in the tables, not counting coordinations in the view.
     newest: Option<CoordinationId>,
     events: UnprojectedEvents,
+    /// The messages that have not been reported yet.
+    arrivals: Vec<Arrival>,
     /// Scratch space for packing finished coordinations.
     buffer: PackBuffer,
 }
@@ -257,10 +280,17 @@ impl View {
         entry: LogEntry,
         bytes: usize,
     ) -> Result<()> {
-        let is_begin = matches!(entry.record, Record::Begin { .. });
-        if !is_begin
+        // Below the watermark, a run's state is only in its row.
+        let needs_row = match &entry.record {
+            Record::Begin { request, .. } => {
+                request.is_workflow_run() && entry.position <= self.watermark
+            }
+            _ => true,
+        };
+        if needs_row
             && !self.coordinations.contains_key(&entry.id)
             && let Some(stored) = table::find(connection, &entry.id)?
+            && (stored.run.is_some() || !matches!(entry.record, Record::Begin { .. }))
         {
             self.load_from_row(stored);
         }
@@ -283,7 +313,22 @@ impl View {
             }
         }
         self.add_record((entry.position, bytes), &entry.id, entry.epoch, entry.at, &entry.record);
+        self.note_arrival(&entry.id, &entry.record, false);
         Ok(())
+    }
+
+    fn note_arrival(&mut self, id: &CoordinationId, record: &Record, is_from_here: bool) {
+        if let Record::Message { number, .. } = record
+            && let Some(cached) = self.coordinations.get(id)
+        {
+            let (id, owner) = (id.clone(), cached.summary.get().owner.clone());
+            self.arrivals.push(Arrival { id, owner, messages: number + 1, is_from_here });
+        }
+    }
+
+    /// The messages that were added since the last call.
+    pub(super) fn take_arrivals(&mut self) -> Vec<Arrival> {
+        std::mem::take(&mut self.arrivals)
     }
 
     /// Adds a record that is being appended to the log, and returns the response for its caller.
@@ -296,6 +341,7 @@ impl View {
     ) -> Result<Answer> {
         let (position, record) = (self.tail + 1, &append.record);
         self.add_record((position, bytes), &append.id, append.epoch, append.at, record);
+        self.note_arrival(&append.id, record, true);
         if let (Some(versions), Record::Begin { request, .. }) = (versions, record) {
             self.events.add(position, append.at, request, versions)?;
             return Ok(Answer::Appended { through: self.events.last_position() });
@@ -374,7 +420,10 @@ impl View {
             && let Some(UnprojectedRecord { position, id, bytes }) = self.unprojected.pop_front()
         {
             self.unprojected_bytes -= bytes;
-            let is_projected = self.coordinations.get(&id).is_some_and(|cached| {
+            let is_projected = self.coordinations.get_mut(&id).is_some_and(|cached| {
+                if cached.run_records.front().is_some_and(|record| record.position <= position) {
+                    cached.run_records.pop_front();
+                }
                 cached.is_finished_or_asleep() && cached.last_position() == position
             });
             if is_projected {

@@ -138,6 +138,7 @@ impl Writer {
             request(Ok(self));
         }
         self.notify_of_events();
+        self.notify_of_messages();
         self.run_maintenance(!has_records);
         self.queue.meter.set_backlog(self.view.backlog());
         let is_idle =
@@ -236,6 +237,7 @@ impl Writer {
         loop {
             let work = |writer: &mut Self| writer.write_from(validated, &mut late, &mut kinds);
             let early = if is_inline { self.under_held_lock(work) } else { self.under_lock(work) }?;
+            self.notify_of_messages();
             let answered = !early.is_empty();
             self.respond_early(validated, early);
             validated = self.batch.len();
@@ -442,7 +444,7 @@ impl Writer {
                 _ if pending.has_response => {}
                 Durability::Lazy => {}
                 Durability::Accepted if !pending.is_rejected => early.push((append.token, answer)),
-                Durability::Accepted | Durability::Deferred | Durability::Forced => {
+                Durability::Accepted | Durability::Forced => {
                     late.push((append.token, answer));
                 }
             }

@@ -26,10 +26,10 @@ use crate::model::time::Timestamp;
 /// A finished coordination, keyed by its end time.
 pub type Ended = (Timestamp, CoordinationId);
 
-/// A suspended run, keyed by its pseudo-owner.
+/// A suspended run, with its wake-up key.
 pub type Sleeper = (String, CoordinationId);
 
-/// An inclusive range of owner names.
+/// An inclusive range of wake-up keys.
 pub type Owners = [String; 2];
 
 /// Inactive (finished or suspended) coordinations, decisions and events, as of the last checkpoint.

@@ -281,6 +281,10 @@ pub enum Answer {
     Decided(Decision),
     /// Another process now owns the coordination.
     Deposed,
+    /// A workflow run has a message that its owner has not read.
+    Outdated,
+    /// A message was rejected, because its run has finished or is about to.
+    Closed,
     /// The coordination has no begin record.
     NoBegin,
     /// The coordinations that the process has taken over, with their records, including `Adopted`.
@@ -330,7 +334,9 @@ impl Coordination {
     /// The time of the first end record.
     pub fn ended_at(&self) -> Option<Timestamp> {
         let is_end = |(_, record): &&(Timestamp, Record)| matches!(record, Record::End { .. });
-        self.records.iter().find(is_end).map(|(at, _)| *at)
+        // A workflow run may have very many records, and none of its own follows its end.
+        let recent = self.records.iter().rev().take_while(|(_, record)| !record.is_of_run());
+        recent.filter(is_end).last().map(|(at, _)| *at)
     }
 }
 
@@ -372,6 +378,15 @@ pub enum Effect {
     EventsAppended {
         /// The position of the last event.
         through: u64,
+    },
+    /// A workflow run has a new message.
+    MessageArrived {
+        /// The run.
+        run: CoordinationId,
+        /// The number of its messages.
+        messages: u64,
+        /// Its owner.
+        owner: InstanceId,
     },
     /// A process is considered dead or has shut down. Its coordinations may be taken over.
     SessionEnded {

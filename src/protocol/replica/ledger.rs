@@ -13,6 +13,7 @@
 //!   archive.
 
 mod moved;
+mod runs;
 mod sleepers;
 
 use std::cmp::Reverse;
@@ -56,7 +57,7 @@ pub(super) struct Ledger {
     /// Coordinations that finished since the last checkpoint, by end time, each with the index of
     /// the log entry that last changed it.
     ended: BTreeMap<Ended, u64>,
-    /// Runs suspended since the last checkpoint, by pseudo-owner, each with the index of the log
+    /// Runs suspended since the last checkpoint, by wake-up key, each with the index of the log
     /// entry that last changed it.
     asleep: BTreeMap<String, BTreeMap<CoordinationId, u64>>,
     /// Coordinations removed since the last checkpoint, each with the index of the responsible log
@@ -211,7 +212,7 @@ impl Ledger {
     /// Whether the record begins a new call of a workflow run with an epoch lower than the run's.
     pub(super) fn is_deposed_from_run(&self, id: &CoordinationId, record: &Record) -> bool {
         let Record::Begin { request, epoch, .. } = record else { return false };
-        let run = request.calling_run().and_then(|run| self.coordination(&run));
+        let run = request.parent().and_then(|run| self.coordination(&run));
         run.is_some_and(|run| run.epoch > *epoch) && self.coordination(id).is_none()
     }
 
@@ -232,7 +233,20 @@ impl Ledger {
                 None => self.begin(point, at, record, events),
             };
         }
-        let Some(standing) = self.coordination(id) else { return Answer::NoBegin };
+        let standing = self.coordination(id);
+        if let Record::Message { .. } = record {
+            let run = standing.filter(|it| it.request.is_workflow_run());
+            return run.map_or(Answer::Closed, |run| self.append_checked(point, run, (at, record)));
+        }
+        let Some(standing) = standing else { return Answer::NoBegin };
+        if record.is_of_run() {
+            let is_deposed = epoch < standing.epoch;
+            return if is_deposed {
+                Answer::Deposed
+            } else {
+                self.append_checked(point, standing, (at, record))
+            };
+        }
         let is_deposed = match record {
             Record::Adopted { epoch, .. } => *epoch <= standing.epoch,
             _ => epoch < standing.epoch,
@@ -253,6 +267,9 @@ impl Ledger {
             if has_decision || made.decision != *decision {
                 return Answer::Decided(made.decision);
             }
+        }
+        if let Record::End { .. } = record {
+            return self.append_checked(point, standing, (at, record));
         }
         self.add(point, standing, at, record);
         Answer::Recorded
@@ -311,17 +328,21 @@ impl Ledger {
                 sleepers::drop_history(coordination);
             }
         }
+        if let Record::Suspended { epoch, .. } = record {
+            (coordination.owner, coordination.epoch) = (InstanceId::suspended(), *epoch);
+            sleepers::drop_history(coordination);
+        }
         coordination.records.push((at, record.clone()));
         self.keep(point.position.index, standing);
     }
 
     /// Stores a coordination in memory, as changed by log entry `index`.
     fn keep(&mut self, index: u64, coordination: Arc<Coordination>) {
-        let (id, owner) = (&coordination.request.id, &coordination.owner);
+        let id = &coordination.request.id;
         if let Some(at) = coordination.ended_at() {
             self.ended.insert((at, id.clone()), index);
-        } else if owner.is_asleep() {
-            self.asleep.entry(owner.to_string()).or_default().insert(id.clone(), index);
+        } else if let Some(key) = coordination.wake_key() {
+            self.asleep.entry(key).or_default().insert(id.clone(), index);
         } else {
             self.open.insert((coordination.order, id.clone()));
         }
@@ -334,13 +355,13 @@ impl Ledger {
         if self.open.remove(&(coordination.order, id.clone())) {
             return;
         }
-        let owner = coordination.owner.as_str();
+        let key = coordination.wake_key().unwrap_or_default();
         if let Some(at) = coordination.ended_at() {
             self.ended.remove(&(at, id.clone()));
-        } else if let Some(runs) = self.asleep.get_mut(owner) {
+        } else if let Some(runs) = self.asleep.get_mut(&key) {
             runs.remove(id);
             if runs.is_empty() {
-                self.asleep.remove(owner);
+                self.asleep.remove(&key);
             }
         }
     }

@@ -54,6 +54,7 @@ use self::sessions::Sessions;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StreamId};
 use crate::model::lock::{Grant, LockId, RequesterId, WaitId};
 use crate::model::outcome::TransactionState;
+use crate::model::record::Record;
 use crate::model::stream::{Projection, Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::protocol::lock_table::LockTable;
@@ -173,6 +174,16 @@ impl Replica {
                 let answer = self.ledger.append(point, id, *epoch, (*at, record), events);
                 if !has_events {
                     self.ledger.limit_ended(point);
+                }
+                if let (Record::Message { .. }, Answer::Recorded) = (record, &answer)
+                    && let Some(found) = self.ledger.coordination(id)
+                {
+                    let (run, owner) = (id.clone(), found.owner.clone());
+                    effects.push(Effect::MessageArrived {
+                        run,
+                        messages: found.message_count(),
+                        owner,
+                    });
                 }
                 answer
             }

@@ -24,8 +24,10 @@ impl Rules {
     pub const SLEEP: Self = Self(3);
     /// A journal can be moved into the cluster.
     pub const MOVES: Self = Self(4);
+    /// Workflow runs have a history and an inbox.
+    pub const RUNS: Self = Self(5);
     /// The latest version that this release supports.
-    pub const LATEST: Self = Self::MOVES;
+    pub const LATEST: Self = Self::RUNS;
 
     /// The latest rules supported by both this release and a member that supports up to `number`.
     pub fn of_member(number: u32) -> Self {

@@ -426,10 +426,7 @@ impl Saga {
     ) {
         let before = BeforeDecision { steps: self.steps.clone(), since: Vec::new() };
         self.before_decision = Some(Box::new(before));
-        // The decision shares an fsync with the run's next record.
-        let can_wait = decision == Decision::Commit && self.lifecycle.request().is_step_of_run();
-        let durability = if can_wait { Durability::Deferred } else { Durability::Forced };
-        effects.push(self.lifecycle.decide(decision, reason, Vec::new(), durability));
+        effects.push(self.lifecycle.decide(decision, reason, Vec::new(), Durability::Forced));
         self.follow(now, decision, effects);
     }
 
@@ -804,6 +801,7 @@ impl Machine for Saga {
             Input::Voted { .. }
             | Input::Acknowledged { .. }
             | Input::TurnCame { .. }
+            | Input::Run(_)
             | Input::ProposalRefused { .. }
             | Input::VersionRefused { .. }
             | Input::Projected { .. }

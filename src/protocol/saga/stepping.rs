@@ -365,7 +365,7 @@ impl Saga {
     /// Whether the saga started in this process, which then validated its operations.
     fn is_new(&self) -> bool {
         let request = self.lifecycle.request();
-        !self.is_rebuilt && request.root.is_none() && !request.belongs_to_workflow()
+        !self.is_rebuilt && request.root.is_none()
     }
 
     /// Alerts an operator, once, if no process supports a step's operation.
@@ -376,14 +376,6 @@ impl Saga {
                 step,
                 &failure.message,
             );
-            if self.lifecycle.request().belongs_to_workflow()
-                && let Some(Effect::Record { durability, .. }) = effects.last_mut()
-            {
-                // A replaced owner can read its successor's records and mistake them for
-                // incompatible code. Forcing the record makes the journal report the takeover
-                // before an operator is alerted.
-                *durability = Durability::Forced;
-            }
             effects.push(Effect::Alert { message });
         }
     }

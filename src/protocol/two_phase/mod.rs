@@ -1000,6 +1000,7 @@ impl Machine for TwoPhase {
             Input::TimeReached => self.time_reached(now),
             Input::StepAnswered { .. }
             | Input::TurnCame { .. }
+            | Input::Run(_)
             | Input::Redriven { .. }
             | Input::VersionRefused { .. }
             | Input::Projected { .. }

@@ -356,7 +356,6 @@ pub(super) fn shown_durability(durability: Durability) -> &'static str {
     match durability {
         Durability::Lazy => "lazy",
         Durability::Accepted => "accepted",
-        Durability::Deferred => "deferred",
         Durability::Forced => "forced",
     }
 }

@@ -212,7 +212,7 @@ fn put_coordination(
         entry,
         records.first().map_or(0, |(at, _)| at.0),
         ended_at.map_or(i64::MAX, |at| at.0),
-        if ended_at.is_some() { "" } else { owner.as_str() },
+        coordination.wake_key().filter(|_| ended_at.is_none()).unwrap_or_default(),
         state.map_or("", TransactionState::as_str),
         json(&body)?,
     ])?;

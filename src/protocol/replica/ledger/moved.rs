@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::super::command::{Coordination, StandingDecision};
 use super::{IDENTITY, Ledger, LogPoint};
-use crate::model::ids::{ClusterId, CoordinationId};
+use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
@@ -36,6 +36,7 @@ impl Ledger {
             return;
         };
         self.remove_moved(point, &request.id);
+        let suspended = InstanceId::suspended();
         let (mut owner, mut epoch) = (owner, epoch);
         // For event sourcing, the begin record is also the decision.
         let appends = request.kind == CoordinationType::EventSourcing;
@@ -43,6 +44,7 @@ impl Ledger {
         for (_, record) in records {
             match record {
                 Record::Adopted { owner: next, epoch: higher } => (owner, epoch) = (next, higher),
+                Record::Suspended { epoch: higher, .. } => (owner, epoch) = (&suspended, higher),
                 Record::Decision { decision, .. } => drop(first_decision.get_or_insert(*decision)),
                 _ => {}
             }

@@ -1,5 +1,5 @@
 //! Suspended workflow runs. They are archived like finished coordinations, and looked up by their
-//! pseudo-owners, which sort by wake-up time (`model::sleep`).
+//! keys, which sort by wake-up time (`model::sleep`).
 //!
 //! Invariant: the set of due runs does not depend on which runs are archived.
 
@@ -10,13 +10,13 @@ use super::super::command::Coordination;
 use super::Ledger;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::sleep::{WOKEN_MAX, due_owners};
+use crate::model::sleep::{WOKEN_MAX, due_keys};
 use crate::model::time::Timestamp;
 
 impl Ledger {
     /// The runs of these stores that are due to wake up, at most [`WOKEN_MAX`] per store.
     pub(super) fn due(&self, stores: &[StoreName], at: Timestamp) -> Vec<CoordinationId> {
-        let of_store = |store| self.sleepers(&due_owners(store, at), WOKEN_MAX);
+        let of_store = |store| self.sleepers(&due_keys(store, at), WOKEN_MAX);
         stores.iter().flat_map(of_store).map(|(_, id)| id).collect()
     }
 
@@ -45,7 +45,10 @@ pub(super) fn drop_history(run: &mut Coordination) {
     run.records.retain(|(_, record)| {
         let is_over = matches!(
             record,
-            Record::Adopted { .. } | Record::StepStarted { .. } | Record::StepFailed { .. }
+            Record::Adopted { .. }
+                | Record::Suspended { .. }
+                | Record::StepStarted { .. }
+                | Record::StepFailed { .. }
         );
         place.next() == last_start || !is_over
     });

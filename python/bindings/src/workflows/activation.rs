@@ -1,0 +1,236 @@
+//! A request to run a workflow function, as a Python object. Jobs and commands are tuples whose
+//! first item names their kind; `_engine.pyi` lists them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyList, PyTuple};
+use unanimity::model::history::{CallKind, Target};
+use unanimity::model::notes::WORKFLOW_KEY;
+use unanimity::model::time::Timestamp;
+use unanimity::model::value::{Text, Value};
+use unanimity::participants::workflows::DrivenRun;
+use unanimity::protocol::workflow::{
+    self, ActivationReply, Command, Delays, Delivery, Job, NewCall, Wait,
+};
+
+use super::history::{RunHistory, entries_of};
+use super::values::{completion_of, lossy, message_row, outcome_of, recordable, text_of};
+use super::worker::ReplyOnce;
+use crate::call::Caller;
+use crate::convert::from_value;
+use crate::errors;
+use crate::once::intern;
+
+/// The longest delay between two attempts.
+const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// How the code declares a call.
+#[pyclass(frozen)]
+pub(super) struct Policy(pub(super) Arc<workflow::Policy>);
+
+#[pymethods]
+impl Policy {
+    #[new]
+    #[pyo3(signature = (
+        name, module, kind, *, is_read_only = false, is_pivot = false, is_compensable = false,
+        max_retries = None, delays = None, has_own_delays = false, code = "unknown",
+        compensation_code = "unknown"
+    ))]
+    #[expect(
+        clippy::too_many_arguments,
+        clippy::fn_params_excessive_bools,
+        reason = "they are keywords in Python"
+    )]
+    fn new(
+        name: &str,
+        module: &str,
+        kind: &str,
+        is_read_only: bool,
+        is_pivot: bool,
+        is_compensable: bool,
+        max_retries: Option<u32>,
+        delays: Option<(f64, f64, f64)>,
+        has_own_delays: bool,
+        code: &str,
+        compensation_code: &str,
+    ) -> PyResult<Self> {
+        let kind = CallKind::parse(kind).ok_or_else(|| unknown("call", kind))?;
+        let (name, module) = (name.into(), module.into());
+        let target = Target { name, module, kind, is_read_only, is_pivot, is_compensable };
+        let default = workflow::Policy::default_for(Arc::new(target));
+        let seconds =
+            |it| Duration::try_from_secs_f64(it).map_or(DELAY_MAX, |it| it.min(DELAY_MAX));
+        let delays = delays.map_or(default.delays, |(first, factor, max)| Delays {
+            first: seconds(first),
+            factor,
+            max: seconds(max),
+        });
+        let (code, compensation_code) = (code.into(), compensation_code.into());
+        Ok(Self(Arc::new(workflow::Policy {
+            max_retries,
+            delays,
+            has_own_delays,
+            code,
+            compensation_code,
+            ..default
+        })))
+    }
+}
+
+pub(super) fn unknown(what: &str, kind: &str) -> PyErr {
+    PyValueError::new_err(format!("unknown kind of {what}: {kind:?}"))
+}
+
+pub(super) fn policy_of(policy: &Bound<'_, PyAny>) -> PyResult<Arc<workflow::Policy>> {
+    Ok(Arc::clone(&policy.cast::<Policy>()?.get().0))
+}
+
+/// Only the first response counts. Without one, the function was interrupted.
+#[pyclass(frozen)]
+pub(super) struct Activation {
+    pub(super) run: DrivenRun,
+    #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
+    pub(super) activation: workflow::Activation,
+    pub(super) reply: ReplyOnce<ActivationReply>,
+}
+
+impl Activation {
+    fn send(&self, py: Python<'_>, reply: ActivationReply) -> PyResult<()> {
+        errors::guarded(py, || {
+            self.reply.send(reply);
+            Ok(())
+        })
+    }
+}
+
+#[pymethods]
+impl Activation {
+    #[getter]
+    fn token(&self) -> u64 {
+        self.run.token
+    }
+
+    #[getter]
+    fn run_id(&self) -> &str {
+        self.run.request.id.as_str()
+    }
+
+    #[getter]
+    fn parent_id(&self) -> Option<String> {
+        self.run.request.parent().map(|id| id.to_string())
+    }
+
+    #[getter]
+    fn now(&self) -> i64 {
+        self.activation.now.0
+    }
+
+    /// The context in which the run was started, if that was in this process.
+    #[getter]
+    fn context(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+        Caller::of(self.run.attachment.as_ref()).map(|caller| caller.context.clone_ref(py))
+    }
+
+    /// The function's arguments, and the run's start time.
+    fn input(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Py<PyAny>)> {
+        let request = &self.run.request;
+        let object = |value: Option<&Value>| from_value(py, value.unwrap_or(&Value::Null));
+        let arguments = request.operations.first().and_then(|it| it.body.get("arguments"));
+        Ok((object(arguments)?, object(request.metadata.get(WORKFLOW_KEY))?))
+    }
+
+    fn jobs<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
+        let jobs = PyList::empty(py);
+        for job in &self.activation.jobs {
+            jobs.append(match job {
+                Job::Start => (intern!(py, "start"),).into_pyobject(py)?,
+                Job::Replay(history) => {
+                    ("replay", RunHistory(Arc::clone(history))).into_pyobject(py)?
+                }
+                Job::Convert => ("convert",).into_pyobject(py)?,
+                Job::Result { path, completion, at } => {
+                    let outcome = outcome_of(py, completion)?;
+                    (intern!(py, "result"), at.0, path.as_str(), outcome).into_pyobject(py)?
+                }
+                Job::Message(message) => {
+                    ("message", message.sent_at.0, message_row(py, message)?).into_pyobject(py)?
+                }
+                Job::Time => ("time", self.activation.now.0).into_pyobject(py)?,
+            })?;
+        }
+        Ok(jobs)
+    }
+
+    fn waiting(
+        &self,
+        commands: &Bound<'_, PyList>,
+        timer: Option<i64>,
+        topics: Vec<String>,
+        is_costly: bool,
+        bytes_max: usize,
+    ) -> PyResult<()> {
+        let wait = Wait { timer: timer.map(Timestamp), topics: texts(topics), is_costly };
+        self.send(commands.py(), ActivationReply::Waiting(commands_of(commands, bytes_max)?, wait))
+    }
+
+    fn finished(
+        &self,
+        commands: &Bound<'_, PyList>,
+        outcome: &Bound<'_, PyAny>,
+        unread: Vec<String>,
+        bytes_max: usize,
+    ) -> PyResult<()> {
+        let (commands, unread) = (commands_of(commands, bytes_max)?, texts(unread));
+        let completion = completion_of(outcome, bytes_max)?;
+        self.send(outcome.py(), ActivationReply::Finished { commands, completion, unread })
+    }
+
+    fn parked(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
+        self.send(message.py(), ActivationReply::Parked { message: lossy(message)?, is_bug })
+    }
+
+    fn converted(&self, entries: &Bound<'_, PyList>, next_call: u32) -> PyResult<()> {
+        self.send(entries.py(), ActivationReply::Converted(entries_of(entries)?, next_call))
+    }
+
+    fn interrupted(&self, py: Python<'_>) -> PyResult<()> {
+        self.send(py, ActivationReply::Interrupted)
+    }
+}
+
+fn texts(strings: Vec<String>) -> Vec<Text> {
+    strings.into_iter().map(|text| text.as_str().into()).collect()
+}
+
+fn commands_of(commands: &Bound<'_, PyList>, bytes_max: usize) -> PyResult<Vec<Command>> {
+    commands.iter().map(|command| command_of(command.cast()?, bytes_max)).collect()
+}
+
+fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Command> {
+    let item = |index| command.get_item(index);
+    let text = |index| text_of(&item(index)?);
+    let delivered = |delivery| Ok(Command::Delivered(delivery, Timestamp(item(1)?.extract()?)));
+    match text(0)?.as_str() {
+        "result" => delivered(Delivery::Result(text(2)?)),
+        "message" => delivered(Delivery::Message(text(2)?)),
+        "time" => delivered(Delivery::Time),
+        "ended" => delivered(Delivery::FunctionEnded),
+        "schedule" => {
+            let (path, policy) = (text(1)?, policy_of(&item(2)?)?);
+            let what = format!("input of {}()", policy.target.name);
+            let arguments = Arc::new(recordable(&item(3)?, &what, bytes_max)?);
+            let undoing = Some(item(4)?).filter(|it| !it.is_none());
+            let undoing =
+                undoing.map(|it| recordable(&it, "compensation", bytes_max)).transpose()?;
+            Ok(Command::Schedule(NewCall { path, policy, arguments, undoing }))
+        }
+        "resume" => Ok(Command::Resume(text(1)?, policy_of(&item(2)?)?)),
+        "abandon" => Ok(Command::Abandon(text(1)?)),
+        "compensate" => Ok(Command::Compensate(texts(item(1)?.extract()?))),
+        "patch" => Ok(Command::Patch(text(1)?)),
+        other => Err(unknown("command", other)),
+    }
+}

@@ -1,0 +1,264 @@
+//! The history of a run, as Python objects. Values are converted only on request, because the
+//! history stores what they share only once.
+
+use std::sync::Arc;
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyList, PyTuple};
+use unanimity::model::history::{
+    CallNumber, Completion, Entry, Event, Failure, HISTORY_VERSION, Scheduled, Stored,
+};
+use unanimity::model::run::{Message, RunLog, call_id};
+use unanimity::model::time::Timestamp;
+use unanimity::protocol::workflow::{Call, History};
+
+use super::activation::{policy_of, unknown};
+use super::values::{
+    body_of, completion_of, lossy, message_row, outcome_of, recordable, text_of, topic_of,
+};
+use crate::convert::from_value;
+use crate::coordinator::checked_id;
+
+type Records = (Vec<Arc<[Entry]>>, Vec<Arc<Message>>);
+
+/// Serializes a run's records, so that they can also be sent to another process.
+pub(crate) fn text_of_log(log: Option<RunLog>) -> PyResult<Option<String>> {
+    let text = log.map(|log| serde_json::to_string(&(log.batches, log.messages)));
+    text.transpose().map_err(|error| PyValueError::new_err(error.to_string()))
+}
+
+/// The calls of a run, and what its function has received.
+#[pyclass(frozen)]
+pub(super) struct RunHistory(pub(super) Arc<History>);
+
+fn records_of(text: &str) -> PyResult<Records> {
+    serde_json::from_str(text).map_err(|error| PyValueError::new_err(error.to_string()))
+}
+
+#[pymethods]
+impl RunHistory {
+    /// Parses the result of `read_run`. `converted` replaces its history.
+    #[new]
+    #[pyo3(signature = (text, converted = None))]
+    fn new(text: &str, converted: Option<&Bound<'_, PyList>>) -> PyResult<Self> {
+        let (mut batches, messages) = records_of(text)?;
+        if let Some(converted) = converted {
+            let mut entries = entries_of(converted)?;
+            let (version, converted) = (HISTORY_VERSION, entries.len());
+            entries.push(Entry::Started { version, converted, next_call: 0 });
+            batches = vec![entries.into()];
+        }
+        Ok(Self(Arc::new(History::of(&RunLog { batches, messages, ..RunLog::default() }))))
+    }
+
+    /// Whether the run has a history in the current format.
+    #[getter]
+    fn is_recorded(&self) -> bool {
+        self.0.version.is_some()
+    }
+
+    #[getter]
+    fn is_aborted(&self) -> bool {
+        self.0.abort_reason.is_some()
+    }
+
+    fn calls(&self) -> Vec<RecordedCall> {
+        let call = |number: &CallNumber| RecordedCall(Arc::clone(&self.0), *number);
+        self.0.calls.keys().map(call).collect()
+    }
+
+    fn patches(&self) -> Vec<&str> {
+        self.0.patches.iter().map(|name| &**name).collect()
+    }
+
+    /// Each event that the function has received: its kind, its time, and the path of its call or
+    /// the id of its message.
+    fn events(&self) -> Vec<(&'static str, i64, &str)> {
+        let path = |call| self.0.calls.get(call).map_or("", |it: &Call| &it.scheduled.path);
+        let events = self.0.events.iter().map(|(event, at)| match event {
+            Event::Result(call) => ("result", at.0, path(call)),
+            Event::Message(id) => ("message", at.0, id.as_str()),
+            Event::Time => ("time", at.0, ""),
+            Event::FunctionEnded => ("ended", at.0, ""),
+        });
+        events.collect()
+    }
+
+    fn message<'py>(&self, py: Python<'py>, id: &str) -> PyResult<Option<Bound<'py, PyTuple>>> {
+        self.0.message(id).map(|message| message_row(py, message)).transpose()
+    }
+
+    /// The id, topic and time of each message, and whether it was delivered to the function.
+    fn messages(&self) -> Vec<(&str, &str, i64, bool)> {
+        let messages = self.0.messages();
+        messages
+            .map(|(it, is_delivered)| (&*it.id, topic_of(it), it.sent_at.0, is_delivered))
+            .collect()
+    }
+}
+
+/// A call or a compensation in a history.
+#[pyclass(frozen)]
+pub(super) struct RecordedCall(Arc<History>, CallNumber);
+
+impl RecordedCall {
+    fn call(&self) -> &Call {
+        &self.0.calls[&self.1]
+    }
+}
+
+fn missing() -> PyErr {
+    PyValueError::new_err("a value is missing from the history")
+}
+
+#[pymethods]
+impl RecordedCall {
+    #[getter]
+    fn path(&self) -> &str {
+        &self.call().scheduled.path
+    }
+
+    #[getter]
+    fn name(&self) -> &str {
+        &self.call().scheduled.target.name
+    }
+
+    #[getter]
+    fn kind(&self) -> &'static str {
+        self.call().scheduled.target.kind.as_str()
+    }
+
+    #[getter]
+    fn is_read_only(&self) -> bool {
+        self.call().scheduled.target.is_read_only
+    }
+
+    #[getter]
+    fn is_compensation(&self) -> bool {
+        self.call().scheduled.undoes.is_some()
+    }
+
+    #[getter]
+    fn started_at(&self) -> i64 {
+        self.call().scheduled.at.0
+    }
+
+    #[getter]
+    fn completed_at(&self) -> Option<i64> {
+        self.call().completed.as_ref().map(|(at, _)| at.0)
+    }
+
+    #[getter]
+    fn state(&self) -> &'static str {
+        let call = self.call();
+        match &call.completed {
+            Some((_, Completion::Returned(_))) => "completed",
+            Some((_, Completion::Raised { .. })) => "failed",
+            Some((_, Completion::Stopped { .. })) => "aborted",
+            None if call.attempts.parked_at.is_some() => "parked",
+            None if call.attempts.due.is_some() => "retrying",
+            None => "executing",
+        }
+    }
+
+    #[getter]
+    fn attempts(&self) -> u32 {
+        self.call().attempts.count
+    }
+
+    #[getter]
+    fn next_attempt_at(&self) -> Option<i64> {
+        self.call().attempts.due.map(|at| at.0)
+    }
+
+    /// The error with which the call has ended, or else that of its latest attempt.
+    #[getter]
+    fn error(&self) -> Option<&str> {
+        let call = self.call();
+        match &call.completed {
+            Some((_, completion)) => completion.error_message(),
+            None => call.attempts.last_error(),
+        }
+    }
+
+    /// The number, time and error of the latest failed attempts.
+    fn errors(&self) -> Vec<(u32, i64, &str)> {
+        let errors = self.call().attempts.errors.iter();
+        errors.map(|(attempt, at, message)| (*attempt, at.0, message.as_str())).collect()
+    }
+
+    /// The reasons that operators gave for retries.
+    fn redrives(&self) -> Vec<String> {
+        self.call().attempts.redrives.clone()
+    }
+
+    /// The id of the call within this run.
+    fn id_in(&self, py: Python<'_>, run_id: &str) -> PyResult<String> {
+        Ok(call_id(&checked_id(py, run_id)?, self.1).to_string())
+    }
+
+    fn arguments(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        from_value(py, &self.0.values.get(&self.call().scheduled.arguments).ok_or_else(missing)?)
+    }
+
+    /// None if the call is open.
+    fn outcome<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+        if self.call().completed.is_none() {
+            return Ok(None);
+        }
+        outcome_of(py, &self.0.completion_of(self.call()).ok_or_else(missing)?).map(Some)
+    }
+}
+
+/// Converts the tuples that `_workflows.legacy` builds from the records of an earlier release.
+pub(super) fn entries_of(entries: &Bound<'_, PyList>) -> PyResult<Vec<Entry>> {
+    entries.iter().map(|entry| entry_of(entry.cast()?)).collect()
+}
+
+fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
+    let item = |index| entry.get_item(index);
+    let text = |index| text_of(&item(index)?);
+    let stored =
+        |value: Bound<'_, PyAny>| recordable(&value, "value", usize::MAX).map(Stored::Inline);
+    let at = Timestamp(item(1)?.extract()?);
+    let delivered = |event| Entry::Delivered { event, at };
+    Ok(match text(0)?.as_str() {
+        "scheduled" => Entry::Scheduled(Scheduled {
+            call: item(2)?.extract()?,
+            at,
+            path: text(3)?,
+            target: Arc::clone(&policy_of(&item(4)?)?.target),
+            arguments: stored(item(5)?)?,
+            undoing: Some(item(6)?).filter(|it| !it.is_none()).map(stored).transpose()?,
+            undoes: item(7)?.extract()?,
+            is_after_pivot: item(8)?.extract()?,
+        }),
+        "failed" => Entry::AttemptFailed {
+            call: item(2)?.extract()?,
+            at,
+            attempt: item(3)?.extract()?,
+            failure: Failure::Requested,
+            message: lossy(&item(4)?)?,
+            due: None,
+        },
+        "parked" => Entry::Parked { call: item(2)?.extract()?, at },
+        "child" => Entry::ChildStarted { call: item(2)?.extract()? },
+        "completed" => {
+            let completion = completion_of(&item(4)?, usize::MAX)?;
+            let completion = completion.map_value(|value| Some(Stored::Inline(value.clone())));
+            let (call, attempts) = (item(2)?.extract()?, item(3)?.extract()?);
+            Entry::Completed { call, at, attempts, completion: completion.ok_or_else(missing)? }
+        }
+        "imported" => {
+            let body = body_of(&text(3)?, &item(4)?, usize::MAX)?;
+            Entry::Imported(Arc::new(Message { id: text(2)?, sent_at: at, body }))
+        }
+        "patched" => Entry::Patched { name: text(2)? },
+        "result" => delivered(Event::Result(item(2)?.extract()?)),
+        "message" => delivered(Event::Message(text(2)?)),
+        "time" => delivered(Event::Time),
+        "ended" => delivered(Event::FunctionEnded),
+        other => return Err(unknown("entry", other)),
+    })
+}

@@ -1,0 +1,32 @@
+//! The boundary between the state machine of a workflow run and its Python code.
+//!
+//! `worker` passes the machine's requests to the event loop, and `activation` and `task` are those
+//! requests as Python objects. `history` shows a run's history, `values` converts outcomes and
+//! messages, and `queries` has the engine's methods for runs.
+
+mod activation;
+mod history;
+mod plain;
+mod queries;
+mod task;
+mod values;
+mod worker;
+
+use pyo3::prelude::*;
+
+pub(crate) use self::history::text_of_log;
+pub(crate) use self::queries::{Runs, filter_of, row_of};
+pub(crate) use self::values::body_of;
+pub(crate) use self::worker::PythonWorker;
+
+pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<activation::Activation>()?;
+    module.add_class::<activation::Policy>()?;
+    module.add_class::<history::RecordedCall>()?;
+    module.add_class::<history::RunHistory>()?;
+    module.add_class::<queries::Runs>()?;
+    module.add_class::<task::Task>()?;
+    module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
+    module.add("RETRY_TOPIC", values::RETRY_TOPIC)?;
+    module.add_function(wrap_pyfunction!(plain::plain_copy, module)?)
+}

@@ -1,0 +1,59 @@
+//! Copies the values of workflows that need no conversion, which is faster here than in Python.
+
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+
+use crate::convert::DEPTH_MAX;
+
+/// Copies a value that contains only JSON types, bytes and tuples, converting tuples to lists.
+/// Returns `NotImplemented` for any other value.
+#[pyfunction]
+pub(super) fn plain_copy<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    let py = value.py();
+    Ok(copy_at(value, 0)?.unwrap_or_else(|| py.NotImplemented().into_bound(py)))
+}
+
+fn copy_at<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Option<Bound<'py, PyAny>>> {
+    if is_scalar(value) {
+        return Ok(Some(value.clone()));
+    }
+    if depth >= DEPTH_MAX {
+        return Ok(None);
+    }
+    if let Ok(dict) = value.cast_exact::<PyDict>() {
+        let copy = dict.copy()?;
+        // Iterate over the private copy, which a finalizer run by the garbage collector cannot
+        // mutate.
+        for (key, item) in &copy {
+            if !key.is_exact_instance_of::<PyString>() {
+                return Ok(None);
+            }
+            if !is_scalar(&item) {
+                let Some(item) = copy_at(&item, depth + 1)? else { return Ok(None) };
+                copy.set_item(key, item)?;
+            }
+        }
+        return Ok(Some(copy.into_any()));
+    }
+    let copy = if let Ok(list) = value.cast_exact::<PyList>() {
+        list.get_slice(0, list.len())
+    } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
+        tuple.to_list()
+    } else {
+        return Ok(None);
+    };
+    for (index, item) in copy.iter().enumerate().filter(|(_, item)| !is_scalar(item)) {
+        let Some(item) = copy_at(&item, depth + 1)? else { return Ok(None) };
+        copy.set_item(index, item)?;
+    }
+    Ok(Some(copy.into_any()))
+}
+
+fn is_scalar(value: &Bound<'_, PyAny>) -> bool {
+    value.is_exact_instance_of::<PyString>()
+        || value.is_exact_instance_of::<PyInt>()
+        || value.is_exact_instance_of::<PyFloat>()
+        || value.is_none()
+        || value.is_exact_instance_of::<PyBool>()
+        || value.is_exact_instance_of::<PyBytes>()
+}

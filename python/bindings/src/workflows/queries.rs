@@ -1,0 +1,236 @@
+//! The engine's methods for workflow runs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use pyo3::IntoPyObjectExt;
+use pyo3::prelude::*;
+use pyo3::types::PyDict;
+use unanimity::engine::RunsAtRest;
+use unanimity::journal::runs::{RunFilter, RunSupport};
+use unanimity::journal::{StoredCoordination, Texts};
+use unanimity::model::ids::StoreName;
+use unanimity::model::outcome::Decision;
+use unanimity::model::run::{MessageBody, RunState};
+use unanimity::model::time::Timestamp;
+use unanimity::model::value::Text;
+
+use super::activation::unknown;
+use super::history::text_of_log;
+use super::values::body_of;
+use crate::bridge::Shared;
+use crate::coordinator::{checked_id, decision, reply_to_future};
+use crate::errors;
+use crate::rows::Rows;
+use crate::runtime::Engine;
+
+/// The workflow runs of a coordinator.
+#[pyclass(frozen)]
+pub(crate) struct Runs {
+    bridge: Arc<Shared>,
+    engine: Arc<OnceLock<Arc<Engine>>>,
+}
+
+impl Runs {
+    pub(crate) fn new(bridge: &Arc<Shared>, engine: &Arc<OnceLock<Arc<Engine>>>) -> Self {
+        Self { bridge: Arc::clone(bridge), engine: Arc::clone(engine) }
+    }
+
+    fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
+        let closed = || errors::exception(py, "ServiceClosed", "the service is not started", &[]);
+        self.engine.get().ok_or_else(closed)
+    }
+
+    fn send_body(
+        &self,
+        py: Python<'_>,
+        (run, id): (&str, Text),
+        body: MessageBody,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (engine, run) = (self.engine(py)?, checked_id(py, run)?);
+        let reply = reply_to_future(&self.bridge, future, |py, sent: bool| sent.into_py_any(py));
+        engine.send(run, id, body, reply);
+        Ok(())
+    }
+}
+
+fn seconds(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds).unwrap_or_default()
+}
+
+#[pymethods]
+impl Runs {
+    /// The maximum sizes of a call's arguments and of its result.
+    fn limits(&self, py: Python<'_>) -> PyResult<(usize, usize)> {
+        let engine = self.engine(py)?;
+        Ok((engine.request_bytes_max(), engine.result_bytes_max()))
+    }
+
+    /// The time of runs.
+    fn time(&self, py: Python<'_>) -> PyResult<i64> {
+        Ok(self.engine(py)?.run_time().0)
+    }
+
+    fn is_enabled(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.engine(py)?.are_runs_enabled())
+    }
+
+    /// Upgrades the journal for runs if possible. Completes the future with whether a process of an
+    /// older release prevents that.
+    fn enable(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        let engine = self.engine(py)?;
+        engine.enable_runs(reply_to_future(&self.bridge, future, |py, support: RunSupport| {
+            matches!(support, RunSupport::OlderProcess(_)).into_py_any(py)
+        }));
+        Ok(())
+    }
+
+    fn send(
+        &self,
+        run_id: &str,
+        id: &str,
+        topic: &str,
+        value: &Bound<'_, PyAny>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let py = value.py();
+        let body = body_of(topic, value, self.engine(py)?.request_bytes_max())?;
+        self.send_body(py, (run_id, id.into()), body, future)
+    }
+
+    /// Ends a step as an operator has decided. `call` is the id of its run, and its number.
+    fn resolve_call(
+        &self,
+        py: Python<'_>,
+        call: (String, u32),
+        outcome: &str,
+        reason: String,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let decision: Decision = decision(py, outcome)?;
+        let body = MessageBody::Resolve { call: call.1, decision, reason };
+        self.send_body(py, (&call.0, Text::default()), body, future)
+    }
+
+    fn read(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
+        let reply =
+            reply_to_future(&self.bridge, future, |py, log| text_of_log(log)?.into_py_any(py));
+        engine.read_run(id, reply);
+        Ok(())
+    }
+
+    fn list(&self, filter: &Bound<'_, PyDict>, future: Py<PyAny>) -> PyResult<()> {
+        let (engine, filter) = (self.engine(filter.py())?, filter_of(filter)?);
+        let reply = reply_to_future(&self.bridge, future, |py, found: Vec<StoredCoordination>| {
+            Rows::of(py, found, row_of)
+        });
+        engine.list_runs(filter, reply);
+        Ok(())
+    }
+
+    /// Requests an activation, because something outside the run has woken its function.
+    fn wake_function(&self, py: Python<'_>, token: u64) -> PyResult<()> {
+        self.engine(py)?.wake_function(token);
+        Ok(())
+    }
+
+    fn wake_for_older_release(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
+        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
+        engine.wake_for_older_release(id, reply);
+        Ok(())
+    }
+
+    /// Completes the future with whether every run is waiting, and when the first is due.
+    fn at_rest(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        let engine = self.engine(py)?;
+        engine.runs_at_rest(reply_to_future(&self.bridge, future, |py, rest: RunsAtRest| {
+            (rest.is_idle, rest.next_due.map(|at| at.0)).into_py_any(py)
+        }));
+        Ok(())
+    }
+
+    fn skip_time(&self, py: Python<'_>, microseconds: u64) -> PyResult<()> {
+        self.engine(py)?.skip_time(Duration::from_micros(microseconds));
+        Ok(())
+    }
+
+    /// Changes a setting of the runs that start or resume from now on. For tests.
+    fn change_setting(&self, py: Python<'_>, name: &str, value: f64) -> PyResult<()> {
+        let mut result = Ok(());
+        self.engine(py)?.change_run_settings(|settings| match name {
+            "idle_before_suspension" => settings.idle_before_suspension = seconds(value),
+            "suspension_min" => settings.suspension_min = seconds(value),
+            "code_retry_interval" => settings.code_retry_interval = seconds(value),
+            "compensation_retries" => {
+                settings.compensation_retries =
+                    u32::try_from(seconds(value).as_secs()).unwrap_or(0);
+            }
+            other => result = Err(unknown("setting", other)),
+        });
+        result
+    }
+}
+
+/// Converts a filter that `_workflows.listing.run_filter` has already validated.
+pub(crate) fn filter_of(filter: &Bound<'_, PyDict>) -> PyResult<RunFilter> {
+    let py = filter.py();
+    let item = |key: &str| filter.get_item(key).map(|found| found.filter(|value| !value.is_none()));
+    let strings = |key: &str| item(key)?.map_or(Ok(Vec::new()), |it| it.extract::<Vec<String>>());
+    let invalid = |error: String| errors::exception(py, "InvalidRequest", &error, &[]);
+    let workflow = item("store")?.map(|store| store.extract::<String>()).transpose()?;
+    let workflow = workflow.map(|name| StoreName::new(&name).map_err(|it| invalid(it.to_string())));
+    let labels = item("labels")?.map(|it| it.extract::<BTreeMap<String, String>>());
+    let before = match (item("before_time")?, item("before_id")?) {
+        (Some(at), Some(id)) => {
+            Some((Timestamp(at.extract()?), checked_id(py, &id.extract::<String>()?)?))
+        }
+        _ => None,
+    };
+    Ok(RunFilter {
+        workflow: workflow.transpose()?,
+        states: strings("states")?.iter().filter_map(|name| RunState::parse(name)).collect(),
+        labels: labels.transpose()?.unwrap_or_default().into_iter().collect(),
+        before,
+        texts: Texts::new(&strings("texts")?),
+        limit: item("limit")?.map_or(Ok(100), |limit| limit.extract())?,
+    })
+}
+
+/// Converts a run to the dict for `WorkflowSummary`.
+pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py<PyAny>> {
+    let (request, row) = (&stored.request, PyDict::new(py));
+    let status = stored.run.as_ref().map(|run| Arc::clone(&run.status)).unwrap_or_default();
+    let strings = |texts: &[Text]| texts.iter().map(ToString::to_string).collect::<Vec<_>>();
+    row.set_item("id", request.id.as_str())?;
+    row.set_item("workflow", request.operations.first().map(|it| it.kind.as_str()))?;
+    row.set_item("state", stored.run_state().as_str())?;
+    row.set_item("labels", request.labels().collect::<BTreeMap<_, _>>())?;
+    row.set_item("parent", request.parent().map(|id| id.to_string()))?;
+    row.set_item("owner", stored.owner.as_str())?;
+    row.set_item("started_at", stored.created_at.0)?;
+    row.set_item("completed_at", stored.completed_at.map(|at| at.0))?;
+    // An earlier release kept the run's own error, and its reason for parking it, in this note.
+    let note = stored.steps.first().and_then(|step| step.note.as_deref());
+    let message = match (&stored.outcome, &stored.run) {
+        (Some(outcome), _) if outcome.is_success() => None,
+        (Some(outcome), Some(_)) => outcome.message.as_deref(),
+        (None, Some(_)) => status.message.as_deref(),
+        (Some(outcome), None) if outcome.code.as_deref() != Some("transaction.aborted.step") => {
+            outcome.message.as_deref()
+        }
+        (_, None) => note,
+    };
+    row.set_item("message", message)?;
+    row.set_item("calls", strings(&status.calls))?;
+    row.set_item("topics", strings(&status.topics))?;
+    row.set_item("due", status.due.map(|at| at.0))?;
+    row.set_item("is_stuck", status.is_stuck)?;
+    row.set_item("is_recorded", stored.run.as_ref().is_some_and(|run| run.batches > 0))?;
+    let unread = status.unread.iter().map(|(topic, count)| (topic.as_str(), *count));
+    row.set_item("unread", unread.collect::<BTreeMap<_, _>>())?;
+    Ok(row.into_any().unbind())
+}

@@ -1,0 +1,156 @@
+//! A request to work on one call of a run, as a Python object.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use unanimity::model::time::Timestamp;
+use unanimity::participants::workflows::DrivenRun;
+use unanimity::protocol::workflow::{self, Purpose, TaskAnswer};
+
+use super::values::{completion_of, lossy, message_of, recordable};
+use super::worker::ReplyOnce;
+use crate::convert::from_value;
+use crate::errors;
+
+/// The longest delay that a step can request.
+const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Only the first response counts. Without one, the task was interrupted.
+#[pyclass(frozen)]
+pub(super) struct Task {
+    pub(super) run: DrivenRun,
+    #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
+    pub(super) task: workflow::Task,
+    pub(super) reply: Arc<ReplyOnce<TaskAnswer>>,
+}
+
+impl Task {
+    fn send(&self, py: Python<'_>, answer: TaskAnswer) -> PyResult<()> {
+        errors::guarded(py, || {
+            self.reply.send(answer);
+            Ok(())
+        })
+    }
+}
+
+#[pymethods]
+impl Task {
+    #[getter]
+    fn token(&self) -> u64 {
+        self.run.token
+    }
+
+    #[getter]
+    fn run_id(&self) -> &str {
+        self.run.request.id.as_str()
+    }
+
+    #[getter]
+    fn call(&self) -> u32 {
+        self.task.call
+    }
+
+    #[getter]
+    fn id(&self) -> &str {
+        self.task.id.as_str()
+    }
+
+    #[getter]
+    fn purpose(&self) -> &'static str {
+        match self.task.purpose {
+            Purpose::Attempt => "attempt",
+            Purpose::Isolate => "isolate",
+            Purpose::Inspect => "inspect",
+            Purpose::Stop => "stop",
+            Purpose::Abort => "abort",
+        }
+    }
+
+    #[getter]
+    fn attempt(&self) -> u32 {
+        self.task.attempt
+    }
+
+    #[getter]
+    fn crashes(&self) -> u32 {
+        self.task.crashes
+    }
+
+    #[getter]
+    fn path(&self) -> &str {
+        &self.task.path
+    }
+
+    #[getter]
+    fn kind(&self) -> &'static str {
+        self.task.target.kind.as_str()
+    }
+
+    #[getter]
+    fn name(&self) -> &str {
+        &self.task.target.name
+    }
+
+    #[getter]
+    fn module(&self) -> &str {
+        &self.task.target.module
+    }
+
+    #[getter]
+    fn is_compensation(&self) -> bool {
+        self.task.compensation.is_some()
+    }
+
+    fn arguments(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        from_value(py, &self.task.arguments)
+    }
+
+    /// For a compensation: the result of its call.
+    fn result(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let result = self.task.compensation.as_ref().and_then(|it| it.result.as_ref());
+        result.map(|value| from_value(py, value)).transpose()
+    }
+
+    /// For the compensation of a transaction block: its operations.
+    fn undoing(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let undoing = self.task.compensation.as_ref().and_then(|it| it.undoing.as_ref());
+        undoing.map(|value| from_value(py, value)).transpose()
+    }
+
+    #[pyo3(signature = (outcome, bytes_max, at = None))]
+    fn completed(
+        &self,
+        outcome: &Bound<'_, PyAny>,
+        bytes_max: usize,
+        at: Option<i64>,
+    ) -> PyResult<()> {
+        let completion = completion_of(outcome, bytes_max)?;
+        self.send(outcome.py(), TaskAnswer::Completed(completion, at.map(Timestamp)))
+    }
+
+    fn failed(
+        &self,
+        error: &Bound<'_, PyAny>,
+        summary: &Bound<'_, PyAny>,
+        is_outage: bool,
+        bytes_max: usize,
+    ) -> PyResult<()> {
+        let (py, summary) = (error.py(), lossy(summary)?);
+        let error = recordable(error, "error", bytes_max)?;
+        self.send(py, TaskAnswer::Failed { message: message_of(&error), error, summary, is_outage })
+    }
+
+    fn retry_after(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
+        let delay = Duration::try_from_secs_f64(seconds).map_or(DELAY_MAX, |it| it.min(DELAY_MAX));
+        self.send(py, TaskAnswer::RetryAfter(delay))
+    }
+
+    fn needs_code(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
+        self.send(message.py(), TaskAnswer::NeedsCode { message: lossy(message)?, is_bug })
+    }
+
+    fn pending(&self, py: Python<'_>) -> PyResult<()> {
+        self.send(py, TaskAnswer::Pending)
+    }
+}

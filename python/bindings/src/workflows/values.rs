@@ -1,0 +1,126 @@
+//! Converts the outcomes and messages of workflow runs.
+//!
+//! In Python, an outcome is a dict with the key `value`, `error` or `stopped`. Invariant: a value
+//! that the journal would reject raises `InvalidRequest` here, before the machine sees it.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString, PyTuple};
+use unanimity::model::history::Completion;
+use unanimity::model::run::{Message, MessageBody};
+use unanimity::model::size::shortened;
+use unanimity::model::value::{Text, Value};
+
+use crate::convert::{from_value, to_value};
+use crate::errors;
+use crate::once::intern;
+
+/// The topic that cancels a run. It is also the id of every cancellation.
+pub(super) const CANCEL_TOPIC: &str = "unanimity.cancel";
+/// The topic that retries whatever is parked in a run.
+pub(super) const RETRY_TOPIC: &str = "unanimity.retry";
+
+/// Converts a value that is called `what` in errors.
+pub(super) fn recordable(
+    object: &Bound<'_, PyAny>,
+    what: &str,
+    bytes_max: usize,
+) -> PyResult<Value> {
+    let invalid = |message: &str| errors::exception(object.py(), "InvalidRequest", message, &[]);
+    let value = to_value(object)
+        .map_err(|mut bad| bad.raised.take().unwrap_or_else(|| invalid(&bad.describe(what))))?;
+    match value.json_size_over(bytes_max) {
+        None => Ok(value),
+        Some(bytes) => Err(invalid(&format!(
+            "the {what} is {} MiB, but the journal's limit for it is {} MiB; store large content \
+             elsewhere and pass a reference to it",
+            bytes.div_ceil(1 << 20),
+            bytes_max >> 20
+        ))),
+    }
+}
+
+/// Converts the text of an error, which may contain lone surrogates.
+pub(super) fn lossy(text: &Bound<'_, PyAny>) -> PyResult<String> {
+    Ok(text.cast::<PyString>()?.to_string_lossy().into_owned())
+}
+
+pub(super) fn text_of(text: &Bound<'_, PyAny>) -> PyResult<Text> {
+    Ok(text.cast::<PyString>()?.to_str()?.into())
+}
+
+/// The message of a serialized error.
+pub(super) fn message_of(error: &Value) -> String {
+    let field = |name| error.get(name).and_then(Value::as_text).filter(|text| !text.is_empty());
+    shortened(field("text").or_else(|| field("type")).unwrap_or("error").to_owned())
+}
+
+pub(super) fn completion_of(outcome: &Bound<'_, PyAny>, bytes_max: usize) -> PyResult<Completion> {
+    let (py, outcome) = (outcome.py(), outcome.cast::<PyDict>()?);
+    if let Some(value) = outcome.get_item(intern!(py, "value"))? {
+        return Ok(Completion::Returned(recordable(&value, "result", bytes_max)?));
+    }
+    if let Some(error) = outcome.get_item("error")? {
+        let error = recordable(&error, "error", bytes_max)?;
+        let had_no_effect = outcome.contains("refused")?;
+        return Ok(Completion::Raised { message: message_of(&error), error, had_no_effect });
+    }
+    let message = outcome.get_item("stopped")?;
+    let message = message.ok_or_else(|| PyValueError::new_err("the outcome is empty"))?;
+    Ok(Completion::Stopped { message: shortened(lossy(&message)?) })
+}
+
+pub(super) fn outcome_of<'py>(
+    py: Python<'py>,
+    completion: &Completion,
+) -> PyResult<Bound<'py, PyDict>> {
+    let outcome = PyDict::new(py);
+    match completion {
+        Completion::Returned(value) => {
+            outcome.set_item(intern!(py, "value"), from_value(py, value)?)?;
+        }
+        Completion::Raised { error, had_no_effect, .. } => {
+            outcome.set_item("error", from_value(py, error)?)?;
+            if *had_no_effect {
+                outcome.set_item("refused", true)?;
+            }
+        }
+        Completion::Stopped { message } => outcome.set_item("stopped", message)?,
+    }
+    Ok(outcome)
+}
+
+pub(crate) fn body_of(
+    topic: &str,
+    value: &Bound<'_, PyAny>,
+    bytes_max: usize,
+) -> PyResult<MessageBody> {
+    Ok(match topic {
+        CANCEL_TOPIC => MessageBody::Cancel { reason: lossy(value.str()?.as_any())? },
+        RETRY_TOPIC => MessageBody::Retry { call: None, reason: lossy(value).ok() },
+        _ => MessageBody::Value {
+            topic: topic.into(),
+            value: recordable(value, "message", bytes_max)?,
+        },
+    })
+}
+
+pub(super) fn topic_of(message: &Message) -> &str {
+    match &message.body {
+        MessageBody::Value { topic, .. } => topic,
+        _ => CANCEL_TOPIC,
+    }
+}
+
+/// Converts a message for the function to its id, topic, value and time.
+pub(super) fn message_row<'py>(
+    py: Python<'py>,
+    message: &Message,
+) -> PyResult<Bound<'py, PyTuple>> {
+    let value = match &message.body {
+        MessageBody::Value { value, .. } => from_value(py, value)?,
+        MessageBody::Cancel { reason } => PyString::new(py, reason).into_any().unbind(),
+        _ => py.None(),
+    };
+    (message.id.as_str(), topic_of(message), value, message.sent_at.0).into_pyobject(py)
+}

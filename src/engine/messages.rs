@@ -1,0 +1,228 @@
+//! Appends messages to the inboxes of workflow runs. An operator's command for a run is a message
+//! too, so it works from any process, and also while the run is suspended.
+//!
+//! Invariant: a sender is told that its message was sent only once the message is on disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::reply::Reply;
+use crate::journal::runs::RunSupport;
+use crate::journal::{Answer, Append, JournalError};
+use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::outcome::Decision;
+use crate::model::record::{Durability, Record};
+use crate::model::run::{Message as RunMessage, MessageBody};
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+
+use super::commands::{Command, cannot_resolve};
+use super::core::{Core, Message};
+use super::drive::EngineState;
+use super::elsewhere::{NO_TOKEN, is_aborting};
+use super::error::EngineError;
+use super::queries::found_result;
+use super::runs::no_runs;
+use super::{Coordinator, Found};
+
+/// How long a sender waits for a journal that does not respond.
+const SEND_WAIT: Duration = Duration::from_secs(30);
+/// The tokens of messages start here, above those of all slots.
+const FIRST_TOKEN: u64 = 1 << 63;
+
+/// Receives false if the run has finished.
+pub(super) type SendReply = Reply<Result<bool, EngineError>>;
+
+/// The senders that are waiting for the journal.
+#[derive(Default)]
+pub(super) struct Senders {
+    /// By token, and therefore in the order of their deadlines.
+    waiting: BTreeMap<u64, (Timestamp, SendReply)>,
+    count: u64,
+}
+
+impl Senders {
+    pub(super) fn owns(token: u64) -> bool {
+        token >= FIRST_TOKEN
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(super) fn answered(&mut self, token: u64, answer: Answer) {
+        if let Some((_, reply)) = self.waiting.remove(&token) {
+            reply.send(match answer {
+                Answer::Recorded => Ok(true),
+                Answer::Failed(error) | Answer::Unconfirmed(error) => Err(error.into()),
+                _ => Ok(false),
+            });
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        while let Some(first) = self.waiting.first_entry().filter(|first| first.get().0 <= now) {
+            let reason = "it has not confirmed the message, which may still be delivered; send \
+                          the message again with the same id";
+            first.remove().1.send(Err(unavailable(reason.to_owned())));
+        }
+    }
+
+    pub(super) fn fail(&mut self, error: &EngineError) {
+        for (_, reply) in std::mem::take(&mut self.waiting).into_values() {
+            reply.send(Err(error.clone()));
+        }
+    }
+}
+
+pub(super) fn unavailable(reason: String) -> EngineError {
+    JournalError::Unavailable { path: "of this service".to_owned(), reason }.into()
+}
+
+/// The append for a message.
+pub(super) fn append_of(
+    token: u64,
+    run: CoordinationId,
+    at: Timestamp,
+    message: Arc<RunMessage>,
+) -> Append {
+    let record = Record::Message { number: 0, message };
+    Append { token, id: run, epoch: 0, at, record, durability: Durability::Forced }
+}
+
+impl EngineState {
+    pub(super) fn send(&mut self, core: &Core, mut append: Append, reply: SendReply) {
+        append.token = FIRST_TOKEN + self.senders.count;
+        self.senders.count += 1;
+        self.senders.waiting.insert(append.token, (core.clock.now() + SEND_WAIT, reply));
+        self.outgoing.push(append);
+    }
+
+    /// Notifies the parent of a run. The run's end record follows, and brings it to the disk.
+    pub(super) fn send_to_parent(
+        &mut self,
+        core: &Core,
+        parent: CoordinationId,
+        message: Arc<RunMessage>,
+        reply: SendReply,
+    ) {
+        let append = append_of(0, parent, core.clock.now(), message);
+        self.send(core, Append { durability: Durability::Accepted, ..append }, reply);
+    }
+}
+
+impl Core {
+    /// Sends a message. Responds with false if there is no open run with this id.
+    pub(super) fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
+        let message = Arc::new(RunMessage { id, sent_at: self.run_time(), body });
+        let append = append_of(0, run, self.clock.now(), message);
+        let runs = match self.runs_port() {
+            Ok(runs) if runs.is_enabled() => return self.post(Message::Send(append, reply)),
+            Ok(runs) => runs,
+            Err(error) => return reply.send(Err(error)),
+        };
+        runs.enable(self.reply(|core, support: Result<RunSupport, JournalError>| match support {
+            Ok(RunSupport::Enabled) => core.post(Message::Send(append, reply)),
+            Ok(support) => reply.send(Err(unavailable(no_runs(Some(&support))))),
+            Err(error) => reply.send(Err(error.into())),
+        }));
+    }
+
+    /// Executes a command for a workflow run.
+    pub(super) fn command_run(&self, id: CoordinationId, command: Command) {
+        let (reason, is_valid) = match &command {
+            Command::Abort { reason, .. } => (format!("aborted on request: {reason}"), true),
+            Command::Resolve { decision, reason, .. } => {
+                (format!("resolved by an operator: {reason}"), *decision == Decision::Abort)
+            }
+            Command::Redrive { .. } => return self.command_elsewhere(id, command),
+        };
+        let run = id.clone();
+        let respond =
+            self.reply(move |core, sent: Result<bool, EngineError>| match (sent, command) {
+                (Err(error), command) => command.fail(error),
+                (Ok(true), Command::Abort { reply, .. }) => reply.send(Ok(true)),
+                (Ok(_), command) => core.respond_about_run(run, command),
+            });
+        if is_valid {
+            self.send(id, Text::default(), MessageBody::Abort { reason }, respond);
+        } else {
+            respond.send(Ok(false));
+        }
+    }
+
+    /// Responds to a command with the state that the journal has for the run.
+    fn respond_about_run(&self, id: CoordinationId, command: Command) {
+        let run = id.clone();
+        let respond = Reply::new(move |found: Result<Option<Found>, EngineError>| {
+            let stored = match found {
+                Ok(Some(found)) => found.stored,
+                Ok(None) => return command.fail(EngineError::NotFound { id: run.to_string() }),
+                Err(error) => return command.fail(error),
+            };
+            match command {
+                Command::Resolve { decision, waiter, .. } => waiter.send(match &stored.outcome {
+                    _ if stored.decision == Some(decision) => Ok(found_result(&stored)),
+                    Some(end) => Err(cannot_resolve(
+                        &run,
+                        &format!("it has already finished as {}", end.state.as_str()),
+                    )),
+                    None => Err(cannot_resolve(&run, &ONLY_ABORT)),
+                }),
+                Command::Abort { reply, .. } | Command::Redrive { reply, .. } => {
+                    reply.send(Ok(is_aborting(&stored)));
+                }
+            }
+        });
+        self.find_stored(&id, respond);
+    }
+}
+
+pub(super) const ONLY_ABORT: &str =
+    "only its function can complete a workflow run; resolve one of its steps, or abort the run";
+
+impl Coordinator {
+    /// Sends a message to a workflow run. Responds with false if the run has finished.
+    pub fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
+        if let Some(reason) = self.journal_error() {
+            return reply.send(Err(unavailable(reason)));
+        }
+        let same_run = run.clone();
+        let checked = self.core.reply(move |core, sent: Result<bool, EngineError>| {
+            if !matches!(sent, Ok(false)) {
+                return reply.send(sent);
+            }
+            let id = same_run.to_string();
+            let is_run =
+                |found: Option<Found>| found.is_some_and(|it| it.stored.request.is_workflow_run());
+            let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
+                if is_run(found?) { Ok(false) } else { Err(EngineError::NotFound { id }) }
+            });
+            core.find_stored(&same_run, reply);
+        });
+        self.core.send(run, id, body, checked);
+    }
+
+    /// Wakes a suspended run for an older release, which has stored a message in its own format.
+    pub fn wake_for_older_release(
+        &self,
+        id: CoordinationId,
+        reply: Reply<Result<(), EngineError>>,
+    ) {
+        let (this, run) = (self.clone(), id.clone());
+        let wake = Reply::new(move |found: Result<Option<Found>, EngineError>| match found {
+            Ok(Some(Found { stored, .. })) if stored.is_asleep() && stored.run.is_none() => {
+                let (epoch, at) = (stored.epoch + 1, this.core.clock.now());
+                let record = Record::Adopted { owner: InstanceId::nobody(), epoch };
+                let (token, durability) = (NO_TOKEN, Durability::Forced);
+                let append = Append { token, id: run.clone(), epoch, at, record, durability };
+                this.core.ports.journal.append(&mut vec![append]);
+                // Check again, because its suspension may have been extended concurrently.
+                this.wake_for_older_release(run, reply);
+            }
+            found => reply.send(found.map(drop)),
+        });
+        self.core.find_stored(&id, wake);
+    }
+}

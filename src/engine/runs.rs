@@ -1,0 +1,389 @@
+//! Drives workflow runs: executes their effects, and wakes them when a message arrives.
+//!
+//! Invariants: this process neither adopts a run nor records one before the journal is enabled for
+//! runs. A run that a local caller is waiting for is not suspended.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::base::reply::Reply;
+use crate::base::sync::lock;
+use crate::base::{clock, failpoint};
+use crate::journal::JournalError;
+use crate::journal::StoredCoordination;
+use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::request::CoordinationRequest;
+use crate::model::run::RunLog;
+use crate::model::time::Timestamp;
+use crate::participants::workflows::{DrivenRun, WorkflowWorker};
+use crate::protocol::workflow::{RunEffect, RunInput, Settings, Task, TaskAnswer};
+use crate::protocol::{Coordination, Input};
+
+use super::Coordinator;
+use super::calls::failpoint_subject;
+use super::core::{Core, Message};
+use super::drive::EngineState;
+use super::error::EngineError;
+use super::reports::Collector;
+use super::table::{Entry, SlotKey};
+
+/// The difference between the wall clock and the engine's from which runs are told about it.
+const CLOCK_DRIFT_MAX: u64 = 500_000;
+
+/// What the engine knows about runs outside its state lock.
+#[derive(Default)]
+pub(super) struct RunShared {
+    settings: Mutex<Settings>,
+    /// How far a test has advanced the time of runs.
+    skipped: Mutex<Duration>,
+    /// The result of the latest attempt to enable the journal, if that has failed.
+    obstacle: Mutex<Option<RunSupport>>,
+    /// Whether an adoption for woken runs is in progress, and whether another must follow it.
+    is_waking: AtomicBool,
+    wakes_again: AtomicBool,
+}
+
+/// Whether every run in this process is waiting, and when the first of them is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunsAtRest {
+    /// False if a function or a call is running, or a record is being written.
+    pub is_idle: bool,
+    /// The time of the next timer or attempt, in the time of runs.
+    pub next_due: Option<Timestamp>,
+}
+
+/// A request about runs that needs the engine's state.
+pub(super) enum RunRequest {
+    MessageArrived(CoordinationId, u64),
+    ReadRest(Reply<Result<RunsAtRest, EngineError>>),
+    /// Give every run this input.
+    Broadcast(RunInput),
+    /// Call this once the queued records have gone to the journal.
+    AfterRecords(Box<dyn FnOnce(&Core) + Send>),
+}
+
+pub(super) fn no_runs(support: Option<&RunSupport>) -> String {
+    match support {
+        Some(RunSupport::OlderProcess(name)) => format!(
+            "the journal is still open in an older release of unanimity ({name}), which runs all \
+             workflows until it stops; finish the upgrade"
+        ),
+        Some(RunSupport::Missing(reason)) => reason.clone(),
+        _ => "this journal cannot store workflow runs".to_owned(),
+    }
+}
+
+impl Core {
+    pub(super) fn worker_of(&self, request: &CoordinationRequest) -> Option<&dyn WorkflowWorker> {
+        self.ports.store(request.stores.first()?)?.workflow_worker()
+    }
+
+    pub(super) fn runs_port(&self) -> Result<&dyn Runs, EngineError> {
+        let missing = || JournalError::Unavailable { path: String::new(), reason: no_runs(None) };
+        Ok(self.ports.journal.runs().ok_or_else(missing)?)
+    }
+
+    pub(super) fn are_runs_enabled(&self) -> bool {
+        self.ports.journal.runs().is_some_and(Runs::is_enabled)
+    }
+
+    fn has_workflows(&self) -> bool {
+        self.ports.stores.iter().any(|(_, store, _)| store.workflow_worker().is_some())
+    }
+
+    /// The stores whose coordinations this process may adopt.
+    pub(super) fn adoptable_stores(&self) -> Vec<StoreName> {
+        let has_runs = self.are_runs_enabled();
+        let stores = self.ports.stores.iter();
+        let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
+        stores.map(|(name, ..)| name.clone()).collect()
+    }
+
+    /// Enables the journal for runs if this process has workflows, and then calls `then`.
+    pub(super) fn with_runs_enabled(&self, then: impl FnOnce(&Self) + Send + 'static) {
+        let Some(runs) =
+            self.ports.journal.runs().filter(|it| !it.is_enabled() && self.has_workflows())
+        else {
+            return then(self);
+        };
+        runs.enable(self.reply(|core, support: Result<RunSupport, JournalError>| {
+            // The journal reports its own errors.
+            if let Ok(support) = support {
+                let obstacle = (support != RunSupport::Enabled).then_some(support);
+                let before = std::mem::replace(&mut *lock(&core.runs.obstacle), obstacle.clone());
+                if obstacle.is_some() && before.is_none() {
+                    let reason = no_runs(obstacle.as_ref());
+                    tracing::warn!(reason, "this process does not run workflows yet");
+                }
+            }
+            then(core);
+        }));
+    }
+
+    /// The settings for a run's machine, or the reason why this process cannot start a run.
+    pub(super) fn run_settings(&self, request: &CoordinationRequest) -> Result<Settings, String> {
+        if self.worker_of(request).is_none() {
+            return Err(format!("store '{}' is not a workflow", request.stores[0]));
+        }
+        let runs = self.ports.journal.runs().ok_or_else(|| no_runs(None))?;
+        let can_record = runs.is_enabled();
+        if let Some(RunSupport::Missing(reason)) =
+            lock(&self.runs.obstacle).as_ref().filter(|_| !can_record)
+        {
+            return Err(reason.clone());
+        }
+        // Each process polls once per interval.
+        let wake_lead_time = self.ports.options.recovery_interval * 2 + Duration::from_secs(1);
+        let shares_first_sync = runs.accepts_before_sync();
+        Ok(Settings { wake_lead_time, shares_first_sync, can_record, ..*lock(&self.runs.settings) })
+    }
+
+    /// The time of runs: the wall clock, and the time that a test has skipped.
+    pub(super) fn run_time(&self) -> Timestamp {
+        Timestamp(self.clock.now().0.saturating_add(lock(&self.runs.settings).clock_offset))
+    }
+
+    /// Tells the runs if their time has moved relative to the engine's monotonic clock.
+    pub(super) fn follow_wall_clock(&self, drift_max: u64) {
+        let offset = (clock::now() + *lock(&self.runs.skipped)).0 - self.clock.now().0;
+        let mut settings = lock(&self.runs.settings);
+        if settings.clock_offset.abs_diff(offset) > drift_max {
+            settings.clock_offset = offset;
+            drop(settings);
+            self.post(Message::Runs(RunRequest::Broadcast(RunInput::ClockMoved(offset))));
+        }
+    }
+
+    pub(super) fn check_wall_clock(&self) {
+        self.follow_wall_clock(CLOCK_DRIFT_MAX);
+    }
+
+    pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
+        if !is_suspended {
+            self.post(Message::Runs(RunRequest::MessageArrived(run.clone(), messages)));
+        } else if self.has_workflows() && self.are_runs_enabled() {
+            self.runs.wakes_again.store(true, Ordering::SeqCst);
+            self.adopt_woken();
+        }
+    }
+
+    /// Adopts the runs that have been woken. Many messages share one adoption.
+    fn adopt_woken(&self) {
+        let is_paused = self.clock.now().0 < self.adopts_from.load(Ordering::Relaxed);
+        let is_closed =
+            self.closed.load(Ordering::SeqCst) || self.is_closing.load(Ordering::SeqCst);
+        if is_paused || is_closed || self.runs.is_waking.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        self.runs.wakes_again.store(false, Ordering::SeqCst);
+        let reply = self.reply(|core, open: Result<_, JournalError>| {
+            // After an error, the periodic recovery adopts them.
+            if let Ok(open) = open {
+                core.post(Message::Adopted { open, report: Collector::new(None) });
+            }
+            core.runs.is_waking.store(false, Ordering::SeqCst);
+            if core.runs.wakes_again.load(Ordering::SeqCst) {
+                core.adopt_woken();
+            }
+        });
+        self.ports.journal.adopt(self.adoptable_stores(), reply);
+    }
+
+    fn run_reply<T: crate::base::reply::Lost>(
+        &self,
+        key: SlotKey,
+        input: impl FnOnce(T) -> RunInput + Send + 'static,
+    ) -> Reply<T> {
+        self.reply(move |core, answer| core.post_input(key, Input::Run(input(answer))))
+    }
+
+    fn start_task(&self, key: SlotKey, run: DrivenRun, worker: &dyn WorkflowWorker, task: Task) {
+        let work = if task.compensation.is_some() { "compensate" } else { "execute" };
+        let (call, point) = (task.call, failpoint_subject(work, task.id.as_str()));
+        failpoint::hit("before_ask", &point);
+        let reply = self.run_reply(key, move |answer: TaskAnswer| {
+            failpoint::hit("after_ask", &point);
+            RunInput::Answered(call, answer)
+        });
+        if self.pauses.of(&run.request.stores[0]).is_some() {
+            return reply.send(TaskAnswer::Interrupted);
+        }
+        worker.work(run, task, reply);
+    }
+
+    /// Tells the worker that a run has left the table.
+    pub(super) fn release_run(&self, key: SlotKey, entry: &Entry) {
+        if entry.machine.run().is_some()
+            && let Some(worker) = self.worker_of(entry.machine.request())
+        {
+            worker.release(key.token());
+        }
+    }
+}
+
+impl Entry {
+    /// Tells a run's machine whether it may be suspended by its next step.
+    pub(super) fn update_suspension(&mut self, core: &Core) {
+        if let Coordination::Workflow(run) = &mut self.machine {
+            let is_kept = !self.end_waiters.is_empty() || !lock(&core.runs.skipped).is_zero();
+            run.allow_suspension(!is_kept && core.keeps_sleepers.load(Ordering::Relaxed));
+        }
+    }
+}
+
+impl EngineState {
+    pub(super) fn run_effect(&mut self, core: &Core, key: SlotKey, effect: RunEffect) {
+        let Some(entry) = self.table.get(key) else { return };
+        let (request, token) = (entry.machine.request(), key.token());
+        let Some(worker) = core.worker_of(request) else { return };
+        let run = || DrivenRun {
+            token,
+            request: Arc::clone(request),
+            attachment: entry.attachment.clone(),
+        };
+        match effect {
+            RunEffect::Activate(number, activation) => {
+                let reply = core.run_reply(key, move |reply| RunInput::Replied(number, reply));
+                worker.activate(run(), activation, reply);
+            }
+            RunEffect::Work(task) => core.start_task(key, run(), worker, *task),
+            RunEffect::Interrupt(call) => worker.interrupt(token, call),
+            RunEffect::Evict => worker.evict(token),
+            RunEffect::Read { messages_from, with_history } => {
+                let id = request.id.clone();
+                self.read_for(core, key, id, RunQuery { messages_from, with_history });
+            }
+            RunEffect::Send(parent, message) => {
+                let reply = core
+                    .run_reply(key, |sent: Result<bool, EngineError>| RunInput::Sent(sent.is_ok()));
+                self.send_to_parent(core, parent, message, reply);
+            }
+            RunEffect::Warn(message) => tracing::warn!(target: "unanimity::workflows", "{message}"),
+            RunEffect::Leave => self.stop_driving(core, key),
+        }
+    }
+
+    fn read_for(&mut self, core: &Core, key: SlotKey, id: CoordinationId, query: RunQuery) {
+        let run = id.clone();
+        let reply = core.run_reply(key, move |log: Result<Option<RunLog>, JournalError>| {
+            if let Err(error @ JournalError::Damaged { .. }) = &log {
+                tracing::error!(coordination = %run, %error, "cannot read the history of the run");
+            }
+            RunInput::Read(log.ok().flatten().map(Box::new))
+        });
+        self.flush(core);
+        if let Some(runs) = core.ports.journal.runs() {
+            runs.read_run(id, query, reply);
+        }
+    }
+
+    /// Gives an input to a run, if this process drives it.
+    pub(super) fn step_run(&mut self, core: &Core, id: &CoordinationId, input: RunInput) {
+        let is_run =
+            |key: &SlotKey| self.table.get(*key).is_some_and(|it| it.machine.run().is_some());
+        // A run whose begin record is in flight may already have a message.
+        if let Some(key) = self.table.slot_of(id).filter(is_run) {
+            self.step(core, key, Input::Run(input));
+        }
+    }
+
+    pub(super) fn run_request(&mut self, core: &Core, request: RunRequest) {
+        match request {
+            RunRequest::MessageArrived(id, count) => {
+                self.step_run(core, &id, RunInput::Notified(count));
+            }
+            RunRequest::Broadcast(input) => self.step_all_runs(core, &input),
+            RunRequest::ReadRest(reply) => reply.send(Ok(self.runs_at_rest())),
+            RunRequest::AfterRecords(then) => {
+                self.flush(core);
+                then(core);
+            }
+        }
+    }
+
+    pub(super) fn step_all_runs(&mut self, core: &Core, input: &RunInput) {
+        let runs = self.table.entries().filter(|entry| entry.machine.run().is_some());
+        for id in runs.map(|entry| entry.id().clone()).collect::<Vec<_>>() {
+            self.step_run(core, &id, input.clone());
+        }
+    }
+
+    fn runs_at_rest(&self) -> RunsAtRest {
+        let mut rest = RunsAtRest { is_idle: !self.senders.is_waiting(), next_due: None };
+        for entry in self.table.entries() {
+            if let Some(run) = entry.machine.run() {
+                rest.is_idle &= run.is_idle() && entry.pending_record.is_none();
+                rest.next_due = rest.next_due.into_iter().chain(run.next_due()).min();
+            }
+        }
+        rest
+    }
+}
+
+impl Coordinator {
+    /// Whether the journal accepts the records of workflow runs.
+    pub fn are_runs_enabled(&self) -> bool {
+        self.core.are_runs_enabled()
+    }
+
+    /// Upgrades the journal for workflow runs, if that is possible now.
+    pub fn enable_runs(&self, reply: Reply<Result<RunSupport, EngineError>>) {
+        match self.core.runs_port() {
+            Ok(runs) => runs.enable(reply.from_answer(|support| Ok(support?))),
+            Err(error) => reply.send(Err(error)),
+        }
+    }
+
+    /// Reads the history and the messages of a run. `None` if there is no such coordination.
+    pub fn read_run(&self, id: CoordinationId, reply: Reply<Result<Option<RunLog>, EngineError>>) {
+        self.after_records(move |core| match core.runs_port() {
+            Ok(runs) => runs.read_run(id, RunQuery::ALL, reply.from_answer(|log| Ok(log?))),
+            Err(error) => reply.send(Err(error)),
+        });
+    }
+
+    /// Lists workflow runs, newest first.
+    pub fn list_runs(
+        &self,
+        filter: RunFilter,
+        reply: Reply<Result<Vec<StoredCoordination>, EngineError>>,
+    ) {
+        self.after_records(move |core| match core.runs_port() {
+            Ok(runs) => runs.list_runs(filter, reply.from_answer(|found| Ok(found?))),
+            Err(error) => reply.send(Err(error)),
+        });
+    }
+
+    fn after_records(&self, then: impl FnOnce(&Core) + Send + 'static) {
+        self.core.post(Message::Runs(RunRequest::AfterRecords(Box::new(then))));
+    }
+
+    /// Activates a run's function, because something outside the run has woken it.
+    pub fn wake_function(&self, token: u64) {
+        self.core.post_input(SlotKey::from_token(token), Input::Run(RunInput::Woken));
+    }
+
+    /// The time of runs.
+    pub fn run_time(&self) -> Timestamp {
+        self.core.run_time()
+    }
+
+    /// Whether all runs in this process are waiting. For tests that skip time.
+    pub fn runs_at_rest(&self, reply: Reply<Result<RunsAtRest, EngineError>>) {
+        self.core.post(Message::Runs(RunRequest::ReadRest(reply)));
+    }
+
+    /// Advances the time of runs. For tests. Runs are no longer suspended afterwards, because no
+    /// other process has the same time.
+    pub fn skip_time(&self, by: Duration) {
+        *lock(&self.core.runs.skipped) += by;
+        self.core.follow_wall_clock(0);
+    }
+
+    /// Changes the delays and limits of the runs that start or resume from now on. For tests.
+    pub fn change_run_settings(&self, change: impl FnOnce(&mut Settings)) {
+        change(&mut lock(&self.core.runs.settings));
+    }
+}

@@ -1,0 +1,303 @@
+//! The SQL for the tables of workflow runs.
+//!
+//! Invariant: a run's records and its row of the index are written by the same statement as its row
+//! of `coordination_transactions`, so they are written exactly if that row's version matches.
+
+use std::collections::HashSet;
+use std::fmt::Write as _;
+
+use tokio_postgres::types::ToSql;
+
+use super::error::{Connection, Result, StorageError};
+use super::table::{self, COLUMNS, StoredRow, first, get};
+use super::validation::RowChange;
+use super::values::Timestamptz;
+use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
+use crate::journal::runs::{self, RunFilter, RunQuery};
+use crate::journal::{StoredCoordination, Texts, row};
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::run::{RunLog, RunState};
+use crate::model::sleep::WOKEN_MAX;
+use crate::model::time::Timestamp;
+
+pub(super) const TABLES: [&str; 3] = ["workflow_records", "workflow_runs", "workflow_labels"];
+/// The channel on which a message for another process's run is announced.
+pub(super) const CHANNEL: &str = "unanimity_runs";
+/// The number of parameters of [`write_sql`].
+pub(super) const PARAMETERS: usize = 15;
+/// The number of records read per query in a text search.
+const RECORDS_PER_PAGE: i64 = 500;
+
+type Parameter<'a> = &'a (dyn ToSql + Sync);
+
+/// The clause that writes [`RunColumns`], and the expression that sends their notifications. The
+/// statement has `before` other parameters.
+pub(super) fn write_sql(before: usize) -> (String, String) {
+    let arrays = |first: usize, kinds: &[&str]| {
+        let array = |(index, kind)| format!("${}::{kind}[]", before + first + index);
+        kinds.iter().enumerate().map(array).collect::<Vec<_>>().join(", ")
+    };
+    let clause = format!(
+        "WITH records AS (INSERT INTO workflow_records SELECT * FROM unnest({})), \
+         runs AS (INSERT INTO workflow_runs SELECT id, workflow, state, at, due::timestamptz \
+             FROM unnest({}) AS new(id, workflow, state, at, due) ON CONFLICT (run_id) \
+             DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at), \
+         labels AS (INSERT INTO workflow_labels SELECT * FROM unnest({}) ON CONFLICT DO NOTHING) ",
+        arrays(1, &["text", "text", "bigint", "timestamptz", "text"]),
+        arrays(6, &["text", "text", "text", "timestamptz", "text"]),
+        arrays(11, &["text", "text", "text", "timestamptz"]),
+    );
+    let payloads = arrays(15, &["text"]);
+    (clause, format!("(SELECT count(pg_notify('{CHANNEL}', it)) FROM unnest({payloads}) AS it)"))
+}
+
+/// The rows that a batch adds to the tables, one array per column.
+#[derive(Default)]
+#[expect(clippy::type_complexity, reason = "each table is a tuple of its columns")]
+pub(super) struct RunColumns<'a> {
+    records: (Vec<&'a str>, Vec<&'static str>, Vec<i64>, Vec<Timestamptz>, Vec<&'a str>),
+    runs: (Vec<&'a str>, Vec<&'a str>, Vec<&'static str>, Vec<Timestamptz>, Vec<Option<String>>),
+    labels: (Vec<&'a str>, Vec<&'a str>, Vec<&'a str>, Vec<Timestamptz>),
+    notifications: Vec<String>,
+}
+
+impl<'a> RunColumns<'a> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.0.is_empty() && self.runs.0.is_empty()
+    }
+
+    pub(super) fn push(&mut self, change: &'a RowChange) {
+        let (stored, request) = (&change.stored, &*change.stored.request);
+        let (id, created_at) = (request.id.as_str(), Timestamptz(stored.created_at));
+        for record in &change.run_records {
+            self.records.0.push(id);
+            self.records.1.push(record.kind);
+            self.records.2.push(record.version);
+            self.records.3.push(Timestamptz(record.at));
+            self.records.4.push(&record.body);
+        }
+        // A run that has only its begin record may have been written without the index.
+        let before = change.before.as_ref().filter(|before| before.run.is_some());
+        let indexed = |run: &StoredCoordination| (run.run_state(), run.wake_time());
+        let (state, wake_at) = indexed(stored);
+        if before.is_none_or(|before| indexed(before) != (state, wake_at.clone())) {
+            self.runs.0.push(id);
+            self.runs.1.push(request.stores[0].as_str());
+            self.runs.2.push(state.as_str());
+            self.runs.3.push(created_at);
+            self.runs.4.push(wake_at);
+        }
+        for (name, value) in request.labels().filter(|_| before.is_none()) {
+            self.labels.0.push(id);
+            self.labels.1.push(name);
+            self.labels.2.push(value);
+            self.labels.3.push(created_at);
+        }
+        if change.notifies_others {
+            let messages = stored.run.as_ref().map_or(0, |run| run.messages);
+            self.notifications.push(format!("{} {messages} {id}", u8::from(stored.is_asleep())));
+        }
+    }
+
+    pub(super) fn parameters(&self) -> [Parameter<'_>; PARAMETERS] {
+        let Self { records, runs, labels, notifications } = self;
+        [
+            &records.0,
+            &records.1,
+            &records.2,
+            &records.3,
+            &records.4,
+            &runs.0,
+            &runs.1,
+            &runs.2,
+            &runs.3,
+            &runs.4,
+            &labels.0,
+            &labels.1,
+            &labels.2,
+            &labels.3,
+            notifications,
+        ]
+    }
+}
+
+/// Parses a notification into the run, the number of its messages, and whether it is suspended.
+pub(super) fn parse_notification(payload: &str) -> Option<(CoordinationId, u64, bool)> {
+    let (is_asleep, rest) = payload.split_once(' ')?;
+    let (messages, id) = rest.split_once(' ')?;
+    Some((CoordinationId::new(id).ok()?, messages.parse().ok()?, is_asleep == "1"))
+}
+
+/// The schema version of the journal.
+pub(super) async fn version(connection: &Connection) -> Result<u32> {
+    let sql = format!("SELECT version FROM {}", JOURNAL.version_table);
+    Ok(u32::try_from(first::<i32>(&connection.query(&sql, &[]).await?)?).unwrap_or(0))
+}
+
+/// Whether the tables are in use, so that the index has every run.
+pub(super) async fn are_enabled(connection: &Connection) -> Result<bool> {
+    Ok(version(connection).await? == JOURNAL_SCHEMA_WITH_RUNS)
+}
+
+/// Sets the schema version that goes with the contents, after a restore or a move.
+pub(super) fn version_sql() -> String {
+    format!(
+        "UPDATE {} SET version = {JOURNAL_SCHEMA_WITH_RUNS} WHERE EXISTS (SELECT FROM workflow_records)",
+        JOURNAL.version_table
+    )
+}
+
+/// Indexes the runs of earlier releases, and sets the version that those releases cannot open.
+pub(super) fn enable_sql() -> String {
+    let (table, version) = (JOURNAL.version_table, JOURNAL_SCHEMA_WITH_RUNS);
+    format!(
+        "WITH enabled AS (UPDATE {table} SET version = {version} WHERE version < {version} \
+             RETURNING 1) \
+         INSERT INTO workflow_runs SELECT coordination_id, participating_stores[1], \
+             CASE WHEN state = 'committed' THEN 'completed' \
+                 WHEN completed_at IS NOT NULL THEN 'failed' WHEN decision = 'ABORT' THEN 'undoing' \
+                 WHEN owner LIKE 'asleep, %' THEN 'asleep' ELSE 'running' END, \
+             created_at, \
+             CASE WHEN completed_at IS NULL \
+                 THEN substring(owner FROM '^asleep, .* until ([0-9]{{4}}-[^ ]+)$')::timestamptz END \
+         FROM coordination_transactions WHERE EXISTS (SELECT FROM enabled) \
+             AND coordination_type = 'saga_orchestration' \
+             AND strpos(metadata::text, '\"unanimity.workflow\"') > 0 \
+         ON CONFLICT (run_id) DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at, \
+             workflow = excluded.workflow, created_at = excluded.created_at"
+    )
+}
+
+/// The suspended runs of these workflows that are due.
+pub(super) async fn due(
+    connection: &Connection,
+    stores: &[StoreName],
+    now: Timestamp,
+) -> Result<Vec<String>> {
+    let sql = "SELECT due.run_id FROM unnest($1::text[]) AS known(workflow), \
+               LATERAL (SELECT r.run_id FROM workflow_runs r WHERE r.workflow = known.workflow \
+                   AND r.wake_at <= $2 ORDER BY r.wake_at LIMIT $3) AS due";
+    let stores: Vec<&str> = stores.iter().map(StoreName::as_str).collect();
+    let count = i64::try_from(WOKEN_MAX).unwrap_or(i64::MAX);
+    let rows = connection.query_prepared(sql, &[&stores, &Timestamptz(now), &count]).await?;
+    rows.iter().map(|row| get(row, 0)).collect()
+}
+
+/// Reads a run's records.
+pub(super) async fn read(
+    connection: &Connection,
+    id: &CoordinationId,
+    query: RunQuery,
+) -> Result<Option<RunLog>> {
+    // Records are only added, so those that the row counts are still there afterwards.
+    let Some(StoredRow { stored, .. }) = table::find(connection, &[id.as_str()]).await?.pop()
+    else {
+        return Ok(None);
+    };
+    let mut records = Vec::new();
+    if stored
+        .run
+        .as_ref()
+        .is_some_and(|run| query.with_history || run.messages > query.messages_from)
+    {
+        let sql = "SELECT r.body FROM (VALUES ('history', $2::bigint), ('message', $3::bigint)) \
+                   AS wanted(kind, first) JOIN workflow_records r ON r.run_id = $1 \
+                   AND r.kind = wanted.kind AND r.number >= wanted.first ORDER BY r.number";
+        let batches_from = if query.with_history { 0 } else { i64::MAX };
+        let messages_from = i64::try_from(query.messages_from).unwrap_or(i64::MAX);
+        for found in
+            connection.query_prepared(sql, &[&id.as_str(), &batches_from, &messages_from]).await?
+        {
+            records.push(
+                row::json("workflow_records.body", get(&found, 0)?)
+                    .map_err(StorageError::Corrupt)?,
+            );
+        }
+    }
+    match runs::log_of(&stored, query, records) {
+        // The run has been removed in the meantime.
+        Err(_) if table::find(connection, &[id.as_str()]).await?.is_empty() => Ok(None),
+        log => log.map(Some).map_err(StorageError::Corrupt),
+    }
+}
+
+/// Lists runs, newest first. Each state gets a separate SELECT, which stops at the limit.
+pub(super) async fn list(
+    connection: &Connection,
+    filter: &RunFilter,
+) -> Result<Vec<StoredCoordination>> {
+    if let Some(texts) = &filter.texts {
+        let ids = containing(connection, texts).await?;
+        let found =
+            table::find(connection, &ids.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        return Ok(filter.select(found.into_iter().map(|it| it.stored).collect()));
+    }
+    let limit = i64::try_from(filter.limit).unwrap_or(i64::MAX);
+    let workflow = filter.workflow.as_ref().map(StoreName::as_str);
+    let before = filter.before.as_ref().map(|(at, id)| (Timestamptz(*at), id.as_str()));
+    let (mut parameters, mut conditions): (Vec<Parameter<'_>>, _) = (vec![&limit], String::new());
+    // A label is usually the most selective condition.
+    let (tables, first) = match filter.labels.first() {
+        Some(_) => ("workflow_labels l JOIN workflow_runs r ON r.run_id = l.run_id", "l"),
+        None => ("workflow_runs r", "r"),
+    };
+    for (index, (name, value)) in filter.labels.iter().enumerate() {
+        parameters.extend([name as Parameter<'_>, value]);
+        let (name, value) = (parameters.len() - 1, parameters.len());
+        let _ = match index {
+            0 => write!(conditions, " AND l.name = ${name} AND l.value = ${value}"),
+            _ => write!(
+                conditions,
+                " AND EXISTS (SELECT FROM workflow_labels o \
+                 WHERE o.run_id = r.run_id AND o.name = ${name} AND o.value = ${value})"
+            ),
+        };
+    }
+    if let Some(workflow) = &workflow {
+        parameters.push(workflow);
+        let _ = write!(conditions, " AND r.workflow = ${}", parameters.len());
+    }
+    if let Some((at, id)) = &before {
+        parameters.extend([at as Parameter<'_>, id]);
+        let (at, id) = (parameters.len() - 1, parameters.len());
+        let _ = write!(conditions, " AND ({first}.created_at, {first}.run_id) < (${at}, ${id})");
+    }
+    let of_state = |state: &RunState| format!("r.state = '{}'", state.as_str());
+    let states: Vec<String> = match (&filter.states[..], workflow) {
+        ([], Some(_)) if filter.labels.is_empty() => RunState::ALL.iter().map(of_state).collect(),
+        ([], _) => vec!["true".to_owned()],
+        _ => RunState::ALL.iter().filter(|it| filter.states.contains(it)).map(of_state).collect(),
+    };
+    let order = "ORDER BY 1 DESC, 2 DESC LIMIT $1";
+    let select = |state: &String| {
+        format!(
+            "(SELECT {first}.created_at, {first}.run_id FROM {tables} WHERE {state}{conditions} {order})"
+        )
+    };
+    let selects = states.iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");
+    let sql = format!(
+        "SELECT {COLUMNS} FROM (SELECT * FROM ({selects}) AS candidates {order}) AS page \
+         JOIN coordination_transactions t ON t.coordination_id = page.run_id"
+    );
+    let rows = connection.query(&sql, &parameters).await?;
+    let found = rows.iter().map(|row| Ok(StoredRow::read(row)?.stored));
+    Ok(filter.select(found.collect::<Result<_>>()?))
+}
+
+/// The runs that have a record with one of the strings.
+async fn containing(connection: &Connection, texts: &Texts) -> Result<HashSet<String>> {
+    let sql = "SELECT run_id, kind, number, body FROM workflow_records \
+               WHERE (run_id, kind, number) > ($1, $2, $3) ORDER BY 1, 2, 3 LIMIT $4";
+    let (mut ids, mut after) = (HashSet::new(), (String::new(), String::new(), 0_i64));
+    loop {
+        let rows =
+            connection.query(sql, &[&after.0, &after.1, &after.2, &RECORDS_PER_PAGE]).await?;
+        for row in &rows {
+            if texts.match_json(get(row, 3)?) {
+                ids.insert(get(row, 0)?);
+            }
+        }
+        let Some(last) = rows.last() else { return Ok(ids) };
+        after = (get(last, 0)?, get(last, 1)?, get(last, 2)?);
+    }
+}

@@ -1,0 +1,87 @@
+//! Implements the port for workflow runs on the PostgreSQL journal.
+//!
+//! A message for another process's run is announced with NOTIFY. Each process listens on the
+//! connection that sends its heartbeats, so waiting needs neither a query nor another connection.
+
+use std::sync::atomic::Ordering;
+
+use super::error::{Connection, Result, StorageError};
+use super::queue::Request;
+use super::shared::Inner;
+use super::{PostgresJournal, instances, reader, run_table};
+use crate::db::instance::can_read_runs;
+use crate::db::postgres::migration::create_run_tables;
+use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::{JournalReply, StoredCoordination};
+use crate::model::ids::CoordinationId;
+use crate::model::run::RunLog;
+
+const NO_TABLES: &str = "the journal's tables for workflows are missing, or the database user lacks \
+    privileges on them; have the owner of the journal's tables run the output of `unanimity migrate \
+    --print-sql`, and grant the privileges on the new tables";
+
+impl Runs for PostgresJournal {
+    fn is_enabled(&self) -> bool {
+        self.inner.are_runs_enabled.load(Ordering::Acquire)
+    }
+
+    fn enable(&self, reply: JournalReply<RunSupport>) {
+        if self.is_enabled() {
+            return reply.send(Ok(RunSupport::Enabled));
+        }
+        self.inner.queue.submit(Request::EnableRuns(reply));
+    }
+
+    fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
+        self.inner.queue.submit(Request::ReadRun(id, query, reply));
+    }
+
+    fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.inner.queue.submit(Request::ListRuns(filter, reply));
+    }
+}
+
+pub(super) async fn enable(connection: &Connection, inner: &Inner) -> Result<RunSupport> {
+    if !inner.has_run_tables.load(Ordering::Acquire) {
+        // The owner of the tables may have created them since the journal was opened.
+        let created = create_run_tables(&connection.client, inner.label(), false).await;
+        if !created.map_err(|error| StorageError::Unavailable(error.to_string()))? {
+            return Ok(RunSupport::Missing(NO_TABLES.to_owned()));
+        }
+        inner.has_run_tables.store(true, Ordering::Release);
+    }
+    let mut older = older_process(connection, inner).await?;
+    if older.is_none() && !run_table::are_enabled(connection).await? {
+        // This reads every coordination once, so it has no time limit.
+        match connection.client.batch_execute(&run_table::enable_sql()).await {
+            Err(error) if error.code().is_some_and(|code| code.code() == "42501") => {
+                return Ok(RunSupport::Missing(NO_TABLES.to_owned()));
+            }
+            done => done.map_err(|error| StorageError::Unavailable(error.to_string()))?,
+        }
+        // An older process may have opened the journal just before the upgrade.
+        older = older_process(connection, inner).await?;
+    }
+    inner.are_runs_enabled.store(older.is_none(), Ordering::Release);
+    Ok(older.map_or(RunSupport::Enabled, RunSupport::OlderProcess))
+}
+
+async fn older_process(connection: &Connection, inner: &Inner) -> Result<Option<String>> {
+    let mut all = instances::list(connection, inner, None).await?;
+    let older = all.alive.into_iter().find(|id| !can_read_runs(id));
+    Ok(older.map(|id| all.processes.remove(&id).unwrap_or_else(|| format!("instance {id}"))))
+}
+
+pub(super) async fn list(
+    connection: &Connection,
+    inner: &Inner,
+    filter: &RunFilter,
+) -> Result<Vec<StoredCoordination>> {
+    if inner.are_runs_enabled.load(Ordering::Acquire) || run_table::are_enabled(connection).await? {
+        return run_table::list(connection, filter).await;
+    }
+    match filter.without_index() {
+        Some(all) => Ok(filter.select(reader::history(connection, &all).await?)),
+        None => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,230 @@
+//! The port for workflow runs: their histories, their inboxes, and the index that finds them.
+//!
+//! Duties of an adapter, in addition to those of a [`Journal`]:
+//! 1. It accepts a run's records by the rules of [`crate::protocol::workflow::admit`]. A message
+//!    needs no epoch, and gets the next number of its inbox.
+//! 2. It keeps a run's history and messages until the run is removed, and removes them with it.
+//! 3. [`Journal::adopt`] takes over a suspended run once it is due or has a new message.
+//! 4. It reports each message through [`super::AnswerSink::message_arrived`]: to the sender's
+//!    process before it acknowledges the message, and to the run's owner as soon as it can.
+//! 5. It is enabled only while every live process can read a run's records. From then on, an older
+//!    release cannot open it.
+
+use std::sync::Arc;
+
+use super::{HistoryFilter, Journal, JournalReply, StoredCoordination, Texts};
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::outcome::{Decision, TransactionState};
+use crate::model::record::Record;
+use crate::model::run::{RunLog, RunState};
+use crate::model::time::Timestamp;
+
+/// Whether a journal accepts the records of runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunSupport {
+    /// It does.
+    Enabled,
+    /// Not yet, because a process of an older release has it open. The string says which.
+    OlderProcess(String),
+    /// It cannot without an administrator. The string says why, and what to do.
+    Missing(String),
+}
+
+/// Which records of a run to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunQuery {
+    /// The number of the first message.
+    pub messages_from: u64,
+    /// Whether to read the history.
+    pub with_history: bool,
+}
+
+impl RunQuery {
+    /// All records.
+    pub const ALL: Self = Self { messages_from: 0, with_history: true };
+
+    /// Whether a record belongs to the result.
+    pub(super) fn wants(self, record: &Record) -> bool {
+        match record {
+            Record::History { .. } => self.with_history,
+            Record::Message { number, .. } => *number >= self.messages_from,
+            _ => false,
+        }
+    }
+}
+
+/// A filter for listing runs, newest first.
+#[derive(Clone, Debug, Default)]
+pub struct RunFilter {
+    /// Only runs of the workflow with this store name.
+    pub workflow: Option<StoreName>,
+    /// Only these states; empty for all.
+    pub states: Vec<RunState>,
+    /// Only runs that have all of these labels.
+    pub labels: Vec<(String, String)>,
+    /// Only runs that sort before this start time and id, which are those of the previous page's
+    /// last run.
+    pub before: Option<(Timestamp, CoordinationId)>,
+    /// Only runs whose history or messages contain one of these strings. May return a few false
+    /// positives.
+    pub texts: Option<Texts>,
+    /// The maximum number of runs.
+    pub limit: usize,
+}
+
+impl RunFilter {
+    /// Whether the run passes the filter, ignoring the limit and the strings.
+    pub(super) fn matches(&self, stored: &StoredCoordination) -> bool {
+        let request = &stored.request;
+        let has = |(name, value): &(String, String)| {
+            request.labels().any(|label| label == (name.as_str(), value.as_str()))
+        };
+        request.is_workflow_run()
+            && self.workflow.as_ref().is_none_or(|store| request.stores[0] == *store)
+            && (self.states.is_empty() || self.states.contains(&stored.run_state()))
+            && self.labels.iter().all(has)
+            && self
+                .before
+                .as_ref()
+                .is_none_or(|(at, id)| (stored.created_at, &request.id) < (*at, id))
+    }
+
+    /// Whether every run that passes is open, and not suspended.
+    pub(super) fn wants_only_awake(&self) -> bool {
+        use RunState::{Asleep, Completed, Failed};
+        !self.states.is_empty()
+            && !self.states.iter().any(|it| matches!(it, Asleep | Completed | Failed))
+    }
+
+    /// Sorts the runs, and keeps the first page.
+    pub(super) fn page(&self, mut runs: Vec<StoredCoordination>) -> Vec<StoredCoordination> {
+        runs.sort_unstable_by(|a, b| {
+            (b.created_at, &b.request.id).cmp(&(a.created_at, &a.request.id))
+        });
+        runs.truncate(self.limit);
+        runs
+    }
+
+    /// The filter that finds the candidates in a journal without an index of runs, whose runs are
+    /// all from earlier releases. `None` if none of those can pass.
+    pub(super) fn without_index(&self) -> Option<HistoryFilter> {
+        use RunState::{Parked, Retrying, Waiting};
+        let is_new_state = |state: &RunState| matches!(state, Waiting | Retrying | Parked);
+        if self.texts.is_some() || (!self.states.is_empty() && self.states.iter().all(is_new_state))
+        {
+            return None;
+        }
+        Some(HistoryFilter {
+            kind: Some(crate::model::request::CoordinationType::SagaOrchestration),
+            store: self.workflow.as_ref().map(ToString::to_string),
+            until: self.before.as_ref().map(|(at, _)| *at),
+            open: self.wants_only_awake(),
+            limit: usize::MAX,
+            ..HistoryFilter::default()
+        })
+    }
+
+    /// Selects the first page from the candidates of [`Self::without_index`].
+    pub(super) fn select(
+        &self,
+        mut candidates: Vec<StoredCoordination>,
+    ) -> Vec<StoredCoordination> {
+        candidates.retain(|stored| self.matches(stored));
+        self.page(candidates)
+    }
+}
+
+/// The part of a [`Journal`] that stores workflow runs. Every result reflects all earlier appends.
+pub trait Runs: Journal {
+    /// Whether [`Runs::enable`] has succeeded. Until then, no run may get a record.
+    fn is_enabled(&self) -> bool;
+
+    /// Upgrades the journal for runs if that is possible now, and starts watching for messages.
+    fn enable(&self, reply: JournalReply<RunSupport>);
+
+    /// Whether an accepted record is acknowledged before it is on disk.
+    fn accepts_before_sync(&self) -> bool {
+        false
+    }
+
+    /// Reads a run's records. `None` if there is no such coordination.
+    fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>);
+
+    /// Lists runs, newest first.
+    fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>);
+}
+
+impl StoredCoordination {
+    /// The state of a workflow run.
+    pub fn run_state(&self) -> RunState {
+        let reported = self.run.as_ref().map_or(RunState::Running, |run| run.status.state);
+        match reported {
+            _ if self.state == TransactionState::Committed => RunState::Completed,
+            _ if self.completed_at.is_some() => RunState::Failed,
+            RunState::Running | RunState::Waiting if self.decision == Some(Decision::Abort) => {
+                RunState::Undoing
+            }
+            RunState::Running | RunState::Waiting if self.is_asleep() => RunState::Asleep,
+            reported => reported,
+        }
+    }
+}
+
+/// Builds the result of a read. `records` must be in order within each kind. A record beyond the
+/// summary's counts is ignored, and so is a repeat.
+pub(super) fn log_of(
+    stored: &StoredCoordination,
+    query: RunQuery,
+    records: impl IntoIterator<Item = Record>,
+) -> Result<RunLog, String> {
+    let summary = stored.run.as_deref().cloned().unwrap_or_default();
+    let is_aborted = stored.decision == Some(Decision::Abort) && !summary.is_sealed;
+    let reason = || stored.reason.as_ref().map_or("it was aborted", |reason| &reason.message);
+    let mut log =
+        RunLog { abort_reason: is_aborted.then(|| reason().to_owned()), ..RunLog::default() };
+    let batches = if query.with_history { summary.batches } else { 0 };
+    let mut next_message = query.messages_from;
+    for record in records {
+        match record {
+            Record::History { number, entries, .. }
+                if number == log.batches.len() as u64 && number < batches =>
+            {
+                log.batches.push(entries);
+            }
+            Record::Message { number, message }
+                if number == next_message && number < summary.messages =>
+            {
+                log.messages.push(Arc::clone(&message));
+                next_message += 1;
+            }
+            _ => {}
+        }
+    }
+    if (log.batches.len() as u64) < batches || next_message < summary.messages {
+        return Err(format!(
+            "the run '{}' has {} of its {batches} history records, and {next_message} of its {} \
+             messages",
+            stored.request.id,
+            log.batches.len(),
+            summary.messages
+        ));
+    }
+    Ok(RunLog { summary, ..log })
+}
+
+/// The kind and number under which a SQL journal stores a record in `workflow_records`.
+pub(super) fn key_of(record: &Record) -> Option<(&'static str, i64)> {
+    match record {
+        Record::History { number, .. } | Record::Message { number, .. } => {
+            Some((record.kind(), i64::try_from(*number).unwrap_or(i64::MAX)))
+        }
+        _ => None,
+    }
+}
+
+/// Gives a message the next number of its run's inbox.
+pub(super) fn number_message(stored: &StoredCoordination, record: &mut Record) {
+    if let Record::Message { number, .. } = record {
+        *number = stored.run.as_ref().map_or(0, |run| run.messages);
+    }
+}

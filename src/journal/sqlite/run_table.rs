@@ -1,0 +1,214 @@
+//! The SQL for the tables of workflow runs.
+//!
+//! Invariant: a run's records and its row of the index are written in the same transaction as its
+//! row of `coordination_transactions`, so the counts in that row never exceed the stored records.
+
+use std::collections::HashSet;
+use std::fmt::Write as _;
+
+use rusqlite::types::Value as SqlValue;
+use rusqlite::{Connection, TransactionBehavior, params, params_from_iter};
+
+use super::error::{Result, StorageError};
+use super::table;
+use crate::db::sqlite::migration::{RUNS_STEP, SCHEMA_WITH_RUNS};
+use crate::journal::runs::{self, RunFilter, RunQuery};
+use crate::journal::{StoredCoordination, Texts};
+use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::record::Record;
+use crate::model::run::RunState;
+use crate::model::time::Timestamp;
+
+/// The schema version of the file.
+pub(super) fn version(connection: &Connection) -> Result<u32> {
+    Ok(connection.prepare_cached("PRAGMA user_version")?.query_row([], |row| row.get(0))?)
+}
+
+/// Whether the file has the tables.
+pub(super) fn exist(connection: &Connection) -> Result<bool> {
+    Ok(version(connection)? >= SCHEMA_WITH_RUNS)
+}
+
+/// Creates the tables if they are missing, and indexes the runs of earlier releases.
+pub(super) fn create(connection: &mut Connection) -> Result<()> {
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    if !exist(&transaction)? {
+        transaction.execute_batch(RUNS_STEP)?;
+        let sql = format!(
+            "SELECT {} FROM coordination_transactions \
+             WHERE instr(metadata, '\"unanimity.workflow\"')",
+            table::COLUMNS
+        );
+        for stored in transaction.prepare(&sql)?.query_and_then([], table::read)? {
+            index(&transaction, &stored?)?;
+        }
+        transaction.pragma_update(None, "user_version", SCHEMA_WITH_RUNS)?;
+    }
+    Ok(transaction.commit()?)
+}
+
+/// Writes a run's row of the index. Does nothing for other coordinations.
+pub(super) fn index(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
+    let request = &stored.request;
+    if !request.is_workflow_run() {
+        return Ok(());
+    }
+    let (id, created_at) = (request.id.as_str(), stored.created_at.to_rfc3339());
+    let sql = "INSERT INTO workflow_runs VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (run_id) DO UPDATE \
+               SET state = ?3, wake_at = ?5 WHERE state <> ?3 OR wake_at IS NOT ?5";
+    let (workflow, state) = (request.stores[0].as_str(), stored.run_state().as_str());
+    let row = params![id, workflow, state, created_at, stored.wake_time()];
+    connection.prepare_cached(sql)?.execute(row)?;
+    for (name, value) in request.labels() {
+        let sql = "INSERT OR IGNORE INTO workflow_labels VALUES (?1, ?2, ?3, ?4)";
+        connection.prepare_cached(sql)?.execute(params![id, name, value, created_at])?;
+    }
+    Ok(())
+}
+
+/// Stores a batch of a run's history, or a message.
+pub(super) fn insert(
+    connection: &Connection,
+    id: &CoordinationId,
+    at: Timestamp,
+    record: &Record,
+) -> Result<()> {
+    let Some((kind, number)) = runs::key_of(record) else { return Ok(()) };
+    let body = serde_json::to_string(record)
+        .map_err(|error| StorageError::Corrupt(format!("cannot serialize a record: {error}")))?;
+    let sql = "INSERT OR REPLACE INTO workflow_records VALUES (?1, ?2, ?3, ?4, ?5)";
+    let row = params![id.as_str(), kind, number, at.to_rfc3339(), body];
+    Ok(connection.prepare_cached(sql)?.execute(row).map(drop)?)
+}
+
+/// Reads the stored records of a run, in order within each kind.
+pub(super) fn records(
+    connection: &Connection,
+    stored: &StoredCoordination,
+    query: RunQuery,
+) -> Result<Vec<(Timestamp, Record)>> {
+    let (mut found, Some(summary)) = (Vec::new(), &stored.run) else { return Ok(Vec::new()) };
+    let sql = "SELECT recorded_at, body FROM workflow_records \
+               WHERE run_id = ?1 AND kind = ?2 AND number >= ?3 AND number < ?4 ORDER BY number";
+    let batches = if query.with_history { summary.batches } else { 0 };
+    for (kind, from, to) in
+        [("history", 0, batches), ("message", query.messages_from, summary.messages)]
+    {
+        let [from, to] = [from, to].map(|number| i64::try_from(number).unwrap_or(i64::MAX));
+        let mut statement = connection.prepare_cached(sql)?;
+        let mut rows = statement.query(params![stored.request.id.as_str(), kind, from, to])?;
+        while let Some(row) = rows.next()? {
+            let at = table::timestamp("workflow_records.recorded_at", table::text(row, 0)?)?;
+            found.push((at, table::json("workflow_records.body", table::text(row, 1)?)?));
+        }
+    }
+    Ok(found)
+}
+
+/// The suspended runs of these workflows that are due, at most `count` per workflow.
+pub(super) fn due(
+    connection: &Connection,
+    stores: &[StoreName],
+    now: Timestamp,
+    count: usize,
+) -> Result<Vec<StoredCoordination>> {
+    let mut ids = Vec::new();
+    if exist(connection)? {
+        let sql = "SELECT run_id FROM workflow_runs INDEXED BY idx_workflow_runs_due \
+                   WHERE workflow = ?1 AND wake_at <= ?2 ORDER BY wake_at LIMIT ?3";
+        let (now, count) = (now.to_rfc3339(), i64::try_from(count).unwrap_or(i64::MAX));
+        for store in stores {
+            let mut statement = connection.prepare_cached(sql)?;
+            let rows = statement.query_and_then(params![store.as_str(), now, count], id_in)?;
+            ids.extend(rows.collect::<Result<Vec<_>>>()?);
+        }
+    }
+    if ids.is_empty() { Ok(Vec::new()) } else { table::find_all(connection, &ids) }
+}
+
+fn id_in(row: &rusqlite::Row<'_>) -> Result<CoordinationId> {
+    CoordinationId::new(table::text(row, 0)?)
+        .map_err(|error| StorageError::Corrupt(format!("workflow_runs.run_id: {error}")))
+}
+
+/// Lists runs, newest first.
+pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
+    // One snapshot, so that the rows agree with the index.
+    let snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction());
+    let _snapshot = snapshot.transpose()?;
+    let ids = match &filter.texts {
+        Some(texts) => containing(connection, texts)?,
+        None => {
+            let (sql, parameters) = list_query(filter);
+            let mut statement = connection.prepare_cached(&sql)?;
+            statement.query_and_then(params_from_iter(parameters), id_in)?.collect::<Result<_>>()?
+        }
+    };
+    Ok(filter.select(table::find_all(connection, &ids)?))
+}
+
+/// Builds a query that reads only as much of an index as it returns. Each state gets a separate
+/// SELECT, and SQLite merges their results.
+pub(super) fn list_query(filter: &RunFilter) -> (String, Vec<SqlValue>) {
+    let states: Vec<Option<RunState>> = match (&filter.states[..], &filter.workflow) {
+        ([], Some(_)) if filter.labels.is_empty() => RunState::ALL.map(Some).into(),
+        ([], _) => vec![None],
+        _ => RunState::ALL.into_iter().filter(|it| filter.states.contains(it)).map(Some).collect(),
+    };
+    let (mut selects, mut parameters) = (Vec::new(), Vec::new());
+    // A label is usually the most selective condition.
+    let (tables, first) = match filter.labels.first() {
+        Some(_) => ("workflow_labels l CROSS JOIN workflow_runs r USING (run_id)", "l"),
+        None => ("workflow_runs r", "r"),
+    };
+    for state in states {
+        let mut select =
+            format!("SELECT {first}.run_id AS id, {first}.created_at AS at FROM {tables} WHERE 1");
+        let mut require = |condition: &str, values: &[&str]| {
+            let _ = write!(select, " AND {condition}");
+            parameters.extend(values.iter().map(|value| SqlValue::Text((*value).to_owned())));
+        };
+        for (index, (name, value)) in filter.labels.iter().enumerate() {
+            let other = "EXISTS (SELECT 1 FROM workflow_labels o \
+                         WHERE o.run_id = r.run_id AND o.name = ? AND o.value = ?)";
+            require(if index == 0 { "l.name = ? AND l.value = ?" } else { other }, &[name, value]);
+        }
+        if let Some(workflow) = &filter.workflow {
+            require("r.workflow = ?", &[workflow.as_str()]);
+        }
+        if let Some(state) = state {
+            require("r.state = ?", &[state.as_str()]);
+        }
+        if let Some((at, id)) = &filter.before {
+            let condition = format!("({first}.created_at, {first}.run_id) < (?, ?)");
+            require(&condition, &[&at.to_rfc3339(), id.as_str()]);
+        }
+        selects.push(select);
+    }
+    parameters.push(SqlValue::Integer(i64::try_from(filter.limit).unwrap_or(i64::MAX)));
+    (format!("{} ORDER BY at DESC, id DESC LIMIT ?", selects.join(" UNION ALL ")), parameters)
+}
+
+/// The runs that have a record with one of the strings.
+fn containing(connection: &Connection, texts: &Texts) -> Result<Vec<CoordinationId>> {
+    let mut statement = connection.prepare_cached("SELECT run_id, body FROM workflow_records")?;
+    let (mut rows, mut ids) = (statement.query([])?, HashSet::new());
+    while let Some(row) = rows.next()? {
+        if texts.match_json(table::text(row, 1)?) {
+            ids.insert(id_in(row)?);
+        }
+    }
+    Ok(ids.into_iter().collect())
+}
+
+/// Deletes the runs with these ids, given as a JSON array.
+pub(super) fn remove(connection: &Connection, ids: &str) -> Result<()> {
+    if exist(connection)? {
+        for table in ["workflow_records", "workflow_labels", "workflow_runs"] {
+            let sql =
+                format!("DELETE FROM {table} WHERE run_id IN (SELECT value FROM json_each(?1))");
+            connection.prepare_cached(&sql)?.execute([ids])?;
+        }
+    }
+    Ok(())
+}

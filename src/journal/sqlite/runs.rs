@@ -1,0 +1,178 @@
+//! Implements the port for workflow runs on the embedded journal.
+//!
+//! A run's records go through the log like all others, and `run_table` stores them. A process that
+//! writes a message for another process's run rings that process's `doorbell`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use rusqlite::Connection;
+
+use super::ahead::Overlay;
+use super::doorbell::{self, Doorbell};
+use super::error::{Result, StorageError};
+use super::table_writer::{Tables, Task};
+use super::writer::Writer;
+use super::{SqliteJournal, queue, run_table, table};
+use crate::base::reply::Reply;
+use crate::base::sync::lock;
+use crate::db::instance::{self, Instances};
+use crate::db::sqlite::Location;
+use crate::journal::runs::{self, RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::{JournalError, JournalReply, StoredCoordination};
+use crate::model::ids::CoordinationId;
+use crate::model::record::Record;
+use crate::model::run::RunLog;
+
+impl Runs for SqliteJournal {
+    fn is_enabled(&self) -> bool {
+        self.has_runs.load(Ordering::Acquire)
+    }
+
+    fn enable(&self, reply: JournalReply<RunSupport>) {
+        if self.is_enabled() {
+            return reply.send(Ok(RunSupport::Enabled));
+        }
+        if let Some(older) = older_process(&self.instances) {
+            return reply.send(Ok(older));
+        }
+        self.listen_for_messages();
+        let (instances, has_runs) = (Arc::clone(&self.instances), Arc::clone(&self.has_runs));
+        self.submit(reply, move |writer, reply| {
+            let path = writer.path.clone();
+            let finish = move |created: Result<()>, reply: JournalReply<RunSupport>| {
+                // An older process may have opened the journal just before the upgrade.
+                let support = older_process(&instances).unwrap_or(RunSupport::Enabled);
+                has_runs
+                    .store(created.is_ok() && support == RunSupport::Enabled, Ordering::Release);
+                reply.send(created.map(|()| support).map_err(|error| error.at(&path)));
+            };
+            match writer.tables.reading().map(run_table::exist) {
+                Some(Ok(false)) => writer.when_projected(reply, move |writer, reply| {
+                    let create =
+                        move |tables: &mut Tables| finish(tables.attempt(create_tables), reply);
+                    writer.tables.submit(Task::Change(Box::new(create)), &writer.queue);
+                }),
+                Some(exist) => finish(exist.map(drop), reply),
+                None => reply.send(Err(JournalError::Closed)),
+            }
+        });
+    }
+
+    fn accepts_before_sync(&self) -> bool {
+        true
+    }
+
+    fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
+        self.submit(reply, move |writer, reply| writer.read_run(id, query, reply));
+    }
+
+    fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.submit(reply, move |writer, reply| {
+            let has_index =
+                writer.tables.reading().is_some_and(|it| run_table::exist(it).unwrap_or(true));
+            if !has_index && filter.without_index().is_none() {
+                return reply.send(Ok(Vec::new()));
+            }
+            writer.when_projected(reply, move |writer, reply| {
+                writer.query(reply, move |connection| list(connection, &filter));
+            });
+        });
+    }
+}
+
+/// Lists runs from tables that are up to date.
+pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<StoredCoordination>> {
+    if run_table::exist(connection)? {
+        return run_table::list(connection, filter);
+    }
+    let candidates = filter.without_index().map(|all| Overlay::default().history(connection, &all));
+    Ok(filter.select(candidates.transpose()?.unwrap_or_default()))
+}
+
+/// Reads a run from the tables. `recent` has its state and its latest records, if they are newer.
+pub(super) fn read(
+    connection: &Connection,
+    (id, query): (&CoordinationId, RunQuery),
+    recent: Option<(StoredCoordination, Vec<Record>)>,
+) -> Result<Option<RunLog>> {
+    let (stored, later) = match recent {
+        Some(recent) => recent,
+        None => match table::find(connection, id)? {
+            Some(stored) => (stored, Vec::new()),
+            None => return Ok(None),
+        },
+    };
+    let earlier = run_table::records(connection, &stored, query)?.into_iter().map(|(_, it)| it);
+    // After a power failure, the tables may have records that the log has since replaced.
+    let replaced: std::collections::HashSet<_> = later.iter().map(runs::key_of).collect();
+    let earlier = earlier.filter(|record| !replaced.contains(&runs::key_of(record)));
+    runs::log_of(&stored, query, earlier.chain(later)).map(Some).map_err(StorageError::Corrupt)
+}
+
+fn create_tables(tables: &mut Tables) -> Result<()> {
+    run_table::create(tables.connection_mut())?;
+    // The new version must be on disk before the log has a record that needs it.
+    tables.sync()
+}
+
+fn older_process(instances: &Instances) -> Option<RunSupport> {
+    let older = instances.alive().into_iter().find(|id| !instance::can_read_runs(id))?;
+    let name = instances.processes().remove(&older);
+    Some(RunSupport::OlderProcess(name.unwrap_or_else(|| format!("instance {older}"))))
+}
+
+impl SqliteJournal {
+    fn listen_for_messages(&self) {
+        let mut doorbell = lock(&self.doorbell);
+        if doorbell.is_none() && self.location != Location::Memory {
+            let queue = Arc::clone(&self.queue);
+            *doorbell = Doorbell::start(self.instances.own(), move || {
+                // An error is reported by the next write.
+                let reply = Reply::new(|_: Result<(), JournalError>| {});
+                queue.submit(queue::request(reply, |writer, reply| {
+                    reply.send(writer.catch_up().map_err(|error| error.at(&writer.path)));
+                }));
+            });
+        }
+    }
+}
+
+impl Writer {
+    fn read_run(
+        &mut self,
+        id: CoordinationId,
+        query: RunQuery,
+        reply: JournalReply<Option<RunLog>>,
+    ) {
+        if let Err(error) = self.catch_up() {
+            return reply.send(Err(error.at(&self.path)));
+        }
+        let recent = self.view.get(&id).map(|cached| {
+            let records = cached.run_records.iter().map(|open| &open.record);
+            let records: Vec<Record> = records.filter(|it| query.wants(it)).cloned().collect();
+            (cached.summary.get().into_owned(), records)
+        });
+        if let Some((stored, records)) = &recent
+            && let Ok(log) = runs::log_of(stored, query, records.iter().cloned())
+        {
+            return reply.send(Ok(Some(log)));
+        }
+        self.query(reply, move |connection| read(connection, (&id, query), recent));
+    }
+
+    /// Reports the messages that the view has received since the last call.
+    pub(super) fn notify_of_messages(&mut self) {
+        for arrival in self.view.take_arrivals() {
+            let is_ownerless = arrival.owner.is_asleep();
+            if is_ownerless || arrival.owner == *self.instances.own() {
+                self.queue.listener.message_arrived(&arrival.id, arrival.messages, is_ownerless);
+            }
+            if arrival.is_from_here && is_ownerless {
+                self.instances.others().iter().for_each(doorbell::ring);
+            } else if arrival.is_from_here && arrival.owner != *self.instances.own() {
+                doorbell::ring(&arrival.owner);
+            }
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! The entries of a workflow run's history. This is a stored format.
+//!
+//! The history records facts (a call was scheduled, an attempt failed, a call completed) separately
+//! from deliveries to the function. A replay repeats only the deliveries, in their order.
+//! Invariants: a call is scheduled before any other entry mentions it, and completes at most once.
+//! A shared value is defined before it is used.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::ids::InstanceId;
+use super::run::Message;
+use super::time::Timestamp;
+use super::value::{Text, Value};
+
+/// The version of this format. It also versions the behaviour of a replay.
+pub const HISTORY_VERSION: u32 = 1;
+
+/// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
+pub type CallNumber = u32;
+
+/// Identifies a shared value within its run: the position of its [`Entry::Value`] among all such
+/// entries.
+pub type ValueNumber = u32;
+
+/// A value in an entry.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stored {
+    /// A small value.
+    Inline(Value),
+    /// A large value, which is stored once per run.
+    Shared(ValueNumber),
+}
+
+/// The content of a shared value.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Definition {
+    /// A value that has nothing in common with earlier ones.
+    Whole(Value),
+    /// A list or a map.
+    Collection {
+        /// The earlier collection whose items come first.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        base: Option<ValueNumber>,
+        /// The further items, as a list or a map.
+        rest: Value,
+        /// The positions in `rest` that hold a placeholder, each with the actual value.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        shared: Vec<(usize, ValueNumber)>,
+    },
+    /// A string that starts like an earlier one.
+    Text {
+        /// The earlier string.
+        base: ValueNumber,
+        /// The number of bytes taken from the earlier string.
+        keep: usize,
+        /// The remainder.
+        rest: Text,
+    },
+    /// A tagged value.
+    Typed {
+        /// The tag.
+        tag: Text,
+        /// The plain form.
+        value: ValueNumber,
+    },
+}
+
+/// The kinds of calls.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CallKind {
+    /// A function that may run more than once.
+    #[default]
+    Step,
+    /// A separate coordination that commits at most once.
+    Transaction,
+    /// Another run.
+    Child,
+}
+
+impl CallKind {
+    /// The public name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Step => "step",
+            Self::Transaction => "transaction",
+            Self::Child => "child",
+        }
+    }
+
+    /// Parses a public name.
+    pub fn parse(name: &str) -> Option<Self> {
+        [Self::Step, Self::Transaction, Self::Child].into_iter().find(|it| it.as_str() == name)
+    }
+}
+
+/// The function that a call runs, as it was declared when the call was scheduled.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Target {
+    /// The name. It is empty for a transaction that failed under an earlier release.
+    pub name: Text,
+    /// The module that defines the function.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub module: Text,
+    /// The kind of call.
+    pub kind: CallKind,
+    /// Whether a replay may call it with other arguments.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_read_only: bool,
+    /// Whether its success is the run's point of no return.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_pivot: bool,
+    /// Whether it has a compensation.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_compensable: bool,
+}
+
+/// A scheduled call.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Scheduled {
+    /// The call.
+    pub call: CallNumber,
+    /// When it was scheduled.
+    pub at: Timestamp,
+    /// The position of the call in the function, which is the same in every replay.
+    pub path: Text,
+    /// What is called.
+    pub target: Arc<Target>,
+    /// The arguments. A compensation has none, and uses those of the call that it compensates.
+    pub arguments: Stored,
+    /// For a transaction block: the operations that compensate it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undoing: Option<Stored>,
+    /// For a compensation: the call that it compensates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undoes: Option<CallNumber>,
+    /// Whether the pivot had succeeded, so that this call must succeed too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_after_pivot: bool,
+}
+
+/// How a call or a run has ended.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Completion<V = Value> {
+    /// The function returned this value.
+    Returned(V),
+    /// The function raised an error.
+    Raised {
+        /// The serialized error.
+        error: Value,
+        /// The error's message.
+        message: String,
+        /// Whether the error declares that the call had no effect.
+        had_no_effect: bool,
+    },
+    /// The call or run was ended from outside, so its effect is unknown.
+    Stopped {
+        /// Why it was ended.
+        message: String,
+    },
+}
+
+impl<V> Completion<V> {
+    /// Converts the returned value. `None` if `convert` returns `None`.
+    pub fn map_value<W>(&self, convert: impl FnOnce(&V) -> Option<W>) -> Option<Completion<W>> {
+        Some(match self {
+            Self::Returned(value) => Completion::Returned(convert(value)?),
+            Self::Raised { error, message, had_no_effect } => Completion::Raised {
+                error: error.clone(),
+                message: message.clone(),
+                had_no_effect: *had_no_effect,
+            },
+            Self::Stopped { message } => Completion::Stopped { message: message.clone() },
+        })
+    }
+
+    /// The error message, unless the function returned.
+    pub fn error_message(&self) -> Option<&str> {
+        match self {
+            Self::Returned(_) => None,
+            Self::Raised { message, .. } | Self::Stopped { message } => Some(message),
+        }
+    }
+}
+
+/// Why an attempt ended without completing its call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Failure {
+    /// An error that uses up a retry.
+    Error,
+    /// An outage that does not use up a retry.
+    Outage,
+    /// The function asked to be called again later.
+    Requested,
+    /// A programming error, which the same code would repeat.
+    Bug {
+        /// The instance that made the attempt.
+        instance: InstanceId,
+        /// The fingerprint of its code.
+        code: Text,
+    },
+    /// The service began to close. If the attempt never completes, that was not a crash.
+    Shutdown,
+}
+
+/// Something that the function has received.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Event {
+    /// The outcome of a call.
+    Result(CallNumber),
+    /// The first message with this id.
+    Message(Text),
+    /// The clock advanced, and the timers that were due fired.
+    Time,
+    /// The function had finished, and its remaining tasks were cancelled.
+    FunctionEnded,
+}
+
+/// An entry of a run's history.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Entry {
+    /// The last of the entries with which a history begins. Without it, earlier entries are an
+    /// incomplete conversion, and are ignored.
+    Started {
+        /// See [`HISTORY_VERSION`].
+        version: u32,
+        /// The number of preceding entries that were converted from an earlier release's records.
+        #[serde(default)]
+        converted: usize,
+        /// The lowest number that a new call may have.
+        #[serde(default)]
+        next_call: CallNumber,
+    },
+    /// Defines the next shared value.
+    Value(Definition),
+    /// A call was scheduled, and its first attempt follows.
+    Scheduled(Scheduled),
+    /// A new owner starts an attempt. If no other entry about the call follows, the owner crashed.
+    AttemptStarted {
+        /// The call.
+        call: CallNumber,
+        /// The fingerprint of the code.
+        code: Text,
+    },
+    /// An attempt has failed.
+    AttemptFailed {
+        /// The call.
+        call: CallNumber,
+        /// When it failed.
+        at: Timestamp,
+        /// The number of the attempt, starting at 1.
+        attempt: u32,
+        /// The kind of failure.
+        failure: Failure,
+        /// The error message.
+        message: String,
+        /// The earliest time of the next attempt.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        due: Option<Timestamp>,
+    },
+    /// A call that must succeed has run out of attempts.
+    Parked {
+        /// The call.
+        call: CallNumber,
+        /// When it was parked.
+        at: Timestamp,
+    },
+    /// An operator has requested a retry, which resets the call's counts.
+    Redriven {
+        /// The call.
+        call: CallNumber,
+        /// The operator's reason.
+        reason: Option<String>,
+    },
+    /// A child workflow is in the journal, and reports its outcome with a message.
+    ChildStarted {
+        /// The call.
+        call: CallNumber,
+    },
+    /// A call has ended.
+    Completed {
+        /// The call.
+        call: CallNumber,
+        /// When it ended.
+        at: Timestamp,
+        /// The total number of attempts.
+        attempts: u32,
+        /// The outcome.
+        completion: Completion<Stored>,
+    },
+    /// The function has received an event.
+    Delivered {
+        /// The event.
+        event: Event,
+        /// The function's time from then on.
+        at: Timestamp,
+    },
+    /// The function has reached a code change that applies to this run.
+    Patched {
+        /// The name of the change.
+        name: Text,
+    },
+    /// The state machine has handled the commands among the first messages of the inbox.
+    Handled {
+        /// The number of messages.
+        messages: usize,
+    },
+    /// A message that an earlier release stored. It precedes those in the inbox.
+    Imported(Arc<Message>),
+    /// The run is compensated without its function.
+    Aborted {
+        /// The message for the run's outcome.
+        reason: String,
+    },
+}
+
+impl Entry {
+    /// An upper bound on the JSON length.
+    pub fn json_size_bound(&self) -> usize {
+        // Messages are truncated, and names are short.
+        const WITHOUT_VALUES: usize = 256;
+        let of = |stored: &Stored| match stored {
+            Stored::Inline(value) => value.json_size_bound(),
+            Stored::Shared(_) => 0,
+        };
+        let values = match self {
+            Self::Value(Definition::Whole(value)) => value.json_size_bound(),
+            Self::Value(Definition::Collection { rest, shared, .. }) => {
+                rest.json_size_bound() + 32 * shared.len()
+            }
+            Self::Value(Definition::Text { rest, .. }) => 6 * rest.len(),
+            Self::Scheduled(call) => of(&call.arguments) + call.undoing.as_ref().map_or(0, of),
+            Self::Completed { completion: Completion::Returned(value), .. } => of(value),
+            Self::Completed { completion: Completion::Raised { error, .. }, .. } => {
+                2 * error.json_size_bound()
+            }
+            Self::AttemptFailed { message, .. } => 6 * message.len(),
+            Self::Imported(message) => message.json_size_bound(),
+            _ => 0,
+        };
+        WITHOUT_VALUES + values
+    }
+}
+
+impl Message {
+    /// An upper bound on the JSON length of the message's values.
+    pub fn json_size_bound(&self) -> usize {
+        use super::run::MessageBody::{ChildEnded, Value};
+        match &self.body {
+            Value { value, .. }
+            | ChildEnded {
+                completion: Completion::Returned(value) | Completion::Raised { error: value, .. },
+                ..
+            } => value.json_size_bound(),
+            _ => 0,
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The state of a workflow run in the journal: its status, its messages, and the summary that the
+//! journal derives from the run's records.
+//!
+//! Invariants: a run's messages are numbered from zero without gaps, and so are the batches of its
+//! history. A sealed run accepts no messages.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::history::{CallNumber, Completion, Entry};
+use super::ids::{CoordinationId, ID_CHARACTERS_MAX};
+use super::outcome::Decision;
+use super::time::Timestamp;
+use super::value::{Text, Value};
+
+/// What a run is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunState {
+    /// A call is in progress.
+    #[default]
+    Running,
+    /// The function is waiting for a timer, a message or a child workflow.
+    Waiting,
+    /// Like `Waiting`, but the run is suspended and has no owner.
+    Asleep,
+    /// A call has failed and is waiting for its next attempt.
+    Retrying,
+    /// The run needs an operator, or other code.
+    Parked,
+    /// The run has failed or was aborted, and its calls are being compensated.
+    Undoing,
+    /// The function has returned.
+    Completed,
+    /// The run has finished without a result.
+    Failed,
+}
+
+impl RunState {
+    /// All states.
+    pub const ALL: [Self; 8] = [
+        Self::Running,
+        Self::Waiting,
+        Self::Asleep,
+        Self::Retrying,
+        Self::Parked,
+        Self::Undoing,
+        Self::Completed,
+        Self::Failed,
+    ];
+
+    /// The public name, as stored in the journal's index of runs.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Waiting => "waiting",
+            Self::Asleep => "asleep",
+            Self::Retrying => "retrying",
+            Self::Parked => "parked",
+            Self::Undoing => "undoing",
+            Self::Completed => "completed",
+            Self::Failed => "failed",
+        }
+    }
+
+    /// Parses a public name.
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.as_str() == name)
+    }
+}
+
+/// A call that has run out of attempts and needs an operator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ParkedCall {
+    /// The call.
+    pub call: CallNumber,
+    /// The name of the step.
+    pub name: Text,
+    /// Whether the call is the step's compensation.
+    pub is_compensation: bool,
+    /// The number of attempts.
+    pub attempts: u32,
+    /// The last error.
+    pub message: String,
+    /// When the call was parked.
+    pub at: Timestamp,
+}
+
+/// What the owner of a run has last reported about it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunStatus {
+    /// The state.
+    pub state: RunState,
+    /// Why the run is retrying, parked or being compensated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub message: Option<String>,
+    /// The names of the first few open calls.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub calls: Vec<Text>,
+    /// The topics that the function is waiting for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub topics: Vec<Text>,
+    /// When the function's next timer, or the next attempt of a call, is due.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Timestamp>,
+    /// Whether the run can neither continue nor be compensated, so that cancelling has no effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stuck: bool,
+    /// The calls that need an operator.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parked: Vec<ParkedCall>,
+    /// For a finished run: each topic with the number of messages that were never received.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unread: Vec<(Text, u64)>,
+}
+
+/// The state that the journal derives from a run's records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunSummary {
+    /// The number of batches in the history.
+    pub batches: u64,
+    /// The number of messages in the inbox.
+    pub messages: u64,
+    /// Whether the outcome is final, so that the inbox is closed.
+    pub is_sealed: bool,
+    /// When a suspended run must be adopted. `None` if only a message wakes it.
+    pub wake_at: Option<Timestamp>,
+    /// The status from the latest batch.
+    pub status: Arc<RunStatus>,
+}
+
+/// A message in a run's inbox.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Message {
+    /// Messages with the same id are delivered only once.
+    pub id: Text,
+    /// When the message was sent.
+    pub sent_at: Timestamp,
+    /// The content.
+    pub body: MessageBody,
+}
+
+/// The content of a message. The function receives the first two kinds, and the state machine
+/// handles the others.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MessageBody {
+    /// A value from the application.
+    Value {
+        /// The topic.
+        topic: Text,
+        /// The value.
+        value: Value,
+    },
+    /// Cancels the function.
+    Cancel {
+        /// The caller's reason.
+        reason: String,
+    },
+    /// Compensates the run without its function.
+    Abort {
+        /// The complete message for the run's outcome.
+        reason: String,
+    },
+    /// Retries a parked call, or everything that is parked.
+    Retry {
+        /// The call, or `None` for all.
+        call: Option<CallNumber>,
+        /// The operator's reason.
+        reason: Option<String>,
+    },
+    /// An operator has performed a step manually (commit) or abandoned it (abort).
+    Resolve {
+        /// The call.
+        call: CallNumber,
+        /// The operator's decision.
+        decision: Decision,
+        /// The operator's reason.
+        reason: String,
+    },
+    /// A child workflow has finished.
+    ChildEnded {
+        /// The call that started the child.
+        call: CallNumber,
+        /// The child's outcome.
+        completion: Completion,
+    },
+}
+
+impl MessageBody {
+    /// Whether the workflow function receives this message.
+    pub fn is_for_function(&self) -> bool {
+        matches!(self, Self::Value { .. } | Self::Cancel { .. })
+    }
+}
+
+/// The records of a run, as read from the journal.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RunLog {
+    /// The batches of the history, in order. Empty unless they were requested.
+    pub batches: Vec<Arc<[Entry]>>,
+    /// The requested messages, in order.
+    pub messages: Vec<Arc<Message>>,
+    /// The summary that these records belong to.
+    pub summary: RunSummary,
+    /// The reason, if the run's decision is abort and it is not sealed.
+    pub abort_reason: Option<String>,
+}
+
+/// The id of a call: of the transaction or child workflow, or of a step in lists and commands.
+pub fn call_id(run: &CoordinationId, call: CallNumber) -> CoordinationId {
+    // Later attempts of a transaction append a suffix to its id.
+    const SUFFIX_MAX: usize = 8;
+    let mut text = format!("{run}//{call}");
+    if text.chars().count() + SUFFIX_MAX > ID_CHARACTERS_MAX {
+        text = run.as_str().chars().take(64).chain(['~']).collect();
+        for byte in &Sha256::digest(run.as_str())[..12] {
+            let _ = write!(text, "{byte:02x}");
+        }
+        let _ = write!(text, "//{call}");
+    }
+    CoordinationId::new(&text).expect("the id is short, and made of a valid id and digits")
+}
+
+/// The call number at the end of an id from [`call_id`].
+pub fn call_number_in(id: &str) -> Option<CallNumber> {
+    id.rsplit_once("//")?.1.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_of_nested_calls_stay_valid_and_distinct() {
+        let mut seen = std::collections::BTreeSet::new();
+        for last in ['a', 'b'] {
+            let mut id = CoordinationId::new(&format!("{}{last}", "x".repeat(99))).unwrap();
+            for _ in 0..50 {
+                id = call_id(&id, u32::MAX);
+                assert_eq!(call_number_in(id.as_str()), Some(u32::MAX));
+                assert!(seen.insert(id.clone()), "{id}");
+            }
+        }
+        let url = CoordinationId::new("https://example.org/").unwrap();
+        assert_eq!(call_id(&url, 3).as_str(), "https://example.org///3");
+    }
+}

@@ -1,0 +1,54 @@
+//! The port for the worker that runs a workflow's code.
+//!
+//! Each workflow is a participant, so that only a process that has its code adopts its runs.
+//! [`crate::protocol::workflow`] defines the requests, and the duties of a worker. No method may
+//! block.
+
+use std::sync::Arc;
+
+use super::Attachment;
+use crate::base::reply::{Lost, Reply};
+use crate::model::history::CallNumber;
+use crate::model::request::CoordinationRequest;
+use crate::protocol::workflow::{Activation, ActivationReply, Task, TaskAnswer};
+
+/// A run, for as long as this process drives it without interruption.
+#[derive(Clone)]
+pub struct DrivenRun {
+    /// Identifies the run among those of this engine. A run that is adopted again gets a new one.
+    pub token: u64,
+    /// The request, with the function's arguments.
+    pub request: Arc<CoordinationRequest>,
+    /// What the caller attached to the request, if the run was started here.
+    pub attachment: Option<Attachment>,
+}
+
+/// Runs the function of a workflow, and its calls.
+pub trait WorkflowWorker: Send + Sync {
+    /// Runs the function until it is idle.
+    fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>);
+
+    /// Works on a call.
+    fn work(&self, run: DrivenRun, task: Task, reply: Reply<TaskAnswer>);
+
+    /// Interrupts the task of a call.
+    fn interrupt(&self, token: u64, call: CallNumber);
+
+    /// Drops the function. Its calls continue.
+    fn evict(&self, token: u64);
+
+    /// Drops the function and interrupts its calls, because the run has left this process.
+    fn release(&self, token: u64);
+}
+
+impl Lost for ActivationReply {
+    fn lost() -> Self {
+        Self::Interrupted
+    }
+}
+
+impl Lost for TaskAnswer {
+    fn lost() -> Self {
+        Self::Interrupted
+    }
+}

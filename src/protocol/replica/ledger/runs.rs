@@ -1,0 +1,83 @@
+//! The records of workflow runs, which follow the rules of [`crate::protocol::workflow::admit`].
+//!
+//! A run can have very many records, so the counts that the rules need are taken from its latest
+//! ones.
+
+use std::sync::Arc;
+
+use super::super::command::{Answer, Coordination};
+use super::{Ledger, LogPoint};
+use crate::model::record::Record;
+use crate::model::run::RunSummary;
+use crate::model::sleep::{WOKEN, wake_key};
+use crate::model::time::Timestamp;
+use crate::protocol::workflow::{Admission, admit};
+
+impl Coordination {
+    fn latest(&self) -> impl Iterator<Item = &Record> {
+        self.records.iter().rev().map(|(_, record)| record)
+    }
+
+    /// The number of messages in a run's inbox.
+    pub fn message_count(&self) -> u64 {
+        let count = |record: &Record| match record {
+            Record::Message { number, .. } => Some(number + 1),
+            _ => None,
+        };
+        self.latest().find_map(count).unwrap_or(0)
+    }
+
+    /// The part of the run's summary that decides about this record.
+    fn summary_for(&self, record: &Record) -> Option<RunSummary> {
+        self.latest().find(|record| record.is_of_run())?;
+        if let Record::History { .. } = record {
+            let count = |record: &Record| match record {
+                Record::History { number, .. } => Some(number + 1),
+                _ => None,
+            };
+            let batches = self.latest().find_map(count).unwrap_or(0);
+            return Some(RunSummary { batches, ..RunSummary::default() });
+        }
+        // No message follows the seal.
+        let mut recent = self.latest().take_while(|it| !matches!(it, Record::Message { .. }));
+        let is_sealed = recent.any(|record| matches!(record, Record::Sealed { .. }));
+        Some(RunSummary { messages: self.message_count(), is_sealed, ..RunSummary::default() })
+    }
+
+    /// The key under which a suspended run is found. See [`wake_key`].
+    pub fn wake_key(&self) -> Option<String> {
+        let store = self.request.stores.first().filter(|_| self.owner.is_asleep())?;
+        Some(match self.latest().next()? {
+            Record::Message { .. } => wake_key(store, Some(WOKEN)),
+            Record::Suspended { wake_at, .. } => wake_key(store, *wake_at),
+            _ => self.owner.to_string(),
+        })
+    }
+}
+
+impl Ledger {
+    /// Appends a record of a run whose epoch is valid, or the end of any coordination.
+    pub(super) fn append_checked(
+        &mut self,
+        point: LogPoint,
+        standing: Arc<Coordination>,
+        (at, record): (Timestamp, &Record),
+    ) -> Answer {
+        let has_ended = matches!(record, Record::Message { .. })
+            && standing.latest().take(4).any(|it| matches!(it, Record::End { .. }));
+        match admit(standing.summary_for(record).as_ref(), has_ended, record) {
+            Admission::Write => {}
+            Admission::Repeated => return Answer::Recorded,
+            Admission::Outdated => return Answer::Outdated,
+            Admission::Closed => return Answer::Closed,
+            Admission::Gap => return Answer::NoBegin,
+        }
+        if let Record::Message { message, .. } = record {
+            let (number, message) = (standing.message_count(), Arc::clone(message));
+            self.add(point, standing, at, &Record::Message { number, message });
+        } else {
+            self.add(point, standing, at, record);
+        }
+        Answer::Recorded
+    }
+}

@@ -1,0 +1,185 @@
+//! Handles the worker's responses to tasks: completes calls, retries them, or parks them.
+//!
+//! Invariant: a failure that uses up a retry is recorded before the next attempt starts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::attempts::{Verdict, is_outage_recorded, requested_delay};
+use super::boundary::{Purpose, TaskAnswer};
+use super::function::PendingJob;
+use super::open::{Activity, Group};
+use super::{PAUSE, Phase, Workflow};
+use crate::model::history::{CallKind, CallNumber, Completion, Entry, Failure};
+use crate::model::size::shortened;
+use crate::model::time::Timestamp;
+
+impl Workflow {
+    pub(super) fn answered(&mut self, now: Timestamp, call: CallNumber, answer: TaskAnswer) {
+        let time = self.run_time(now);
+        let Some(open) = self.open.get(call).filter(|_| self.phase == Phase::Active) else {
+            return;
+        };
+        let Activity::Working { purpose, is_interrupted } = open.activity else { return };
+        let seed = self.seed ^ (u64::from(call) << 32) ^ (u64::from(open.attempt) << 16);
+        let is_unwanted = is_interrupted && open.is_abandoned;
+        self.open.set(
+            call,
+            if is_interrupted { Activity::Ready } else { Activity::Paused(now + PAUSE) },
+        );
+        match (purpose, answer) {
+            (_, TaskAnswer::Completed(completion, at)) => {
+                self.complete(at.map_or(time, |at| at.min(time)), call, completion);
+            }
+            (_, TaskAnswer::Pending) => self.pending(call, purpose),
+            _ if is_unwanted => {}
+            (Purpose::Attempt, TaskAnswer::Failed { error, message, summary, is_outage }) => {
+                let raised = Completion::Raised { error, message, had_no_effect: false };
+                self.failed(time, (call, seed), (is_outage, shortened(summary)), raised);
+            }
+            (Purpose::Attempt, TaskAnswer::RetryAfter(least)) => {
+                let name = self.target_of(call).map_or("", |target| &target.name);
+                let message = format!("{name}() asked to be retried after {least:?}");
+                self.retry(time, call, Failure::Requested, message, requested_delay(least, seed));
+            }
+            (Purpose::Attempt, TaskAnswer::NeedsCode { message, is_bug }) => {
+                self.hold(now, call, shortened(message), is_bug);
+            }
+            _ => {}
+        }
+    }
+
+    fn pending(&mut self, call: CallNumber, purpose: Purpose) {
+        let Some(recorded) = self.history.calls.get(&call) else { return };
+        let is_child = recorded.scheduled.target.kind == CallKind::Child;
+        let due = recorded.attempts.due;
+        self.open.update(call, |open| match purpose {
+            Purpose::Isolate => open.activity = Activity::Isolated,
+            Purpose::Inspect => {
+                open.may_have_committed = false;
+                open.activity = due.map_or(Activity::Ready, Activity::Delayed);
+            }
+            Purpose::Attempt if is_child => {
+                (open.activity, open.arguments, open.is_failing) =
+                    (Activity::Delegated, None, false);
+            }
+            Purpose::Stop | Purpose::Abort if is_child => {
+                (open.activity, open.is_stopping) = (Activity::Delegated, true);
+            }
+            _ => {}
+        });
+        if is_child && purpose == Purpose::Attempt {
+            self.note(Entry::ChildStarted { call });
+        }
+    }
+
+    fn failed(
+        &mut self,
+        time: Timestamp,
+        (call, seed): (CallNumber, u64),
+        (is_outage, summary): (bool, String),
+        raised: Completion,
+    ) {
+        let (Some(open), Some(recorded)) = (self.open.get(call), self.history.calls.get(&call))
+        else {
+            return;
+        };
+        let mut policy = self.policy_of(&recorded.scheduled);
+        if open.is_compensation && !is_outage {
+            Arc::make_mut(&mut policy).max_retries = Some(self.settings.compensation_retries);
+        }
+        let must_succeed = recorded.scheduled.is_after_pivot || open.is_compensation;
+        match recorded.attempts.after_error((is_outage, open.outages), &policy, seed) {
+            Verdict::Retry(failure, delay) => self.retry(time, call, failure, summary, delay),
+            Verdict::Exhausted => {
+                self.note_failure(time, call, Failure::Error, summary, None);
+                if must_succeed {
+                    self.note(Entry::Parked { call, at: time });
+                    self.open.set(call, Activity::Parked);
+                } else {
+                    self.complete(time, call, raised);
+                }
+            }
+        }
+    }
+
+    fn retry(
+        &mut self,
+        time: Timestamp,
+        call: CallNumber,
+        failure: Failure,
+        message: String,
+        delay: Duration,
+    ) {
+        let outages = self.open.get(call).map_or(0, |open| open.outages);
+        let is_outage = failure == Failure::Outage;
+        self.open.update(call, |open| {
+            open.outages = if is_outage { outages.saturating_add(1) } else { 0 };
+            (open.activity, open.is_failing) = (Activity::Delayed(time + delay), true);
+        });
+        // A long delay must survive a suspension.
+        if !is_outage || is_outage_recorded(outages) || delay >= self.settings.suspension_min {
+            self.note_failure(time, call, failure, message, Some(time + delay));
+        }
+    }
+
+    fn hold(&mut self, now: Timestamp, call: CallNumber, message: String, is_bug: bool) {
+        let Some(recorded) = self.history.calls.get(&call) else { return };
+        let code = self.policy_of(&recorded.scheduled).code.clone();
+        let bug = Failure::Bug { instance: self.assignment.owner.clone(), code };
+        // Missing code is recorded only to show that the attempt has not crashed.
+        if is_bug || recorded.attempts.is_running() {
+            let failure = if is_bug { bug } else { Failure::Requested };
+            self.note_failure(self.run_time(now), call, failure, message.clone(), None);
+        }
+        // Missing code may still be loaded.
+        let retry_at = (!is_bug).then_some(now + self.settings.code_retry_interval);
+        self.open.set(call, Activity::Held { message, retry_at });
+    }
+
+    fn note_failure(
+        &mut self,
+        at: Timestamp,
+        call: CallNumber,
+        failure: Failure,
+        message: String,
+        due: Option<Timestamp>,
+    ) {
+        let attempt = self.open.get(call).map_or(0, |open| open.attempt);
+        self.note(Entry::AttemptFailed { call, at, attempt, failure, message, due });
+    }
+
+    /// Ends an open call, and passes its outcome to the function or to the compensations.
+    pub(super) fn complete(&mut self, at: Timestamp, call: CallNumber, completion: Completion) {
+        let Some(open) = self.open.remove(call) else { return };
+        let Some(stored) = completion.map_value(|value| Some(self.store(value))) else { return };
+        self.note(Entry::Completed { call, at, attempts: open.attempt, completion: stored });
+        if self.abandoned.contains(&call) {
+            self.settle_abandoned(call);
+        } else if self.is_catching_up && !self.function.is_busy() {
+            self.queue_backlog();
+        } else if !open.is_compensation && !open.is_abandoned {
+            self.jobs.push(PendingJob::Result(call, Some(completion)));
+        }
+        if self
+            .policies
+            .get(&call)
+            .is_some_and(|it| !it.target.is_compensable && !it.target.is_pivot)
+        {
+            self.policies.remove(&call);
+        }
+    }
+
+    /// Notes that the service is closing, so that its running attempts do not count as crashes.
+    pub(super) fn close(&mut self, time: Timestamp) {
+        self.is_closing = true;
+        if self.phase == Phase::Active {
+            for call in self.open.of(Group::Working).collect::<Vec<_>>() {
+                let activity = self.open.get(call).map(|open| &open.activity);
+                if matches!(activity, Some(Activity::Working { purpose: Purpose::Attempt, .. })) {
+                    self.note_failure(time, call, Failure::Shutdown, String::new(), None);
+                }
+            }
+        }
+    }
+}

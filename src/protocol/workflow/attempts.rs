@@ -1,0 +1,208 @@
+//! Counts the attempts of a call, and decides whether and when it is tried again.
+//!
+//! The counts come from the history alone, so they hold across owners and crashes. Invariants: no
+//! delay follows the last attempt. An outage, a requested retry and a crash use up no retry, unless
+//! the call has a limit of its own, in which case an outage does.
+
+use std::time::Duration;
+
+use super::boundary::{Delays, Policy};
+use crate::model::history::{Entry, Failure};
+use crate::model::ids::InstanceId;
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+use crate::protocol::retry::{Backoff, jitter};
+
+/// A call is parked after this many consecutive crashes with the same code.
+pub(super) const CRASHES_MAX: u32 = 5;
+/// After this many crashes, a call must start alone, so that it can be told from its neighbours.
+pub(super) const ISOLATED_FROM: u32 = 2;
+/// The number of retries of a call without a limit of its own.
+const RETRIES: u32 = 3;
+const ERRORS_KEPT: usize = 20;
+const BUGS_KEPT: usize = 1_000;
+/// Keeps a requested delay of zero from becoming a busy loop.
+const REQUESTED_DELAY_MIN: Duration = Duration::from_millis(50);
+const REQUESTED_JITTER_MAX: Duration = Duration::from_secs(5);
+/// The delays of a compensation.
+pub(super) const COMPENSATION_DELAYS: Delays =
+    Delays { first: Duration::from_millis(50), factor: 2.0, max: Duration::from_secs(60) };
+
+/// The attempts of one call.
+#[derive(Clone, Debug, Default)]
+pub struct Attempts {
+    /// The number of attempts that the history knows of.
+    pub count: u32,
+    /// The latest failed attempts: the number of each, its time and its error.
+    pub errors: Vec<(u32, Timestamp, String)>,
+    /// The earliest time of the next attempt.
+    pub due: Option<Timestamp>,
+    /// When the call was parked for an operator.
+    pub parked_at: Option<Timestamp>,
+    /// The reasons that operators gave for retries.
+    pub redrives: Vec<String>,
+    /// The failures that used up a retry.
+    failures: u32,
+    /// The failures that were followed by a delay from the call's back-off.
+    delays: u32,
+    /// The code of an attempt that has started and not ended. It is empty for the first attempt.
+    running: Option<Text>,
+    /// The consecutive crashes of each version of the code.
+    crashes: Vec<(Text, u32)>,
+    /// The instance and code of each attempt that hit a programming error.
+    bugs: Vec<(InstanceId, Text)>,
+}
+
+/// What follows a failed attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Record this failure, and retry after the delay.
+    Retry(Failure, Duration),
+    /// The call has no retries left.
+    Exhausted,
+}
+
+impl Attempts {
+    /// The attempts of a call that was just scheduled.
+    pub(super) fn first() -> Self {
+        Self { count: 1, running: Some(Text::default()), ..Self::default() }
+    }
+
+    /// The error of the latest failed attempt.
+    pub fn last_error(&self) -> Option<&str> {
+        self.errors.last().map(|(_, _, message)| message.as_str())
+    }
+
+    /// Whether the history has an attempt that has started and not ended.
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub(super) fn apply(&mut self, entry: &Entry) {
+        match entry {
+            Entry::AttemptStarted { code, .. } => {
+                if let Some(crashed) = self.running.replace(code.clone()) {
+                    self.count_crash(if crashed.is_empty() { code } else { &crashed });
+                }
+                (self.count, self.due) = (self.count.saturating_add(1), None);
+            }
+            Entry::AttemptFailed { failure: Failure::Shutdown, attempt, .. } => {
+                (self.count, self.running) = (self.count.max(*attempt), None);
+            }
+            Entry::AttemptFailed { at, attempt, failure, message, due, .. } => {
+                (self.count, self.due, self.running) = (self.count.max(*attempt), *due, None);
+                self.crashes.clear();
+                push_limited(&mut self.errors, (*attempt, *at, message.clone()), ERRORS_KEPT);
+                self.failures += u32::from(*failure == Failure::Error);
+                self.delays += u32::from(*failure == Failure::Error);
+                if let Failure::Bug { instance, code } = failure {
+                    push_limited(&mut self.bugs, (instance.clone(), code.clone()), BUGS_KEPT);
+                }
+            }
+            Entry::Parked { at, .. } => self.parked_at = Some(*at),
+            Entry::Redriven { reason, .. } => {
+                let (count, errors) = (self.count, std::mem::take(&mut self.errors));
+                let mut redrives = std::mem::take(&mut self.redrives);
+                redrives.extend(reason.clone());
+                *self = Self { count, errors, redrives, ..Self::default() };
+            }
+            Entry::ChildStarted { .. } => (self.running, self.due) = (None, None),
+            Entry::Completed { attempts, .. } => {
+                (self.count, self.due, self.parked_at) = (self.count.max(*attempts), None, None);
+                (self.running, self.crashes, self.bugs) = (None, Vec::new(), Vec::new());
+            }
+            _ => {}
+        }
+    }
+
+    fn count_crash(&mut self, code: &Text) {
+        match self.crashes.iter_mut().find(|(known, _)| known == code) {
+            Some((_, count)) => *count += 1,
+            None => self.crashes.push((code.clone(), 1)),
+        }
+    }
+
+    /// The consecutive crashes of this code. No attempt may be running here.
+    pub(super) fn crashes_of(&self, code: &str) -> u32 {
+        let earlier = self.crashes.iter().find(|(known, _)| known == code).map_or(0, |it| it.1);
+        let is_latest = self.running.as_ref().is_some_and(|it| it.is_empty() || it == code);
+        earlier + u32::from(is_latest)
+    }
+
+    /// Why this instance must not make another attempt with this code, if it must not.
+    pub(super) fn reason_to_hold(
+        &self,
+        name: &str,
+        (instance, code): (&InstanceId, &str),
+        max_retries: Option<u32>,
+    ) -> Option<String> {
+        const HINT: &str =
+            "to try again with the same code, send the message 'unanimity.retry' to the run";
+        if self.crashes_of(code) >= CRASHES_MAX {
+            return Some(format!(
+                "the process died {CRASHES_MAX} times in a row while {name}() was running; {HINT}"
+            ));
+        }
+        let same_code = self.bugs.iter().filter(|(_, known)| known == code);
+        let bug = self.last_error().filter(|_| !self.bugs.is_empty())?;
+        if same_code.clone().any(|(known, _)| known == instance) {
+            return Some(bug.to_owned());
+        }
+        let used = self.failures as usize + same_code.count();
+        max_retries
+            .filter(|limit| used > *limit as usize)
+            .map(|_| format!("{bug}; it has no retries left; {HINT}"))
+    }
+
+    /// Decides what follows an error. `outages` is the number of outages that directly preceded it.
+    pub(super) fn after_error(
+        &self,
+        (is_outage, outages): (bool, u32),
+        policy: &Policy,
+        seed: u64,
+    ) -> Verdict {
+        if is_outage && policy.max_retries.is_none() {
+            let delay = if policy.has_own_delays {
+                policy.delays.after(self.delays.saturating_add(outages), seed)
+            } else {
+                let (base, cap) = (Duration::from_millis(50), Duration::MAX);
+                Backoff { base, cap, seed }.for_transient().delay(outages)
+            };
+            return Verdict::Retry(Failure::Outage, delay);
+        }
+        if self.failures >= policy.max_retries.unwrap_or(RETRIES) {
+            return Verdict::Exhausted;
+        }
+        Verdict::Retry(Failure::Error, policy.delays.after(self.delays, seed))
+    }
+}
+
+impl Delays {
+    /// The delay after this many earlier delays: between half of its bound and the bound.
+    fn after(&self, earlier: u32, seed: u64) -> Duration {
+        let growth = self.factor.powi(i32::try_from(earlier).unwrap_or(i32::MAX));
+        let bound = Duration::try_from_secs_f64(self.first.as_secs_f64() * growth);
+        let bound = bound.unwrap_or(if self.first.is_zero() { self.first } else { self.max });
+        let half = bound.min(self.max) / 2;
+        half + jitter(half, seed ^ u64::from(earlier))
+    }
+}
+
+/// The delay that a function has requested, with jitter.
+pub(super) fn requested_delay(least: Duration, seed: u64) -> Duration {
+    let least = least.max(REQUESTED_DELAY_MIN);
+    least.saturating_add(jitter((least / 10).min(REQUESTED_JITTER_MAX), seed))
+}
+
+/// Whether the history records an outage that directly follows this many others. A long outage
+/// would otherwise add an entry every few seconds.
+pub(super) fn is_outage_recorded(outages: u32) -> bool {
+    outages < 10 || outages.is_multiple_of(100)
+}
+
+fn push_limited<T>(items: &mut Vec<T>, item: T, most: usize) {
+    if items.len() >= most {
+        items.remove(0);
+    }
+    items.push(item);
+}

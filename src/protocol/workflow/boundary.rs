@@ -1,0 +1,323 @@
+//! The boundary between the state machine and the worker that runs the application's code.
+//!
+//! The machine decides what runs next, and the worker runs it. There are two kinds of requests:
+//!
+//! - An [`Activation`] gives jobs to the workflow function. The worker responds with an
+//!   [`ActivationReply`] once the function is idle. The function has no side effects, so it may
+//!   receive a result before that result is recorded.
+//! - A [`Task`] runs one attempt of a call, which is on disk by then. The worker responds with a
+//!   [`TaskAnswer`].
+//!
+//! Duties of a worker:
+//! 1. Respond to every activation and every task exactly once, unless the run is evicted.
+//! 2. Deliver jobs one at a time, and run the function until it is idle after each. Before a job,
+//!    fire the timers that were due when the job's event happened.
+//! 3. Report every delivery, in order, so that a replay can repeat it.
+//! 4. After a replay, respond with [`ActivationReply::Parked`] unless the function has made every
+//!    recorded call. Otherwise repeat all commands that still apply.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::history::History;
+use crate::model::history::{CallNumber, Completion, Entry, Target};
+use crate::model::ids::CoordinationId;
+use crate::model::run::{Message, RunLog};
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+
+/// Exponential back-off with jitter.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Delays {
+    /// The upper bound of the first delay.
+    pub first: Duration,
+    /// The factor by which the bound grows after each delay.
+    pub factor: f64,
+    /// The upper bound of every delay.
+    pub max: Duration,
+}
+
+/// How the current code declares a call.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Policy {
+    /// The part that is recorded with the call.
+    pub target: Arc<Target>,
+    /// The number of retries. With `None`, there are three, and outages do not count.
+    pub max_retries: Option<u32>,
+    /// The delays between attempts.
+    pub delays: Delays,
+    /// Whether `delays` also apply during an outage.
+    pub has_own_delays: bool,
+    /// A fingerprint of the function's code.
+    pub code: Text,
+    /// A fingerprint of the compensation's code.
+    pub compensation_code: Text,
+}
+
+impl Policy {
+    /// The policy for a call whose code is unknown.
+    pub fn default_for(target: Arc<Target>) -> Self {
+        let (first, max) = (Duration::from_secs(1), Duration::from_secs(60));
+        Self {
+            target,
+            max_retries: None,
+            delays: Delays { first, factor: 2.0, max },
+            has_own_delays: false,
+            code: "unknown".into(),
+            compensation_code: "unknown".into(),
+        }
+    }
+}
+
+/// A request to run the workflow function.
+#[derive(Clone, Debug)]
+pub struct Activation {
+    /// The run's current time.
+    pub now: Timestamp,
+    /// The jobs, in order. There may be none.
+    pub jobs: Vec<Job>,
+}
+
+// Effects are compared only in tests of the other state machines.
+impl PartialEq for Activation {
+    fn eq(&self, other: &Self) -> bool {
+        self.now == other.now && self.jobs.len() == other.jobs.len()
+    }
+}
+
+/// Something that the function must do or receive.
+#[derive(Clone, Debug)]
+pub enum Job {
+    /// Call the function of a new run.
+    Start,
+    /// Call the function again, and repeat the deliveries of this history.
+    Replay(Arc<History>),
+    /// Read the records that an earlier release stored for the run, if any, and respond with
+    /// [`ActivationReply::Converted`].
+    Convert,
+    /// Deliver the outcome of a call, unless the function has abandoned it.
+    Result {
+        /// The position of the call.
+        path: Text,
+        /// The outcome.
+        completion: Completion,
+        /// When the call ended.
+        at: Timestamp,
+    },
+    /// Deliver a message.
+    Message(Arc<Message>),
+    /// Fire the timers that are due.
+    Time,
+}
+
+/// A call that the function has made.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NewCall {
+    /// The position of the call in the function.
+    pub path: Text,
+    /// The declaration.
+    pub policy: Arc<Policy>,
+    /// The arguments.
+    pub arguments: Arc<Value>,
+    /// For a transaction block: the operations that compensate it.
+    pub undoing: Option<Value>,
+}
+
+/// Something that the function has received.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// The outcome of the call at this position.
+    Result(Text),
+    /// The message with this id.
+    Message(Text),
+    /// The time, for the timers that were due.
+    Time,
+    /// The cancellation of the tasks that outlived the function.
+    FunctionEnded,
+}
+
+/// Something that the function has done during an activation.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Command {
+    /// It has received an event, and its time is now this.
+    Delivered(Delivery, Timestamp),
+    /// It has made a call that the history does not have.
+    Schedule(NewCall),
+    /// In a replay, it has made a recorded call that is open or has a compensation.
+    Resume(Text, Arc<Policy>),
+    /// It no longer waits for the call at this position.
+    Abandon(Text),
+    /// These calls have failed, or belong to a block that has failed.
+    Compensate(Vec<Text>),
+    /// It has reached a code change that applies to this run.
+    Patch(Text),
+}
+
+/// What an idle function is waiting for, besides its calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Wait {
+    /// When its next timer is due.
+    pub timer: Option<Timestamp>,
+    /// The topics of the messages.
+    pub topics: Vec<Text>,
+    /// Whether the function uses a scarce resource while it waits, so that it should be evicted
+    /// even if the run cannot be suspended.
+    pub is_costly: bool,
+}
+
+/// The worker's response to an activation.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ActivationReply {
+    /// The function is idle.
+    Waiting(Vec<Command>, Wait),
+    /// The function has finished.
+    Finished {
+        /// What it did before.
+        commands: Vec<Command>,
+        /// Its outcome.
+        completion: Completion,
+        /// The topic of each message that was delivered but never received.
+        unread: Vec<Text>,
+    },
+    /// This code cannot continue the run. Nothing from this activation is recorded, because
+    /// corrected code might not be able to replay it.
+    Parked {
+        /// The reason.
+        message: String,
+        /// Whether the function has a bug. Otherwise another version may match the history.
+        is_bug: bool,
+    },
+    /// The history that corresponds to the records of an earlier release, and the lowest number for
+    /// a new call.
+    Converted(Vec<Entry>, CallNumber),
+    /// The worker has dropped the function, and a later replay may succeed.
+    Interrupted,
+}
+
+/// The purpose of a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Make one attempt. For a child workflow: start it, and respond with [`TaskAnswer::Pending`].
+    Attempt,
+    /// Wait until no other call that is suspected of crashing is running, and respond with
+    /// [`TaskAnswer::Pending`]. An attempt follows.
+    Isolate,
+    /// Find out whether a transaction has committed, and change nothing.
+    Inspect,
+    /// Make sure that a transaction can no longer commit, or cancel a child workflow.
+    Stop,
+    /// Like `Stop`, but abort a child workflow instead of cancelling it.
+    Abort,
+}
+
+/// A request to work on one call.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Task {
+    /// The call.
+    pub call: CallNumber,
+    /// The id of the transaction or child workflow.
+    pub id: CoordinationId,
+    /// What to do.
+    pub purpose: Purpose,
+    /// The number of the attempt, starting at 1.
+    pub attempt: u32,
+    /// The position of the call, which is part of its idempotency key.
+    pub path: Text,
+    /// What is called.
+    pub target: Arc<Target>,
+    /// The arguments.
+    pub arguments: Arc<Value>,
+    /// Set if the task runs the call's compensation.
+    pub compensation: Option<Compensated>,
+    /// The consecutive crashes that the call has been involved in.
+    pub crashes: u32,
+}
+
+/// What a compensation needs to know about its call, besides the arguments.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Compensated {
+    /// The result, if the call returned one.
+    pub result: Option<Value>,
+    /// For a transaction block: the operations that compensate it.
+    pub undoing: Option<Value>,
+}
+
+/// The worker's response to a task.
+#[derive(Clone, Debug, PartialEq)]
+pub enum TaskAnswer {
+    /// The call has ended, now or at the given time.
+    Completed(Completion, Option<Timestamp>),
+    /// The attempt raised an error that may be retried.
+    Failed {
+        /// The serialized error.
+        error: Value,
+        /// The error's message.
+        message: String,
+        /// A one-line description for operators.
+        summary: String,
+        /// Whether a server was unreachable or overloaded.
+        is_outage: bool,
+    },
+    /// The function asked to be called again after this delay.
+    RetryAfter(Duration),
+    /// This code cannot make the call.
+    NeedsCode {
+        /// The reason.
+        message: String,
+        /// Whether the function ran, and hit a programming error.
+        is_bug: bool,
+    },
+    /// The task ended without a result: it was cancelled, or could not run. This is not a failure.
+    Interrupted,
+    /// The task is done, and the call is still open.
+    Pending,
+}
+
+/// An input that only a workflow run receives.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RunInput {
+    /// The response to [`RunEffect::Read`]; `None` if the read failed.
+    Read(Option<Box<RunLog>>),
+    /// The inbox has at least this many messages.
+    Notified(u64),
+    /// The response to the activation with this number.
+    Replied(u64, ActivationReply),
+    /// The response to a call's task.
+    Answered(CallNumber, TaskAnswer),
+    /// The function can continue without a job, because something outside the run has woken it.
+    Woken,
+    /// The journal has rejected a suspension or a seal, because the inbox has new messages.
+    Outdated,
+    /// The response to [`RunEffect::Send`]. If the message may not have been recorded, it is false.
+    Sent(bool),
+    /// The run's time is now this many microseconds ahead of the machine's.
+    ClockMoved(i64),
+    /// The service is closing, so nothing new may start.
+    Closing,
+}
+
+/// An effect that only a workflow run requests.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RunEffect {
+    /// Read the run's messages from this number on, and optionally its history.
+    Read {
+        /// The number of the first message.
+        messages_from: u64,
+        /// Whether to read the history.
+        with_history: bool,
+    },
+    /// Run the function. Activations are numbered, and at most one is outstanding.
+    Activate(u64, Activation),
+    /// Work on a call. A call has at most one outstanding task.
+    Work(Box<Task>),
+    /// Interrupt a call's task. Its response still arrives.
+    Interrupt(CallNumber),
+    /// Drop the function. Tasks continue.
+    Evict,
+    /// Append a message to the inbox of another run.
+    Send(CoordinationId, Arc<Message>),
+    /// Log a warning.
+    Warn(String),
+    /// The run is suspended. Drop the machine, but keep waiting for the run to finish.
+    Leave,
+}

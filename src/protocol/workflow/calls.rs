@@ -1,0 +1,292 @@
+//! Schedules the calls of a run, and starts their tasks.
+//!
+//! Invariants: a call has at most one outstanding task. An abandoned call is stopped, and then
+//! compensated if it may have had an effect; only a pivot is awaited instead. Compensations run one
+//! at a time, after every abandoned call has ended.
+
+use std::sync::Arc;
+
+use super::attempts::{COMPENSATION_DELAYS, ISOLATED_FROM};
+use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
+use super::open::{Activity, Group, OpenCall};
+use super::{Effects, Workflow};
+use crate::model::history::{CallKind, CallNumber, Completion, Entry, Scheduled, Stored, Target};
+use crate::model::run::call_id;
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
+use crate::protocol::Effect;
+
+const ABANDONED: &str = "the workflow is no longer waiting for it";
+
+impl Workflow {
+    /// Opens the calls that the history has not completed.
+    pub(super) fn reopen_calls(&mut self) {
+        for (number, call) in self.history.calls.iter().filter(|(_, it)| it.completed.is_none()) {
+            let (attempts, is_compensation) = (&call.attempts, call.scheduled.undoes.is_some());
+            let activity = match attempts.parked_at {
+                Some(_) => Activity::Parked,
+                None if call.has_child => Activity::Delegated,
+                None => attempts.due.map_or(Activity::Ready, Activity::Delayed),
+            };
+            let is_transaction = call.scheduled.target.kind == CallKind::Transaction;
+            let open = OpenCall {
+                activity,
+                attempt: attempts.count,
+                is_failing: attempts.due.is_some(),
+                is_resumed: true,
+                may_have_committed: is_transaction && attempts.parked_at.is_none(),
+                is_compensation,
+                is_abandoned: self.history.abort_reason.is_some() && !is_compensation,
+                ..OpenCall::default()
+            };
+            self.open.insert(*number, open);
+        }
+    }
+
+    /// Whether a call is being stopped or compensated, so that no new call may start.
+    pub(super) fn is_settling(&self) -> bool {
+        !self.to_undo.is_empty() || self.open.has(Group::Settling)
+    }
+
+    /// The declaration of a call: that of the current code, or else the recorded one.
+    pub(super) fn target_of(&self, call: CallNumber) -> Option<&Arc<Target>> {
+        let current = self.policies.get(&call).map(|policy| &policy.target);
+        current.or_else(|| Some(&self.history.calls.get(&call)?.scheduled.target))
+    }
+
+    /// The policy for the attempts of a call.
+    pub(super) fn policy_of(&self, scheduled: &Scheduled) -> Arc<Policy> {
+        let declared = self.policies.get(&scheduled.undoes.unwrap_or(scheduled.call)).cloned();
+        let unknown = || Arc::new(Policy::default_for(Arc::clone(&scheduled.target)));
+        let policy = declared.unwrap_or_else(unknown);
+        if scheduled.undoes.is_none() {
+            return policy;
+        }
+        Arc::new(Policy {
+            max_retries: None,
+            delays: COMPENSATION_DELAYS,
+            has_own_delays: false,
+            code: policy.compensation_code.clone(),
+            ..(*policy).clone()
+        })
+    }
+
+    pub(super) fn abandon(&mut self, call: CallNumber) {
+        self.abandoned.insert(call);
+        if self.open.get(call).is_some() {
+            self.open.update(call, |open| open.is_abandoned = true);
+        } else {
+            self.settle_abandoned(call);
+        }
+    }
+
+    /// Handles an abandoned call that has ended.
+    pub(super) fn settle_abandoned(&mut self, call: CallNumber) {
+        let has_succeeded = self.history.calls.get(&call).is_some_and(super::Call::has_succeeded);
+        match self.target_of(call).filter(|target| target.is_pivot && has_succeeded) {
+            Some(pivot) => self.abandoned_pivot = Some(pivot.name.clone()),
+            None => self.queue_compensations(vec![call]),
+        }
+    }
+
+    /// Whether attempts and compensations may start.
+    fn may_work(&self) -> bool {
+        (self.function.matches_history() && !self.is_catching_up)
+            || self.history.abort_reason.is_some()
+    }
+
+    pub(super) fn advance_calls(&mut self, now: Timestamp, effects: &mut Effects) {
+        if self.is_closing {
+            return;
+        }
+        self.open.wake(now, self.run_time(now));
+        if self.may_work() && !self.reads.wants_history() {
+            self.open.unblock();
+        }
+        self.advance_changed(now, effects);
+        if let Some(name) = self.abandoned_pivot.take() {
+            let message = format!(
+                "{name}() is a pivot (it cannot be undone), and succeeded after the workflow had \
+                 stopped waiting for it; always await a pivot until it finishes"
+            );
+            return self.park_function(now, message, false, effects);
+        }
+        if !self.may_work() || self.open.has(Group::Settling) {
+            return;
+        }
+        self.queue_final_compensations(effects);
+        self.schedule_compensation(now);
+        if !self.is_settling() {
+            for call in std::mem::take(&mut self.new_calls) {
+                self.schedule(now, call);
+            }
+        }
+        self.advance_changed(now, effects);
+    }
+
+    fn advance_changed(&mut self, now: Timestamp, effects: &mut Effects) {
+        while let Some(call) = self.open.next_changed() {
+            self.advance_call(now, call, effects);
+        }
+    }
+
+    fn schedule(&mut self, now: Timestamp, new: NewCall) {
+        let NewCall { path, policy, arguments, undoing } = new;
+        let call = self.history.next_call;
+        let scheduled = Scheduled {
+            call,
+            at: self.run_time(now),
+            path,
+            target: Arc::clone(&policy.target),
+            arguments: self.store(&arguments),
+            undoing: undoing.map(|operations| self.store(&operations)),
+            undoes: None,
+            is_after_pivot: self.history.is_past_pivot,
+        };
+        self.note(Entry::Scheduled(scheduled));
+        self.policies.insert(call, policy);
+        self.open.insert(call, OpenCall { arguments: Some(arguments), ..OpenCall::default() });
+    }
+
+    fn schedule_compensation(&mut self, now: Timestamp) {
+        while let Some(undone) = self.to_undo.front().and_then(|it| self.history.calls.get(it)) {
+            if undone.undone_by.is_some() {
+                self.to_undo.pop_front();
+                continue;
+            }
+            if !self.history.values.is_complete() {
+                return self.reads.want_history();
+            }
+            let call = self.history.next_call;
+            let scheduled = Scheduled {
+                call,
+                at: self.run_time(now),
+                path: undone.scheduled.path.clone(),
+                target: Arc::clone(&undone.scheduled.target),
+                arguments: Stored::Inline(Value::Null),
+                undoing: None,
+                undoes: self.to_undo.pop_front(),
+                is_after_pivot: false,
+            };
+            self.note(Entry::Scheduled(scheduled));
+            return self
+                .open
+                .insert(call, OpenCall { is_compensation: true, ..OpenCall::default() });
+        }
+    }
+
+    fn advance_call(&mut self, now: Timestamp, call: CallNumber, effects: &mut Effects) {
+        let (Some(open), Some(target)) = (self.open.get(call), self.target_of(call)) else {
+            return;
+        };
+        let (kind, is_stopped) = (target.kind, open.is_abandoned && !target.is_pivot);
+        let stop = if self.history.abort_reason.is_some() { Purpose::Abort } else { Purpose::Stop };
+        match open.activity {
+            Activity::Working { purpose: Purpose::Attempt | Purpose::Isolate, .. }
+                if is_stopped =>
+            {
+                self.interrupt(call, effects);
+            }
+            Activity::Working { .. } | Activity::Paused(_) => {}
+            _ if open.may_have_committed => self.start_task(call, Purpose::Inspect, effects),
+            _ if is_stopped && kind == CallKind::Step => {
+                let completion = Completion::Stopped { message: ABANDONED.to_owned() };
+                self.complete(self.run_time(now), call, completion);
+            }
+            _ if is_stopped && open.is_stopping => {}
+            _ if is_stopped => self.start_task(call, stop, effects),
+            Activity::Ready | Activity::Isolated if self.may_work() => self.attempt(call, effects),
+            Activity::Ready | Activity::Isolated => self.open.block(call),
+            _ => {}
+        }
+    }
+
+    pub(super) fn interrupt(&mut self, call: CallNumber, effects: &mut Effects) {
+        if let Some(Activity::Working { purpose, is_interrupted: false }) =
+            self.open.get(call).map(|open| &open.activity)
+        {
+            self.open.set(call, Activity::Working { purpose: *purpose, is_interrupted: true });
+            // The deliveries are recorded first, so that a replay abandons the same call.
+            effects.late.push(Effect::Run(RunEffect::Interrupt(call)));
+        }
+    }
+
+    fn attempt(&mut self, call: CallNumber, effects: &mut Effects) {
+        let (Some(recorded), Some(open)) = (self.history.calls.get(&call), self.open.get(call))
+        else {
+            return;
+        };
+        if open.arguments.is_none() && !self.history.values.is_complete() {
+            self.open.block(call);
+            return self.reads.want_history();
+        }
+        let (attempts, target) = (&recorded.attempts, &recorded.scheduled.target);
+        if open.is_resumed && target.kind != CallKind::Child {
+            let policy = self.policy_of(&recorded.scheduled);
+            let signature = (&self.assignment.owner, policy.code.as_str());
+            if let Some(message) =
+                attempts.reason_to_hold(&target.name, signature, policy.max_retries)
+            {
+                return self.open.set(call, Activity::Held { message, retry_at: None });
+            }
+            let is_suspect = attempts.crashes_of(&policy.code) >= ISOLATED_FROM;
+            if is_suspect && open.activity != Activity::Isolated {
+                return self.start_task(call, Purpose::Isolate, effects);
+            }
+            self.note(Entry::AttemptStarted { call, code: policy.code.clone() });
+        }
+        self.open.update(call, |open| {
+            (open.attempt, open.is_resumed) = (open.attempt.saturating_add(1), false);
+        });
+        self.start_task(call, Purpose::Attempt, effects);
+    }
+
+    fn start_task(&mut self, call: CallNumber, purpose: Purpose, effects: &mut Effects) {
+        if let Some(task) = self.task(call, purpose) {
+            self.open.set(call, Activity::Working { purpose, is_interrupted: false });
+            effects.late.push(Effect::Run(RunEffect::Work(Box::new(task))));
+        } else {
+            let message = "the arguments of a call are missing from the history".to_owned();
+            self.open.set(call, Activity::Held { message, retry_at: None });
+        }
+    }
+
+    /// Builds a task. Only an attempt needs values, and fails if one is missing.
+    fn task(&self, call: CallNumber, purpose: Purpose) -> Option<Task> {
+        let (recorded, open) = (self.history.calls.get(&call)?, self.open.get(call)?);
+        let scheduled = &recorded.scheduled;
+        let mut task = Task {
+            call,
+            id: call_id(&self.assignment.request.id, call),
+            purpose,
+            attempt: open.attempt,
+            path: scheduled.path.clone(),
+            target: Arc::clone(&scheduled.target),
+            arguments: Arc::default(),
+            compensation: None,
+            crashes: 0,
+        };
+        if purpose == Purpose::Isolate {
+            task.crashes = recorded.attempts.crashes_of(&self.policy_of(scheduled).code);
+        }
+        if purpose != Purpose::Attempt {
+            return Some(task);
+        }
+        let values = &self.history.values;
+        let original = self.history.calls.get(&scheduled.undoes.unwrap_or(call))?;
+        let stored = || values.get(&original.scheduled.arguments).map(Arc::new);
+        task.arguments = open.arguments.clone().or_else(stored)?;
+        if open.is_compensation {
+            let result = match self.history.completion_of(original)? {
+                Completion::Returned(value) => Some(value),
+                _ => None,
+            };
+            let undoing = match &original.scheduled.undoing {
+                Some(stored) => Some(values.get(stored)?),
+                None => None,
+            };
+            task.compensation = Some(Compensated { result, undoing });
+        }
+        Some(task)
+    }
+}

@@ -1,0 +1,263 @@
+//! Compensates a run that has failed, and takes a run out of its machine: at its end, or while it
+//! is idle.
+//!
+//! Invariants: calls are compensated in the reverse order of their results, each at most once. An
+//! aborted run is not compensated if its pivot has succeeded. A parent is notified only after the
+//! run is sealed, and the run ends only after its parent has been notified.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::boundary::RunEffect;
+use super::function::Function;
+use super::open::Group;
+use super::{Effects, PAUSE, Phase, Workflow};
+use crate::model::event::CoordinationEvent;
+use crate::model::history::{CallNumber, Completion, Entry};
+use crate::model::ids::CoordinationId;
+use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::record::{Durability, Record};
+use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::size::shortened;
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+use crate::protocol::{Effect, Machine};
+
+/// The idle time before a suspension grows with the number of calls, as does the cost of a replay.
+const IDLE_PER_CALL: Duration = Duration::from_millis(10);
+/// The latest wake-up time that every journal can store, in the year 9999.
+const WAKE_AT_MAX: Timestamp = Timestamp(253_402_214_400_000_000);
+
+impl Workflow {
+    /// Queues the compensations that these calls need.
+    pub(super) fn queue_compensations(&mut self, mut calls: Vec<CallNumber>) {
+        let is_aborted = self.history.abort_reason.is_some();
+        let history = &self.history;
+        calls.retain(|number| {
+            let Some(call) = history.calls.get(number) else { return false };
+            let declared = self.policies.get(number).map(|policy| &policy.target);
+            // Without the function, only the history knows how the call was declared.
+            let target = declared.or(is_aborted.then_some(&call.scheduled.target));
+            target.is_some_and(|target| target.is_compensable)
+                && call.has_effect()
+                && call.scheduled.undoes.is_none()
+                && call.undone_by.is_none()
+        });
+        let order = |call: &CallNumber| history.calls.get(call)?.delivered_as;
+        calls.sort_by_key(|call| Reverse((order(call).unwrap_or(usize::MAX), *call)));
+        self.to_undo.extend(calls);
+    }
+
+    /// Queues the compensation of every call, once the run has failed and its calls have ended.
+    pub(super) fn queue_final_compensations(&mut self, effects: &mut Effects) {
+        let is_aborted = self.history.abort_reason.is_some();
+        let has_failed = self.completion().is_some_and(|it| it.error_message().is_some());
+        if self.is_undoing_all || !has_failed || !self.open.is_empty() {
+            return;
+        }
+        self.is_undoing_all = true;
+        if is_aborted && self.history.is_past_pivot {
+            self.to_undo.clear();
+            return effects.late.push(Effect::Run(RunEffect::Warn(format!(
+                "the run {} was aborted after its pivot step (the point of no return), so no steps \
+                 are compensated",
+                self.assignment.request.id
+            ))));
+        }
+        self.queue_compensations(self.history.calls.keys().copied().collect());
+    }
+
+    /// Ends the run without its function.
+    pub(super) fn abort(&mut self, reason: String, effects: &mut Effects) {
+        if self.history.abort_reason.is_none() {
+            self.note(Entry::Aborted { reason });
+            self.evict(Function::Absent, effects);
+            self.new_calls.clear();
+            self.to_undo.clear();
+            self.abandoned.clear();
+            self.jobs.clear();
+            for call in self.open.numbers().collect::<Vec<_>>() {
+                self.open.update(call, |open| open.is_abandoned = !open.is_compensation);
+            }
+            (self.is_undoing_all, self.is_catching_up) = (false, false);
+        }
+    }
+
+    /// The outcome of the run, once its function has finished or it was aborted.
+    pub(super) fn completion(&self) -> Option<Cow<'_, Completion>> {
+        match (&self.history.abort_reason, &self.function) {
+            (Some(reason), _) => Some(Cow::Owned(Completion::Stopped { message: reason.clone() })),
+            (None, Function::Finished { completion, .. }) => Some(Cow::Borrowed(completion)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_ready_to_seal(&self) -> bool {
+        let Some(completion) = self.completion() else { return false };
+        (self.is_undoing_all || completion.error_message().is_none())
+            && self.open.is_empty()
+            && self.to_undo.is_empty()
+            && !self.reads.is_active()
+    }
+
+    /// Closes the inbox, and ends the run or notifies its parent. All effects go into `early`.
+    pub(super) fn seal(&mut self, now: Timestamp, effects: &mut Effects) {
+        let is_success = self.completion().is_some_and(|it| it.error_message().is_none());
+        let (state, decision) = if is_success {
+            (RunState::Running, Decision::Commit)
+        } else {
+            (RunState::Undoing, Decision::Abort)
+        };
+        let status = RunStatus { state, unread: self.unread(), ..RunStatus::default() };
+        self.write_batches(status, Durability::Lazy, &mut effects.early);
+        self.write_by = None;
+        let record = Record::Sealed { seen: self.reads.received(), outcome: decision };
+        if self.parent().is_some() {
+            // The journal orders the notification after the seal, so the seal needs no sync.
+            effects.early.push(Effect::Record { record, durability: Durability::Accepted });
+            self.notify_parent(now, effects);
+        } else {
+            // The journal rejects the end if it has rejected the seal.
+            effects.early.push(Effect::Record { record, durability: Durability::Lazy });
+            self.end(now, effects);
+        }
+        effects.early.append(&mut effects.late);
+    }
+
+    /// Each topic with the number of messages that the function has not received.
+    fn unread(&self) -> Vec<(Text, u64)> {
+        let delivered: &[Text] = match &self.function {
+            Function::Finished { unread, .. } => unread,
+            _ => &[],
+        };
+        let undelivered = self.history.undelivered().filter_map(|message| match &message.body {
+            MessageBody::Value { topic, .. } => Some(topic),
+            _ => None,
+        });
+        let mut counts = BTreeMap::<Text, u64>::new();
+        for topic in delivered.iter().chain(undelivered) {
+            *counts.entry(topic.clone()).or_default() += 1;
+        }
+        counts.into_iter().collect()
+    }
+
+    fn parent(&self) -> Option<(CoordinationId, CallNumber)> {
+        let request = &self.assignment.request;
+        request.parent().zip(call_number_in(request.id.as_str()))
+    }
+
+    pub(super) fn notify_parent(&mut self, now: Timestamp, effects: &mut Effects) {
+        let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) else {
+            return;
+        };
+        let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
+        let message = Message { id: Text::default(), sent_at: self.run_time(now), body };
+        self.phase = Phase::Reporting { retry_at: None };
+        effects.early.push(Effect::Run(RunEffect::Send(parent, Arc::new(message))));
+    }
+
+    pub(super) fn parent_notified(&mut self, now: Timestamp, is_sent: bool, effects: &mut Effects) {
+        match self.phase {
+            Phase::Reporting { .. } if is_sent => self.end(now, effects),
+            Phase::Reporting { .. } => {
+                self.phase = Phase::Reporting { retry_at: Some(now + PAUSE) }
+            }
+            _ => {}
+        }
+    }
+
+    fn end(&mut self, now: Timestamp, effects: &mut Effects) {
+        let Some(completion) = self.completion() else { return };
+        let (id, outcome) = (self.assignment.request.id.clone(), outcome_of(&completion));
+        let steps = vec![self.step_summary(Some(&completion), now)];
+        let record = Record::End { outcome: outcome.clone(), stores: Vec::new(), steps };
+        (self.phase, self.outcome) = (Phase::Leaving, Some(outcome.clone()));
+        let out = &mut effects.early;
+        out.push(Effect::Record { record, durability: Durability::Forced });
+        if !self.status.unread.is_empty() {
+            let counts =
+                self.status.unread.iter().map(|(topic, count)| format!("'{topic}' ({count})"));
+            let counts = counts.collect::<Vec<_>>().join(", ");
+            let warning = format!("the run {id} finished with unread messages: {counts}");
+            out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
+        }
+        let duration_ms = u64::try_from(now.since(self.began_at).as_millis()).unwrap_or(u64::MAX);
+        let (success, state) = (outcome.is_success(), outcome.state.as_str());
+        let completed =
+            CoordinationEvent::Completed { id, success, state, duration_ms, is_workflow_run: true };
+        out.append(&mut effects.late);
+        if self.awaits_response {
+            out.push(Effect::Answer(super::status::running_outcome()));
+        }
+        out.extend([Effect::Publish(completed), Effect::Finish(outcome), Effect::Close]);
+    }
+
+    /// Continues after the journal has rejected a suspension or a seal.
+    pub(super) fn outdated(&mut self) {
+        (self.phase, self.outcome, self.idle_until) = (Phase::Active, None, None);
+        self.reads.expect_more();
+    }
+
+    /// Suspends a run that has been idle for a while, or at least evicts a costly function.
+    pub(super) fn advance_idle(&mut self, now: Timestamp, effects: &mut Effects) {
+        if !self.can_leave_memory() {
+            self.idle_until = None;
+            return;
+        }
+        let calls = u32::try_from(self.history.calls.len()).unwrap_or(u32::MAX);
+        let idle_time = self.settings.idle_before_suspension + IDLE_PER_CALL.saturating_mul(calls);
+        if *self.idle_until.get_or_insert(now + idle_time) > now {
+            return;
+        }
+        let due = self.next_due().map(|at| self.machine_time(at));
+        if self.may_suspend && due.is_none_or(|at| at >= now + self.settings.suspension_min) {
+            let wake_at =
+                self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
+            let (seen, epoch) = (self.reads.received(), self.epoch() + 1);
+            let record = Record::Suspended { seen, epoch, wake_at };
+            self.phase = Phase::Leaving;
+            effects.late.push(Effect::Record { record, durability: Durability::Accepted });
+            return effects.late.push(Effect::Run(RunEffect::Leave));
+        }
+        self.idle_until = Some(now + idle_time.max(self.settings.suspension_min));
+        if let Function::Waiting(wait) = &self.function
+            && wait.is_costly
+        {
+            self.evict(Function::Evicted(wait.clone()), effects);
+        }
+    }
+
+    /// Whether only a timer or a message can continue the run.
+    fn can_leave_memory(&self) -> bool {
+        // A function that waits for nothing known may be waiting for an object outside the run.
+        let has_reason = !self.open.is_empty()
+            || self.function.wait().is_some_and(|it| it.timer.is_some() || !it.topics.is_empty());
+        self.is_idle()
+            && has_reason
+            && !self.is_closing
+            && (self.function.matches_history() || self.history.abort_reason.is_some())
+            && self.open.are_all(&[Group::Delayed, Group::Delegated])
+    }
+}
+
+fn outcome_of(completion: &Completion) -> Outcome {
+    let (code, message) = match completion {
+        Completion::Returned(_) => {
+            return Outcome::for_all_operations(
+                OutcomeKind::Committed,
+                TransactionState::Committed,
+                1,
+            );
+        }
+        Completion::Raised { message, .. } => ("transaction.aborted.step", message),
+        Completion::Stopped { message } => ("transaction.aborted.requested", message),
+    };
+    Outcome {
+        code: Some(code.to_owned()),
+        message: Some(shortened(message.clone())),
+        ..Outcome::for_all_operations(OutcomeKind::Aborted, TransactionState::Aborted, 1)
+    }
+}

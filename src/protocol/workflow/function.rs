@@ -1,0 +1,334 @@
+//! Activates the workflow function, and applies its commands.
+//!
+//! Invariants: at most one activation is outstanding. What the function has abandoned or wants
+//! compensated is not recorded; a replay reports it again, possibly differently if the code has
+//! been fixed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::boundary::{Activation, ActivationReply, Command, Delivery, Job, RunEffect, Wait};
+use super::open::Group;
+use super::{Effects, PAUSE, Phase, Workflow};
+use crate::model::history::{CallNumber, Completion, Entry, Event};
+use crate::model::run::{Message, RunState};
+use crate::model::size::shortened;
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+use crate::protocol::Effect;
+
+/// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
+const HANDOVER_WAIT: Duration = Duration::from_secs(5);
+
+/// The state of the workflow function in the worker.
+#[derive(Clone, Debug)]
+pub(super) enum Function {
+    /// It is not in the worker. It is replayed, unless the run is aborted.
+    Absent,
+    /// Like `Absent`, but not before this time.
+    Interrupted(Timestamp),
+    /// An activation is outstanding.
+    Busy {
+        /// Whether the activation is a replay.
+        is_replay: bool,
+    },
+    /// It is idle.
+    Waiting(Wait),
+    /// It was idle, and was dropped. It is replayed when it has a job.
+    Evicted(Wait),
+    /// It has returned or raised an error.
+    Finished {
+        completion: Completion,
+        /// The topic of each message that was delivered but never received.
+        unread: Vec<Text>,
+    },
+    /// This code cannot continue the run.
+    Parked {
+        message: String,
+        /// When it is replayed again.
+        retry_at: Timestamp,
+        /// The time from which a cancellation aborts the run; `None` once that time has passed.
+        abort_from: Option<Timestamp>,
+    },
+}
+
+impl Function {
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(self, Self::Busy { .. })
+    }
+
+    pub(super) fn wait(&self) -> Option<&Wait> {
+        match self {
+            Self::Waiting(wait) | Self::Evicted(wait) => Some(wait),
+            _ => None,
+        }
+    }
+
+    pub(super) fn timer(&self) -> Option<Timestamp> {
+        self.wait()?.timer
+    }
+
+    /// Whether it is being replayed, or is about to be.
+    pub(super) fn needs_history(&self) -> bool {
+        !matches!(self, Self::Waiting(_) | Self::Busy { is_replay: false })
+    }
+
+    /// Whether it has made all recorded calls, so that they may run.
+    pub(super) fn matches_history(&self) -> bool {
+        self.wait().is_some()
+            || matches!(self, Self::Busy { is_replay: false } | Self::Finished { .. })
+    }
+}
+
+/// A job for the next activation.
+#[derive(Clone, Debug)]
+pub(super) enum PendingJob {
+    /// The outcome of a call. If it is `None`, it is taken from the history.
+    Result(CallNumber, Option<Completion>),
+    Message(Arc<Message>),
+    /// An activation is needed even without a job.
+    Nothing,
+}
+
+impl Workflow {
+    pub(super) fn activate(&mut self, time: Timestamp, jobs: Vec<Job>) -> Effect {
+        let is_replay = matches!(jobs.first(), Some(Job::Replay(_) | Job::Convert));
+        self.function = Function::Busy { is_replay };
+        self.activations += 1;
+        Effect::Run(RunEffect::Activate(self.activations, Activation { now: time, jobs }))
+    }
+
+    /// Drops the function, and ignores the response to an outstanding activation.
+    pub(super) fn evict(&mut self, then: Function, effects: &mut Effects) {
+        self.function = then;
+        self.activations += 1;
+        effects.early.push(Effect::Run(RunEffect::Evict));
+    }
+
+    pub(super) fn advance_function(&mut self, now: Timestamp, effects: &mut Effects) {
+        if self.is_closing || self.history.abort_reason.is_some() {
+            return;
+        }
+        match &mut self.function {
+            Function::Absent => self.replay(now, effects),
+            Function::Interrupted(at) if *at <= now => self.replay(now, effects),
+            Function::Parked { retry_at, abort_from, .. } => {
+                let is_due = *retry_at <= now;
+                *abort_from = abort_from.filter(|at| *at > now);
+                let may_abort = abort_from.is_none() && !self.history.may_be_past_pivot();
+                if let Some(reason) = self.history.undelivered_cancellation().filter(|_| may_abort)
+                {
+                    self.abort(format!("aborted on request: {reason}"), effects);
+                } else if is_due {
+                    self.replay(now, effects);
+                }
+            }
+            Function::Evicted(_) => {
+                if !self.jobs.is_empty() || self.is_timer_due(now) {
+                    self.replay(now, effects);
+                }
+            }
+            Function::Waiting(_) => self.deliver(now, effects),
+            Function::Finished { .. } => {
+                self.jobs.clear();
+                self.is_catching_up = false;
+            }
+            Function::Interrupted(_) | Function::Busy { .. } => {}
+        }
+    }
+
+    fn is_timer_due(&self, now: Timestamp) -> bool {
+        self.function.timer().is_some_and(|at| at <= self.run_time(now))
+    }
+
+    fn replay(&mut self, now: Timestamp, effects: &mut Effects) {
+        if !self.history.values.is_complete() {
+            self.function = Function::Absent;
+            return self.reads.want_history();
+        }
+        if self.history.is_too_new() {
+            let message = "its history was written by a newer release of unanimity".to_owned();
+            return self.park_function(now, message, false, effects);
+        }
+        self.jobs.clear();
+        self.new_calls.clear();
+        self.abandoned.clear();
+        self.to_undo.clear();
+        self.policies.clear();
+        for call in self.open.of(Group::Settling).collect::<Vec<_>>() {
+            self.open.update(call, |open| open.is_abandoned = false);
+        }
+        self.is_undoing_all = false;
+        let job = Job::Replay(Arc::clone(&self.history));
+        effects.early.push(self.activate(self.run_time(now), vec![job]));
+    }
+
+    /// Activates an idle function, if it has something to receive.
+    fn deliver(&mut self, now: Timestamp, effects: &mut Effects) {
+        // No timer may fire before the results that preceded it are known.
+        if self.open.has(Group::Uncertain) {
+            return;
+        }
+        let mut fires_timers = self.is_timer_due(now);
+        if let Some(Wait { timer: Some(timer), topics, .. }) = self.function.wait()
+            && fires_timers
+            && !topics.is_empty()
+            && !self.reads.is_current_at(*timer)
+        {
+            // A message may have been sent before the deadline.
+            self.reads.want_messages();
+            fires_timers = false;
+            if self.is_catching_up {
+                return;
+            }
+        }
+        if self.jobs.is_empty() && !fires_timers {
+            self.is_catching_up = false;
+            return;
+        }
+        let pending = std::mem::take(&mut self.jobs);
+        let mut jobs: Vec<Job> = pending.into_iter().filter_map(|job| self.job_of(job)).collect();
+        jobs.extend(fires_timers.then_some(Job::Time));
+        effects.early.push(self.activate(self.run_time(now), jobs));
+    }
+
+    fn job_of(&self, pending: PendingJob) -> Option<Job> {
+        match pending {
+            PendingJob::Result(number, completion) => {
+                let call = self.history.calls.get(&number)?;
+                let completion = completion.or_else(|| self.history.completion_of(call))?;
+                let (path, at) = (call.scheduled.path.clone(), call.completed.as_ref()?.0);
+                Some(Job::Result { path, completion, at })
+            }
+            PendingJob::Message(message) => Some(Job::Message(message)),
+            PendingJob::Nothing => None,
+        }
+    }
+
+    /// Queues the results and messages that the function has not received, ordered by their times.
+    /// Messages keep their order, even if the clocks of their senders differ.
+    pub(super) fn queue_backlog(&mut self) {
+        let calls = self.history.calls.iter().filter(|(number, call)| {
+            call.delivered_as.is_none()
+                && call.scheduled.undoes.is_none()
+                && !self.abandoned.contains(number)
+        });
+        let mut results: Vec<(Timestamp, CallNumber)> = calls
+            .filter_map(|(number, call)| Some((call.completed.as_ref()?.0, *number)))
+            .collect();
+        results.sort_unstable();
+        let (mut results, mut jobs) = (results.into_iter().peekable(), Vec::new());
+        for message in self.history.undelivered() {
+            while let Some((_, call)) = results.next_if(|(at, _)| *at <= message.sent_at) {
+                jobs.push(PendingJob::Result(call, None));
+            }
+            jobs.push(PendingJob::Message(Arc::clone(message)));
+        }
+        jobs.extend(results.map(|(_, call)| PendingJob::Result(call, None)));
+        self.jobs = jobs;
+    }
+
+    pub(super) fn replied(
+        &mut self,
+        now: Timestamp,
+        reply: ActivationReply,
+        effects: &mut Effects,
+    ) {
+        let Function::Busy { is_replay } = self.function else { return };
+        let commands = match reply {
+            ActivationReply::Converted(entries, next_call) if self.phase == Phase::Loading => {
+                return self.converted(entries, next_call);
+            }
+            ActivationReply::Parked { message, is_bug } if self.phase == Phase::Active => {
+                return self.park_function(now, message, is_bug, effects);
+            }
+            ActivationReply::Waiting(commands, wait) if self.phase == Phase::Active => {
+                self.function = Function::Waiting(wait);
+                commands
+            }
+            ActivationReply::Finished { commands, completion, unread }
+                if self.phase == Phase::Active =>
+            {
+                self.function = Function::Finished { completion, unread };
+                commands
+            }
+            _ => return self.evict(Function::Interrupted(now + PAUSE), effects),
+        };
+        for command in commands {
+            self.apply_command(command);
+        }
+        self.is_catching_up = is_replay;
+        if is_replay {
+            self.queue_backlog();
+        }
+    }
+
+    pub(super) fn park_function(
+        &mut self,
+        now: Timestamp,
+        message: String,
+        is_bug: bool,
+        effects: &mut Effects,
+    ) {
+        let has_waited = is_bug || self.status.state == RunState::Parked;
+        let abort_from = (!has_waited).then_some(now + HANDOVER_WAIT);
+        let (message, retry_at) = (shortened(message), now + self.settings.code_retry_interval);
+        self.evict(Function::Parked { message, retry_at, abort_from }, effects);
+        self.new_calls.clear();
+        self.to_undo.clear();
+    }
+
+    fn apply_command(&mut self, command: Command) {
+        match command {
+            Command::Delivered(delivery, at) => {
+                let event = match delivery {
+                    Delivery::Result(path) => self.history.call_at(&path).map(Event::Result),
+                    Delivery::Message(id) => Some(Event::Message(id)),
+                    Delivery::Time => Some(Event::Time),
+                    Delivery::FunctionEnded => Some(Event::FunctionEnded),
+                };
+                if let Some(event) = event {
+                    self.note(Entry::Delivered { event, at });
+                }
+            }
+            Command::Schedule(call) => self.new_calls.push_back(call),
+            Command::Resume(path, policy) => {
+                if let Some(call) = self.history.call_at(&path) {
+                    self.policies.insert(call, policy);
+                }
+            }
+            Command::Abandon(path) => match self.history.call_at(&path) {
+                Some(call) => self.abandon(call),
+                None => self.new_calls.retain(|call| call.path != path),
+            },
+            Command::Compensate(paths) => {
+                let calls = paths.iter().filter_map(|path| self.history.call_at(path)).collect();
+                self.queue_compensations(calls);
+            }
+            Command::Patch(name) => {
+                if !self.history.patches.contains(&name) {
+                    self.note(Entry::Patched { name });
+                }
+            }
+        }
+    }
+
+    /// When the function must be activated, in the machine's time.
+    pub(super) fn function_deadline(&self) -> Option<Timestamp> {
+        match &self.function {
+            _ if self.history.abort_reason.is_some() => None,
+            Function::Interrupted(at) => Some(*at),
+            Function::Parked { retry_at, abort_from, .. } => {
+                Some(abort_from.map_or(*retry_at, |at| at.min(*retry_at)))
+            }
+            // The response to the read or to the inspection continues the function.
+            _ if self.reads.is_active() => None,
+            _ if self.open.has(Group::Uncertain) => None,
+            function => function.timer().map(|at| self.machine_time(at)),
+        }
+    }
+
+    pub(super) fn machine_time(&self, time: Timestamp) -> Timestamp {
+        Timestamp(time.0.saturating_sub(self.settings.clock_offset))
+    }
+}

@@ -1,0 +1,251 @@
+//! Computes the state of a run from the entries of its history.
+//!
+//! The state machine applies each entry that it writes with the same function that applies the
+//! entries that it reads, so a resumed run has the state of the original. Invariant: an entry about
+//! an unknown or completed call changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::attempts::Attempts;
+use super::values::Values;
+use crate::model::history::{
+    CallKind, CallNumber, Completion, Entry, Event, HISTORY_VERSION, Scheduled, Stored,
+};
+use crate::model::run::{Message, MessageBody, RunLog};
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+
+/// A call and what has happened to it.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// The entry that scheduled it.
+    pub scheduled: Scheduled,
+    /// Its attempts.
+    pub attempts: Attempts,
+    /// When and how it ended.
+    pub completed: Option<(Timestamp, Completion<Stored>)>,
+    /// The position of its result among the events that the function has received.
+    pub delivered_as: Option<usize>,
+    /// The call that compensates it.
+    pub undone_by: Option<CallNumber>,
+    /// Whether it is a child workflow that is in the journal.
+    pub has_child: bool,
+}
+
+impl Call {
+    /// Whether the call has returned a value.
+    pub fn has_succeeded(&self) -> bool {
+        matches!(self.completed, Some((_, Completion::Returned(_))))
+    }
+
+    /// Whether the call has ended, and may have changed something.
+    pub(super) fn has_effect(&self) -> bool {
+        match &self.completed {
+            Some((_, Completion::Returned(_))) => true,
+            None | Some((_, Completion::Raised { had_no_effect: true, .. })) => false,
+            // A transaction is atomic.
+            Some(_) => self.scheduled.target.kind == CallKind::Step,
+        }
+    }
+}
+
+/// The state of a run.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// The version of the format, or `None` if no complete history has been recorded.
+    pub version: Option<u32>,
+    /// The calls, including compensations.
+    pub calls: BTreeMap<CallNumber, Call>,
+    /// The events that the function has received, in order.
+    pub events: Vec<(Event, Timestamp)>,
+    /// The code changes that apply to the run.
+    pub patches: BTreeSet<Text>,
+    /// The shared values.
+    pub values: Values,
+    /// The messages that an earlier release stored.
+    imported: Vec<Arc<Message>>,
+    /// The messages in the inbox, as far as they have been read.
+    pub(super) inbox: Vec<Arc<Message>>,
+    /// The first message with each id, for the kinds that the function receives.
+    first_messages: BTreeMap<Text, Arc<Message>>,
+    delivered_messages: BTreeSet<Text>,
+    /// The number of inbox messages whose commands have been handled.
+    pub(super) handled: usize,
+    /// Why the run was aborted.
+    pub abort_reason: Option<String>,
+    by_path: BTreeMap<Text, CallNumber>,
+    pub(super) next_call: CallNumber,
+    /// Whether a pivot has succeeded.
+    pub(super) is_past_pivot: bool,
+}
+
+impl History {
+    /// Computes the state from everything that the journal has for a run.
+    pub fn of(log: &RunLog) -> Self {
+        let entries = || log.batches.iter().flat_map(|batch| batch.iter());
+        let first = entries().enumerate().find_map(|(index, entry)| match entry {
+            Entry::Started { converted, .. } => Some(index.saturating_sub(*converted)),
+            _ => None,
+        });
+        Self::from_entries(entries().skip(first.unwrap_or(usize::MAX)), &log.messages)
+    }
+
+    /// Computes the state from a complete list of entries.
+    pub fn from_entries<'a>(
+        entries: impl Iterator<Item = &'a Entry>,
+        inbox: &[Arc<Message>],
+    ) -> Self {
+        let mut history = Self::default();
+        entries.for_each(|entry| history.apply(entry));
+        for message in inbox {
+            history.receive(message);
+        }
+        history
+    }
+
+    /// Whether a newer release wrote this history, so that replaying it might give other results.
+    pub fn is_too_new(&self) -> bool {
+        self.version.is_some_and(|version| version > HISTORY_VERSION)
+    }
+
+    /// Adds the next message of the inbox. Returns whether the function must receive it.
+    pub(super) fn receive(&mut self, message: &Arc<Message>) -> bool {
+        self.inbox.push(Arc::clone(message));
+        self.note_first(message)
+    }
+
+    fn note_first(&mut self, message: &Arc<Message>) -> bool {
+        let is_first =
+            message.body.is_for_function() && !self.first_messages.contains_key(&message.id);
+        if is_first {
+            self.first_messages.insert(message.id.clone(), Arc::clone(message));
+        }
+        is_first
+    }
+
+    pub(super) fn apply(&mut self, entry: &Entry) {
+        match entry {
+            Entry::Started { version, next_call, .. } => {
+                self.version = Some(*version);
+                self.next_call = self.next_call.max(*next_call);
+            }
+            Entry::Value(definition) => self.values.define(definition),
+            Entry::Scheduled(scheduled) => self.schedule(scheduled),
+            Entry::AttemptStarted { call, .. }
+            | Entry::AttemptFailed { call, .. }
+            | Entry::Parked { call, .. }
+            | Entry::Redriven { call, .. } => {
+                if let Some(call) = self.open_call(*call) {
+                    call.attempts.apply(entry);
+                }
+            }
+            Entry::ChildStarted { call } => {
+                if let Some(call) = self.open_call(*call) {
+                    call.has_child = true;
+                    call.attempts.apply(entry);
+                }
+            }
+            Entry::Completed { call, at, completion, .. } => {
+                if let Some(call) = self.open_call(*call) {
+                    call.completed = Some((*at, completion.clone()));
+                    call.attempts.apply(entry);
+                    let is_pivot =
+                        call.scheduled.target.is_pivot && call.scheduled.undoes.is_none();
+                    self.is_past_pivot |= is_pivot && matches!(completion, Completion::Returned(_));
+                }
+            }
+            Entry::Delivered { event, at } => self.deliver(event, *at),
+            Entry::Patched { name } => drop(self.patches.insert(name.clone())),
+            Entry::Handled { messages } => self.handled = *messages,
+            Entry::Imported(message) => {
+                self.imported.push(Arc::clone(message));
+                self.note_first(message);
+            }
+            Entry::Aborted { reason } => {
+                self.abort_reason.get_or_insert_with(|| reason.clone());
+            }
+        }
+    }
+
+    fn schedule(&mut self, scheduled: &Scheduled) {
+        let number = scheduled.call;
+        self.next_call = self.next_call.max(number.saturating_add(1));
+        match scheduled.undoes {
+            Some(undone) => {
+                if let Some(undone) = self.calls.get_mut(&undone) {
+                    undone.undone_by = Some(number);
+                }
+            }
+            None => drop(self.by_path.insert(scheduled.path.clone(), number)),
+        }
+        self.calls.entry(number).or_insert_with(|| Call {
+            scheduled: scheduled.clone(),
+            attempts: Attempts::first(),
+            completed: None,
+            delivered_as: None,
+            undone_by: None,
+            has_child: false,
+        });
+    }
+
+    fn deliver(&mut self, event: &Event, at: Timestamp) {
+        match event {
+            Event::Result(call) => {
+                if let Some(call) = self.calls.get_mut(call) {
+                    call.delivered_as = Some(self.events.len());
+                }
+            }
+            Event::Message(id) => drop(self.delivered_messages.insert(id.clone())),
+            Event::Time | Event::FunctionEnded => {}
+        }
+        self.events.push((event.clone(), at));
+    }
+
+    fn open_call(&mut self, number: CallNumber) -> Option<&mut Call> {
+        self.calls.get_mut(&number).filter(|call| call.completed.is_none())
+    }
+
+    /// The number of the call that the function made at this position.
+    pub fn call_at(&self, path: &str) -> Option<CallNumber> {
+        self.by_path.get(path).copied()
+    }
+
+    /// The outcome of a call. `None` if it is open, or if its value was dropped from memory.
+    pub fn completion_of(&self, call: &Call) -> Option<Completion<Value>> {
+        call.completed.as_ref()?.1.map_value(|stored| self.values.get(stored))
+    }
+
+    /// The first message with this id.
+    pub fn message(&self, id: &str) -> Option<&Arc<Message>> {
+        self.first_messages.get(id)
+    }
+
+    /// The messages for the function in order, without repeats, each with whether it was delivered.
+    pub fn messages(&self) -> impl Iterator<Item = (&Arc<Message>, bool)> {
+        let mut seen = BTreeSet::new();
+        let all = self.imported.iter().chain(&self.inbox);
+        all.filter(move |it| it.body.is_for_function() && seen.insert(&it.id))
+            .map(|it| (it, self.delivered_messages.contains(&it.id)))
+    }
+
+    /// The messages that the function has not received, in order.
+    pub(super) fn undelivered(&self) -> impl Iterator<Item = &Arc<Message>> {
+        self.messages().filter(|(_, is_delivered)| !is_delivered).map(|(message, _)| message)
+    }
+
+    /// The reason for a cancellation that the function has not received.
+    pub(super) fn undelivered_cancellation(&self) -> Option<&str> {
+        self.undelivered().find_map(|message| match &message.body {
+            MessageBody::Cancel { reason } => Some(reason.as_str()),
+            _ => None,
+        })
+    }
+
+    /// Whether a pivot has succeeded, or may still succeed.
+    pub(super) fn may_be_past_pivot(&self) -> bool {
+        let is_open_pivot =
+            |call: &Call| call.scheduled.target.is_pivot && call.completed.is_none();
+        self.is_past_pivot || self.calls.values().any(is_open_pivot)
+    }
+}

@@ -1,0 +1,238 @@
+//! Reads a run's history and inbox, and handles the commands in the inbox.
+//!
+//! Invariants: at most one read is outstanding. A command takes effect once, because the history
+//! records how many messages have been handled, in the same batch as their effects.
+
+use std::sync::Arc;
+
+use super::boundary::{Job, RunEffect};
+use super::function::{Function, PendingJob};
+use super::history::History;
+use super::open::Activity;
+use super::values::ValueIndex;
+use super::{Effects, PAUSE, Phase, Workflow};
+use crate::model::history::{CallKind, CallNumber, Completion, Entry, HISTORY_VERSION};
+use crate::model::outcome::Decision;
+use crate::model::run::{MessageBody, RunLog};
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
+use crate::protocol::Effect;
+
+/// The reads that a run needs, and the one that is outstanding.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reads {
+    /// The number of messages that the inbox is known to have, and the number that have been read.
+    announced: u64,
+    received: u64,
+    wants_messages: bool,
+    wants_history: bool,
+    /// When the outstanding read began, in the run's time, and whether it includes the history.
+    outstanding: Option<(Timestamp, bool)>,
+    /// All messages that were sent before this time of the run have been read.
+    current_at: Option<Timestamp>,
+    retry_at: Option<Timestamp>,
+    /// The reason for an abort that an earlier release has recorded, until the run is converted.
+    abort_reason: Option<String>,
+}
+
+impl Reads {
+    pub(super) fn notified(&mut self, messages: u64) {
+        self.announced = self.announced.max(messages);
+    }
+
+    /// Requests a read of the inbox. If one is outstanding, the caller must ask again afterwards.
+    pub(super) fn want_messages(&mut self) {
+        self.wants_messages |= self.outstanding.is_none();
+    }
+
+    /// Notes that the journal has at least one message that has not been read.
+    pub(super) fn expect_more(&mut self) {
+        self.notified(self.received + 1);
+    }
+
+    pub(super) fn want_history(&mut self) {
+        self.wants_history = true;
+    }
+
+    pub(super) fn wants_history(&self) -> bool {
+        self.wants_history
+    }
+
+    /// Whether a read is outstanding or needed.
+    pub(super) fn is_active(&self) -> bool {
+        self.outstanding.is_some()
+            || self.wants_messages
+            || self.wants_history
+            || self.announced > self.received
+    }
+
+    pub(super) fn is_current_at(&self, time: Timestamp) -> bool {
+        self.current_at.is_some_and(|at| at >= time)
+    }
+
+    pub(super) fn retry_at(&self) -> Option<Timestamp> {
+        self.retry_at
+    }
+
+    /// The number of messages that have been read.
+    pub(super) fn received(&self) -> u64 {
+        self.received
+    }
+}
+
+impl Workflow {
+    pub(super) fn advance_reads(&mut self, now: Timestamp, effects: &mut Effects) {
+        let time = self.run_time(now);
+        let reads = &mut self.reads;
+        reads.retry_at = reads.retry_at.filter(|at| *at > now);
+        let can_read = reads.outstanding.is_none() && reads.retry_at.is_none() && !self.is_closing;
+        if can_read && reads.is_active() {
+            let (messages_from, with_history) = (reads.received, reads.wants_history);
+            (reads.outstanding, reads.wants_messages) = (Some((time, with_history)), false);
+            effects.early.push(Effect::Run(RunEffect::Read { messages_from, with_history }));
+        }
+        let is_due = match self.function {
+            Function::Absent => true,
+            Function::Interrupted(at) => at <= now,
+            _ => false,
+        };
+        if self.phase == Phase::Loading && is_due && !reads.wants_history && !self.is_closing {
+            effects.early.push(self.activate(time, vec![Job::Convert]));
+        }
+    }
+
+    pub(super) fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
+        let Some((began_at, with_history)) = self.reads.outstanding.take() else { return };
+        let Some(mut log) = log else {
+            self.reads.wants_messages = true;
+            self.reads.retry_at = Some(now + PAUSE);
+            return;
+        };
+        let messages = std::mem::take(&mut log.messages);
+        if with_history {
+            self.reads.wants_history = false;
+            self.take_history(*log);
+        }
+        self.reads.current_at = Some(began_at);
+        self.reads.received += messages.len() as u64;
+        if messages.is_empty() && self.reads.announced > self.reads.received {
+            // The announcement arrived during the read, or the journal lags behind it.
+            self.reads.retry_at = Some(now + PAUSE / 100);
+        }
+        for message in messages {
+            if Arc::make_mut(&mut self.history).receive(&message) {
+                self.jobs.push(PendingJob::Message(message));
+            }
+        }
+    }
+
+    fn take_history(&mut self, log: RunLog) {
+        let history = History::of(&log);
+        if self.phase != Phase::Loading {
+            return Arc::make_mut(&mut self.history).values.restore(history.values);
+        }
+        (self.batches, self.status) = (log.summary.batches, log.summary.status);
+        self.reads.abort_reason = log.abort_reason;
+        if history.version.is_some() {
+            self.history = Arc::new(history);
+            self.open_history();
+        }
+    }
+
+    /// Continues a run that had no history, with the entries for an earlier release's records.
+    pub(super) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
+        let converted = entries.len();
+        entries.push(Entry::Started { version: HISTORY_VERSION, converted, next_call });
+        self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
+        self.unwritten = entries;
+        self.function = Function::Absent;
+        if let Some(reason) = self.reads.abort_reason.take() {
+            self.note(Entry::Aborted { reason });
+        }
+        self.open_history();
+    }
+
+    fn open_history(&mut self) {
+        self.phase = Phase::Active;
+        self.value_index = ValueIndex::of(&self.history.values);
+        self.reopen_calls();
+    }
+
+    /// Handles the commands in the inbox, in order.
+    pub(super) fn handle_commands(&mut self, now: Timestamp, effects: &mut Effects) {
+        let (mut handled, mut has_effect) = (self.history.handled.max(self.scanned), false);
+        while let Some(message) = self.history.inbox.get(handled).cloned() {
+            if !self.handle_command(now, &message.body, effects) {
+                break;
+            }
+            has_effect |= !message.body.is_for_function();
+            handled += 1;
+        }
+        self.scanned = handled;
+        if has_effect {
+            self.note(Entry::Handled { messages: handled });
+        }
+    }
+
+    /// Returns false if the command must wait until a call's task has ended.
+    fn handle_command(
+        &mut self,
+        now: Timestamp,
+        body: &MessageBody,
+        effects: &mut Effects,
+    ) -> bool {
+        let time = self.run_time(now);
+        match body {
+            MessageBody::Value { .. } | MessageBody::Cancel { .. } => {}
+            MessageBody::Abort { reason } => self.abort(reason.clone(), effects),
+            MessageBody::Retry { call, reason } => self.redrive(*call, reason.as_ref()),
+            MessageBody::ChildEnded { call, completion } => {
+                if self.target_of(*call).is_some_and(|target| target.kind == CallKind::Child) {
+                    self.complete(time, *call, completion.clone());
+                }
+            }
+            MessageBody::Resolve { call, decision, reason } => {
+                if self.target_of(*call).is_none_or(|target| target.kind == CallKind::Child) {
+                    return true;
+                }
+                if self.open.get(*call).is_some_and(|it| it.has_task() || it.may_have_committed) {
+                    self.interrupt(*call, effects);
+                    return false;
+                }
+                let completion = match decision {
+                    Decision::Commit => Completion::Returned(Value::Null),
+                    Decision::Abort => Completion::Stopped {
+                        message: format!("resolved by an operator: {reason}"),
+                    },
+                };
+                self.complete(time, *call, completion);
+            }
+        }
+        true
+    }
+
+    fn redrive(&mut self, only: Option<CallNumber>, reason: Option<&String>) {
+        let is_chosen = |call: &CallNumber, activity: &Activity| match activity {
+            Activity::Parked | Activity::Held { .. } => only.is_none_or(|only| only == *call),
+            // A call that was parked by an earlier owner has not been checked yet.
+            Activity::Ready | Activity::Delayed(_) => {
+                only.map_or(self.was_parked(), |only| only == *call)
+            }
+            _ => false,
+        };
+        let is_chosen = |call: &CallNumber| {
+            self.open.get(*call).is_some_and(|it| is_chosen(call, &it.activity))
+        };
+        for call in self.open.numbers().filter(is_chosen).collect::<Vec<_>>() {
+            self.note(Entry::Redriven { call, reason: reason.cloned() });
+            self.open.update(call, |open| {
+                (open.activity, open.is_resumed) = (Activity::Ready, true);
+                (open.outages, open.is_failing) = (0, false);
+            });
+        }
+        if only.is_none() && matches!(self.function, Function::Parked { .. }) {
+            self.function = Function::Absent;
+        }
+        self.alerts.clear();
+    }
+}

@@ -1,0 +1,490 @@
+//! The state machine of a workflow run.
+//!
+//! A run is one coordination with an append-only history and an inbox. The machine decides what
+//! runs next, and a worker runs it; `boundary` defines their interface. `history` computes the
+//! run's state from its entries, and `values` stores large values once. `function` activates the
+//! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their results,
+//! and `attempts` has the rules for retries. `inbox` reads messages and handles commands, `ending`
+//! compensates, suspends and finishes the run, and `status` describes it. `admission` has the
+//! journal's rules for its records.
+//!
+//! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
+//! alone. A resumed run therefore takes the same path as a new one.
+//!
+//! Invariants:
+//! - An attempt starts only when its call, and everything that the function had received before,
+//!   is on disk.
+//! - No new call starts before the history has been replayed, or while a call is being stopped or
+//!   compensated.
+//! - A run is suspended or sealed only if it has read all its messages. The journal checks this.
+
+mod admission;
+mod answers;
+mod attempts;
+mod boundary;
+mod calls;
+mod ending;
+mod function;
+mod history;
+mod inbox;
+mod open;
+mod status;
+#[cfg(test)]
+mod tests;
+mod values;
+
+pub use admission::{Admission, admit};
+pub use attempts::Attempts;
+pub use boundary::{
+    Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Policy,
+    Purpose, RunEffect, RunInput, Task, TaskAnswer, Wait,
+};
+pub use history::{Call, History};
+pub use status::{NEEDS_CODE, running_outcome};
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::function::{Function, PendingJob};
+use self::inbox::Reads;
+use self::open::{Group, OpenCalls};
+use self::values::ValueIndex;
+use super::lifecycle::began_at;
+use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
+use crate::model::event::CoordinationEvent;
+use crate::model::history::{CallNumber, Entry, HISTORY_VERSION, Stored};
+use crate::model::ids::InstanceId;
+use crate::model::outcome::Outcome;
+use crate::model::record::{Durability, Record};
+use crate::model::run::RunStatus;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+
+/// How long entries wait for a busy function, so that they can share a write with its next call.
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(250);
+/// The delay before something that failed for an external reason is repeated.
+const PAUSE: Duration = Duration::from_millis(500);
+/// The size from which a run drops its shared values from memory.
+const VALUE_BYTES_MAX: usize = 8 << 20;
+/// The size from which entries are split into several records.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// The limits and delays of runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// How far the time of runs is ahead of the machine's, in microseconds.
+    pub clock_offset: i64,
+    /// How long a run must be idle before it is suspended.
+    pub idle_before_suspension: Duration,
+    /// A run that is due sooner is not suspended.
+    pub suspension_min: Duration,
+    /// How long before it is due a suspended run is adopted.
+    pub wake_lead_time: Duration,
+    /// How often code that was missing or did not match is tried again.
+    pub code_retry_interval: Duration,
+    /// The retries of a compensation before it is parked.
+    pub compensation_retries: u32,
+    /// Whether the journal accepts a record before it is on disk. The begin record then shares a
+    /// sync with the first call.
+    pub shares_first_sync: bool,
+    /// Whether the journal accepts histories. If not, a new run is left to an older release.
+    pub can_record: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            clock_offset: 0,
+            idle_before_suspension: Duration::from_secs(5),
+            suspension_min: Duration::from_secs(60),
+            wake_lead_time: Duration::from_secs(3),
+            code_retry_interval: Duration::from_secs(60),
+            compensation_retries: 12,
+            shares_first_sync: false,
+            can_record: true,
+        }
+    }
+}
+
+/// How far a run has come in this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// No input has arrived yet.
+    New,
+    /// The history is being read or converted.
+    Loading,
+    /// The function and its calls run.
+    Active,
+    /// The run is sealed, and its parent is being notified.
+    Reporting {
+        /// When a failed notification is repeated.
+        retry_at: Option<Timestamp>,
+    },
+    /// The last record has been requested: a suspension, a handover or the end.
+    Leaving,
+}
+
+/// The state machine of a workflow run.
+#[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub struct Workflow {
+    assignment: Assignment,
+    began_at: Timestamp,
+    settings: Settings,
+    seed: u64,
+    phase: Phase,
+    awaits_response: bool,
+    is_closing: bool,
+    /// Whether the run may leave this machine. See [`Workflow::allow_suspension`].
+    may_suspend: bool,
+    /// The outcome, once the end record has been requested.
+    outcome: Option<Outcome>,
+
+    history: Arc<History>,
+    value_index: ValueIndex,
+    /// The entries that are applied to `history` but not yet in a record.
+    unwritten: Vec<Entry>,
+    write_by: Option<Timestamp>,
+    batches: u64,
+    /// The status in the latest batch.
+    status: Arc<RunStatus>,
+    reads: Reads,
+    /// The number of messages that have been checked for commands.
+    scanned: usize,
+
+    function: Function,
+    activations: u64,
+    /// What the function receives with its next activation.
+    jobs: Vec<PendingJob>,
+    /// Whether the function has been replayed, but has not yet received what it missed.
+    is_catching_up: bool,
+    /// The calls that the function has made, and that have not been scheduled.
+    new_calls: VecDeque<NewCall>,
+    /// The calls that have been scheduled, and have not completed.
+    open: OpenCalls,
+    /// The current declarations of the calls that are open or have a compensation.
+    policies: BTreeMap<CallNumber, Arc<Policy>>,
+    /// The calls that the function no longer waits for.
+    abandoned: BTreeSet<CallNumber>,
+    /// The name of an abandoned pivot that has just succeeded.
+    abandoned_pivot: Option<Text>,
+    /// The calls to compensate, in order.
+    to_undo: VecDeque<CallNumber>,
+    /// Whether all remaining compensations have been queued.
+    is_undoing_all: bool,
+    /// When the run is suspended or evicted, if it stays idle.
+    idle_until: Option<Timestamp>,
+    /// The alerts that this machine has raised.
+    alerts: BTreeSet<String>,
+}
+
+/// The effects of one step, grouped by their position relative to the history's record.
+#[derive(Default)]
+struct Effects {
+    /// Effects that depend on nothing unwritten.
+    early: Vec<Effect>,
+    /// Effects that must wait until the history is on disk.
+    late: Vec<Effect>,
+}
+
+impl Workflow {
+    /// Creates the machine of a new run. `seed` is the source of its jitter.
+    pub fn new(assignment: Assignment, settings: Settings, seed: u64, now: Timestamp) -> Self {
+        Self {
+            assignment,
+            began_at: now,
+            settings,
+            seed,
+            phase: Phase::New,
+            awaits_response: true,
+            is_closing: false,
+            may_suspend: false,
+            outcome: None,
+            history: Arc::default(),
+            value_index: ValueIndex::default(),
+            unwritten: Vec::new(),
+            write_by: None,
+            batches: 0,
+            status: Arc::default(),
+            reads: Reads::default(),
+            function: Function::Absent,
+            activations: 0,
+            jobs: Vec::new(),
+            is_catching_up: false,
+            new_calls: VecDeque::new(),
+            open: OpenCalls::default(),
+            abandoned_pivot: None,
+            scanned: 0,
+            policies: BTreeMap::new(),
+            abandoned: BTreeSet::new(),
+            to_undo: VecDeque::new(),
+            is_undoing_all: false,
+            idle_until: None,
+            alerts: BTreeSet::new(),
+        }
+    }
+
+    /// Creates the machine of an adopted run. It reads the history after [`Input::Resumed`].
+    pub fn from_records(
+        assignment: Assignment,
+        settings: Settings,
+        seed: u64,
+        records: &[(Timestamp, Record)],
+    ) -> Self {
+        Self { awaits_response: false, ..Self::new(assignment, settings, seed, began_at(records)) }
+    }
+
+    /// Sets whether the run may be suspended. The caller knows whether the journal supports that,
+    /// and whether anything here is waiting for the run.
+    pub fn allow_suspension(&mut self, is_allowed: bool) {
+        self.may_suspend = is_allowed;
+    }
+
+    /// The status in the latest batch of the history.
+    pub fn status(&self) -> &RunStatus {
+        &self.status
+    }
+
+    /// Whether the run only waits: for a timer, a message, a child, an operator or other code.
+    pub fn is_idle(&self) -> bool {
+        self.phase == Phase::Active
+            && self.is_quiet()
+            && !self.reads.is_active()
+            && self.unwritten.is_empty()
+    }
+
+    /// Whether the journal is certain to agree that the run is open and not being aborted.
+    pub fn is_outcome_current(&self) -> bool {
+        self.phase == Phase::Active && !self.reads.is_active() && !self.is_aborting()
+    }
+
+    /// When the next timer or attempt is due, in the run's time.
+    pub fn next_due(&self) -> Option<Timestamp> {
+        let attempt = self.open.next_attempt().map(|(at, _)| at);
+        self.function.timer().into_iter().chain(attempt).min()
+    }
+
+    fn run_time(&self, now: Timestamp) -> Timestamp {
+        Timestamp(now.0.saturating_add(self.settings.clock_offset))
+    }
+
+    /// Applies an entry, and queues it for the next record.
+    fn note(&mut self, entry: Entry) {
+        Arc::make_mut(&mut self.history).apply(&entry);
+        self.unwritten.push(entry);
+    }
+
+    /// Returns the stored form of a value, and notes the definitions that it needs.
+    fn store(&mut self, value: &Value) -> Stored {
+        let mut definitions = Vec::new();
+        let stored = self.value_index.store(value, &mut definitions);
+        for definition in definitions {
+            self.note(definition);
+        }
+        stored
+    }
+
+    fn start(&mut self, now: Timestamp) -> Vec<Effect> {
+        let Assignment { request, owner, epoch, .. } = self.assignment.clone();
+        let (id, kind, stores) = (request.id.clone(), request.kind, request.stores.clone());
+        let is_shared = self.settings.shares_first_sync && self.settings.can_record;
+        let durability = if is_shared { Durability::Accepted } else { Durability::Forced };
+        let record = Record::Begin { request, owner, epoch, locks: Vec::new() };
+        let started = CoordinationEvent::Started { id, kind, stores, at: now };
+        let mut effects = vec![Effect::Record { record, durability }, Effect::Publish(started)];
+        if !is_shared {
+            self.respond(&mut effects);
+        }
+        if !self.settings.can_record {
+            self.phase = Phase::Leaving;
+            let record = Record::Adopted { owner: InstanceId::nobody(), epoch: epoch + 1 };
+            effects.push(Effect::Record { record, durability: Durability::Forced });
+            return effects;
+        }
+        self.phase = Phase::Active;
+        self.note(Entry::Started { version: HISTORY_VERSION, converted: 0, next_call: 0 });
+        self.write_by = Some(now + WRITE_DELAY_MAX);
+        effects.push(self.activate(self.run_time(now), vec![Job::Start]));
+        effects
+    }
+
+    /// Tells the caller that the run has started.
+    fn respond(&mut self, effects: &mut Vec<Effect>) {
+        if std::mem::take(&mut self.awaits_response) {
+            effects.push(Effect::Answer(status::running_outcome()));
+        }
+    }
+
+    fn handle(&mut self, now: Timestamp, input: RunInput, effects: &mut Effects) {
+        let time = self.run_time(now);
+        match input {
+            RunInput::Read(log) => self.read(now, log),
+            RunInput::Notified(messages) => self.reads.notified(messages),
+            RunInput::Replied(number, reply) if number == self.activations => {
+                self.replied(now, reply, effects);
+            }
+            RunInput::Replied(..) => {}
+            RunInput::Answered(call, answer) => self.answered(now, call, answer),
+            RunInput::Woken => self.jobs.push(PendingJob::Nothing),
+            RunInput::Outdated => self.outdated(),
+            RunInput::Sent(is_sent) => self.parent_notified(now, is_sent, effects),
+            RunInput::ClockMoved(offset) => self.settings.clock_offset = offset,
+            RunInput::Closing => self.close(time),
+        }
+    }
+
+    /// Derives the next effects from the state.
+    fn advance(&mut self, now: Timestamp, mut effects: Effects) -> Vec<Effect> {
+        if self.phase == Phase::Active {
+            self.handle_commands(now, &mut effects);
+            self.advance_function(now, &mut effects);
+            self.advance_calls(now, &mut effects);
+            // Stopping a call may have completed it.
+            self.advance_function(now, &mut effects);
+            if self.is_ready_to_seal() {
+                self.seal(now, &mut effects);
+                return effects.early;
+            }
+            self.raise_alerts(&mut effects);
+        }
+        self.write(now, &mut effects);
+        match self.phase {
+            Phase::Loading | Phase::Active => {
+                self.advance_reads(now, &mut effects);
+                self.advance_idle(now, &mut effects);
+            }
+            Phase::Reporting { retry_at: Some(at) } if at <= now => {
+                self.notify_parent(now, &mut effects);
+            }
+            _ => {}
+        }
+        effects.early.append(&mut effects.late);
+        effects.early
+    }
+
+    /// Records the unwritten entries and the status, unless they can wait for the function.
+    fn write(&mut self, now: Timestamp, effects: &mut Effects) {
+        if self.phase != Phase::Active {
+            return;
+        }
+        let is_urgent = !effects.late.is_empty()
+            || self.is_closing
+            || self.write_by.is_some_and(|at| at <= now)
+            || self.reads.wants_history();
+        if self.function.is_busy() && !is_urgent {
+            if !self.unwritten.is_empty() {
+                self.write_by.get_or_insert(now + WRITE_DELAY_MAX);
+            }
+            return;
+        }
+        let status = self.current_status();
+        if !self.unwritten.is_empty() || status != *self.status {
+            self.write_batches(status, Durability::Forced, &mut effects.early);
+            self.respond(&mut effects.early);
+        }
+        self.write_by = None;
+        let is_needed =
+            self.function.needs_history() || self.is_settling() || !self.jobs.is_empty();
+        if self.history.values.bytes() > VALUE_BYTES_MAX && !is_needed && !self.reads.is_active() {
+            Arc::make_mut(&mut self.history).values.drop_all();
+        }
+    }
+
+    fn write_batches(&mut self, status: RunStatus, durability: Durability, out: &mut Vec<Effect>) {
+        self.status = Arc::new(status);
+        let mut left = VecDeque::from(std::mem::take(&mut self.unwritten));
+        loop {
+            let mut bytes = 0;
+            let fits = |entry: &&Entry| {
+                bytes += entry.json_size_bound();
+                bytes <= BATCH_BYTES
+            };
+            let count = left.iter().take_while(fits).count().max(1).min(left.len());
+            let entries = left.drain(..count).collect();
+            let (number, status) = (self.batches, Arc::clone(&self.status));
+            self.batches += 1;
+            let record = Record::History { number, entries, status };
+            if left.is_empty() {
+                return out.push(Effect::Record { record, durability });
+            }
+            out.push(Effect::Record { record, durability: Durability::Accepted });
+        }
+    }
+}
+
+impl Machine for Workflow {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        let mut effects = Effects::default();
+        match (self.phase, input) {
+            (Phase::New, Input::Started) => return Ok(self.start(now)),
+            (Phase::New, Input::Resumed) => {
+                self.phase = Phase::Loading;
+                self.reads.want_history();
+            }
+            (Phase::New, Input::Run(RunInput::ClockMoved(offset))) => {
+                self.settings.clock_offset = offset;
+            }
+            (
+                Phase::Loading | Phase::Active | Phase::Reporting { .. } | Phase::Leaving,
+                Input::Run(input),
+            ) => {
+                self.handle(now, input, &mut effects);
+            }
+            (_, Input::TimeReached | Input::Run(_)) => {}
+            // Commands arrive through the inbox.
+            (_, input) => {
+                return Err(ProtocolError::Impossible { input: input.name(), state: "workflow" });
+            }
+        }
+        Ok(self.advance(now, effects))
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        match self.phase {
+            Phase::New | Phase::Leaving => None,
+            Phase::Reporting { retry_at } => retry_at,
+            _ if self.is_closing => None,
+            Phase::Loading => {
+                self.reads.retry_at().into_iter().chain(self.function_deadline()).min()
+            }
+            Phase::Active => {
+                let own = [self.write_by, self.idle_until, self.reads.retry_at()];
+                let attempt = self.open.next_attempt().map(|(at, _)| self.machine_time(at));
+                let others = [self.function_deadline(), attempt, self.open.next_pause_end()];
+                own.into_iter().chain(others).flatten().min()
+            }
+        }
+    }
+
+    fn view(&self) -> View {
+        let outcome = self.outcome();
+        let steps = vec![self.step_summary(None, self.began_at)];
+        View { state: outcome.state, decision: None, outcome, stores: Vec::new(), steps }
+    }
+
+    fn outcome(&self) -> Outcome {
+        self.outcome.clone().unwrap_or_else(status::running_outcome)
+    }
+
+    fn header(&self) -> Header<'_> {
+        Header {
+            assignment: &self.assignment,
+            began_at: self.began_at,
+            awaits_response: self.awaits_response,
+            is_unrecorded: false,
+        }
+    }
+
+    fn is_aborting(&self) -> bool {
+        self.history.abort_reason.is_some()
+    }
+
+    fn is_quiet(&self) -> bool {
+        !self.function.is_busy() && !self.open.has(Group::Working)
+    }
+
+    fn is_held(&self) -> bool {
+        self.phase == Phase::Active && self.reason_to_hold().is_some()
+    }
+}

@@ -1,0 +1,226 @@
+//! The open calls of a run, indexed so that a step of the machine does not visit all of them.
+//!
+//! Invariant: every change goes through [`OpenCalls::update`], which keeps the indexes exact and
+//! marks the call for the machine's attention.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::boundary::Purpose;
+use crate::model::history::CallNumber;
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
+
+/// What is happening to an open call in this machine.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) enum Activity {
+    /// The next task can start.
+    #[default]
+    Ready,
+    /// The next attempt is due at this time of the run.
+    Delayed(Timestamp),
+    /// The worker could not do a task, which is repeated at this time of the machine.
+    Paused(Timestamp),
+    /// A task is outstanding.
+    Working { purpose: Purpose, is_interrupted: bool },
+    /// The call may start its attempt without another isolation.
+    Isolated,
+    /// A child workflow is running.
+    Delegated,
+    /// The call is waiting for an operator.
+    Parked,
+    /// This code cannot make the call.
+    Held {
+        message: String,
+        /// When it is tried again, in the machine's time.
+        retry_at: Option<Timestamp>,
+    },
+}
+
+/// A call that has been scheduled and has not completed.
+#[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub(super) struct OpenCall {
+    pub(super) activity: Activity,
+    /// The arguments, unless they must be taken from the history.
+    pub(super) arguments: Option<Arc<Value>>,
+    /// The number of the latest attempt.
+    pub(super) attempt: u32,
+    /// The number of consecutive outages.
+    pub(super) outages: u32,
+    /// Whether its latest attempt has failed, and it is being retried.
+    pub(super) is_failing: bool,
+    /// Whether the next attempt must be checked against earlier ones, and recorded as started.
+    pub(super) is_resumed: bool,
+    /// Whether it is a transaction that an earlier owner may have committed.
+    pub(super) may_have_committed: bool,
+    /// Whether it is the compensation of another call.
+    pub(super) is_compensation: bool,
+    /// Whether nothing waits for it any more.
+    pub(super) is_abandoned: bool,
+    /// Whether a child workflow has been asked to stop.
+    pub(super) is_stopping: bool,
+}
+
+impl OpenCall {
+    pub(super) fn has_task(&self) -> bool {
+        matches!(self.activity, Activity::Working { .. })
+    }
+
+    fn is_in(&self, group: Group) -> bool {
+        match group {
+            Group::Working => self.has_task(),
+            Group::Delegated => self.activity == Activity::Delegated,
+            Group::Delayed => matches!(self.activity, Activity::Delayed(_)),
+            Group::Parked => self.activity == Activity::Parked,
+            Group::Held => matches!(self.activity, Activity::Held { .. }),
+            Group::Failing => self.is_failing,
+            Group::Uncertain => self.may_have_committed,
+            Group::Settling => self.is_abandoned || self.is_compensation,
+        }
+    }
+}
+
+/// A subset of the open calls.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Group {
+    Working,
+    Delegated,
+    Delayed,
+    Parked,
+    Held,
+    Failing,
+    /// Transactions that must be inspected.
+    Uncertain,
+    /// Calls that are being stopped, and compensations.
+    Settling,
+}
+
+const GROUPS: [Group; 8] = [
+    Group::Working,
+    Group::Delegated,
+    Group::Delayed,
+    Group::Parked,
+    Group::Held,
+    Group::Failing,
+    Group::Uncertain,
+    Group::Settling,
+];
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct OpenCalls {
+    calls: BTreeMap<CallNumber, OpenCall>,
+    groups: [BTreeSet<CallNumber>; GROUPS.len()],
+    /// The calls that have changed since the machine last looked at them.
+    changed: BTreeSet<CallNumber>,
+    /// The calls that are due, but may not start yet.
+    blocked: BTreeSet<CallNumber>,
+    /// The calls that wait for a time of the run, and those that wait for a time of the machine.
+    delays: BTreeSet<(Timestamp, CallNumber)>,
+    pauses: BTreeSet<(Timestamp, CallNumber)>,
+}
+
+impl OpenCalls {
+    pub(super) fn get(&self, call: CallNumber) -> Option<&OpenCall> {
+        self.calls.get(&call)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    pub(super) fn numbers(&self) -> impl Iterator<Item = CallNumber> {
+        self.calls.keys().copied()
+    }
+
+    pub(super) fn of(&self, group: Group) -> impl Iterator<Item = CallNumber> {
+        self.groups[group as usize].iter().copied()
+    }
+
+    pub(super) fn has(&self, group: Group) -> bool {
+        !self.groups[group as usize].is_empty()
+    }
+
+    /// Whether every call is in one of these groups, which must not overlap.
+    pub(super) fn are_all(&self, groups: &[Group]) -> bool {
+        groups.iter().map(|group| self.groups[*group as usize].len()).sum::<usize>()
+            == self.calls.len()
+    }
+
+    pub(super) fn insert(&mut self, number: CallNumber, call: OpenCall) {
+        for group in GROUPS.into_iter().filter(|group| call.is_in(*group)) {
+            self.groups[group as usize].insert(number);
+        }
+        match call.activity {
+            Activity::Delayed(at) => drop(self.delays.insert((at, number))),
+            Activity::Paused(at) | Activity::Held { retry_at: Some(at), .. } => {
+                self.pauses.insert((at, number));
+            }
+            _ => {}
+        }
+        self.changed.insert(number);
+        self.calls.insert(number, call);
+    }
+
+    pub(super) fn remove(&mut self, number: CallNumber) -> Option<OpenCall> {
+        let call = self.calls.remove(&number)?;
+        for group in GROUPS.into_iter().filter(|group| call.is_in(*group)) {
+            self.groups[group as usize].remove(&number);
+        }
+        match call.activity {
+            Activity::Delayed(at) => drop(self.delays.remove(&(at, number))),
+            Activity::Paused(at) | Activity::Held { retry_at: Some(at), .. } => {
+                self.pauses.remove(&(at, number));
+            }
+            _ => {}
+        }
+        self.changed.remove(&number);
+        self.blocked.remove(&number);
+        Some(call)
+    }
+
+    /// Changes a call, if it is open.
+    pub(super) fn update(&mut self, number: CallNumber, change: impl FnOnce(&mut OpenCall)) {
+        if let Some(mut call) = self.remove(number) {
+            change(&mut call);
+            self.insert(number, call);
+        }
+    }
+
+    pub(super) fn set(&mut self, number: CallNumber, activity: Activity) {
+        self.update(number, |call| call.activity = activity);
+    }
+
+    /// Makes the calls ready whose time has come.
+    pub(super) fn wake(&mut self, now: Timestamp, run_time: Timestamp) {
+        let due = |times: &BTreeSet<(Timestamp, CallNumber)>, now| {
+            times.first().filter(|(at, _)| *at <= now).map(|(_, call)| *call)
+        };
+        while let Some(call) = due(&self.delays, run_time).or_else(|| due(&self.pauses, now)) {
+            self.set(call, Activity::Ready);
+        }
+    }
+
+    /// The next call that has changed.
+    pub(super) fn next_changed(&mut self) -> Option<CallNumber> {
+        self.changed.pop_first()
+    }
+
+    pub(super) fn block(&mut self, call: CallNumber) {
+        self.blocked.insert(call);
+    }
+
+    pub(super) fn unblock(&mut self) {
+        self.changed.append(&mut self.blocked);
+    }
+
+    /// When the next attempt is due, in the run's time.
+    pub(super) fn next_attempt(&self) -> Option<(Timestamp, CallNumber)> {
+        self.delays.first().copied()
+    }
+
+    /// When the next pause ends, in the machine's time.
+    pub(super) fn next_pause_end(&self) -> Option<Timestamp> {
+        self.pauses.first().map(|(at, _)| *at)
+    }
+}

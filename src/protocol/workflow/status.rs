@@ -1,0 +1,160 @@
+//! Describes a run: its status in the journal, its row among the coordinations, and its alerts.
+//!
+//! Invariant: a machine raises each alert once, unless an operator has intervened since.
+
+use super::function::Function;
+use super::open::{Activity, Group};
+use super::{Effects, Workflow};
+use crate::model::history::{CallNumber, Completion};
+use crate::model::outcome::{Outcome, OutcomeKind, TransactionState};
+use crate::model::run::{ParkedCall, RunState, RunStatus, call_id};
+use crate::model::size::shortened;
+use crate::model::step::{StepState, StepSummary};
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
+use crate::protocol::Effect;
+
+/// The prefix of the message of a run that this code cannot continue.
+pub const NEEDS_CODE: &str = "waits for other code: ";
+/// The number of open calls that a status names.
+const CALLS_NAMED: usize = 5;
+/// The number of parked calls that a status lists. Others appear when these have been handled.
+const PARKED_LISTED: usize = 1_000;
+
+/// The outcome of a run that has not finished.
+pub fn running_outcome() -> Outcome {
+    Outcome::for_all_operations(OutcomeKind::Unknown, TransactionState::Preparing, 0)
+}
+
+impl Workflow {
+    /// Why this code cannot continue the run.
+    pub(super) fn reason_to_hold(&self) -> Option<&str> {
+        if let Function::Parked { message, .. } = &self.function {
+            return Some(message);
+        }
+        self.open.of(Group::Held).find_map(|call| match &self.open.get(call)?.activity {
+            Activity::Held { message, .. } => Some(message.as_str()),
+            _ => None,
+        })
+    }
+
+    /// Whether the run was parked when its status was last written.
+    pub(super) fn was_parked(&self) -> bool {
+        self.status.state == RunState::Parked
+    }
+
+    fn parked_calls(&self) -> impl Iterator<Item = ParkedCall> {
+        self.open.of(Group::Parked).take(PARKED_LISTED).filter_map(|number| {
+            let call = self.history.calls.get(&number)?;
+            Some(ParkedCall {
+                call: number,
+                name: call.scheduled.target.name.clone(),
+                is_compensation: call.scheduled.undoes.is_some(),
+                attempts: call.attempts.count,
+                message: call.attempts.last_error()?.to_owned(),
+                at: call.attempts.parked_at?,
+            })
+        })
+    }
+
+    pub(super) fn current_status(&self) -> RunStatus {
+        let is_settled = self.function.matches_history() && !self.is_catching_up;
+        let is_decided = self.reason_to_hold().is_some() || self.history.abort_reason.is_some();
+        if !is_settled && !is_decided {
+            // A replay does not change what the run is waiting for.
+            return (*self.status).clone();
+        }
+        let parked: Vec<ParkedCall> = self.parked_calls().collect();
+        let (state, message) = self.state_and_message(parked.first());
+        let name = |call: CallNumber| Some(self.target_of(call)?.name.clone());
+        let is_function_parked = matches!(self.function, Function::Parked { .. });
+        // An outage is not recorded with every attempt, so take the time from the history.
+        let recorded = |call| self.history.calls.get(&call)?.attempts.due;
+        let attempt = self.open.of(Group::Failing).next().and_then(recorded);
+        RunStatus {
+            state,
+            message,
+            calls: self.open.numbers().take(CALLS_NAMED).filter_map(name).collect(),
+            topics: self.function.wait().map(|wait| wait.topics.clone()).unwrap_or_default(),
+            due: self.function.timer().into_iter().chain(attempt).min(),
+            is_stuck: is_function_parked && self.history.may_be_past_pivot(),
+            parked,
+            unread: Vec::new(),
+        }
+    }
+
+    fn state_and_message(&self, parked: Option<&ParkedCall>) -> (RunState, Option<String>) {
+        if let Some(reason) = self.reason_to_hold() {
+            return (RunState::Parked, Some(format!("{NEEDS_CODE}{reason}")));
+        }
+        if let Some(call) = parked {
+            return (RunState::Parked, Some(call.message.clone()));
+        }
+        let error_of = |call| self.history.calls.get(&call)?.attempts.last_error();
+        if let Some(error) = self.open.of(Group::Failing).find_map(error_of) {
+            return (RunState::Retrying, Some(error.to_owned()));
+        }
+        if let Some(message) = self.completion().as_deref().and_then(Completion::error_message) {
+            return (RunState::Undoing, Some(shortened(message.to_owned())));
+        }
+        let is_waiting = self.function.wait().is_some() && self.open.are_all(&[Group::Delegated]);
+        (if is_waiting { RunState::Waiting } else { RunState::Running }, None)
+    }
+
+    pub(super) fn raise_alerts(&mut self, effects: &mut Effects) {
+        let request = &self.assignment.request;
+        let (id, workflow) = (&request.id, &request.stores[0]);
+        let held = self.reason_to_hold().map(|reason| {
+            format!(
+                "the run '{id}' of {workflow} {NEEDS_CODE}{reason}; start a compatible version, or \
+                 abort the run"
+            )
+        });
+        let parked = self.parked_calls().map(|call| {
+            let what = if call.is_compensation { "the compensation of " } else { "" };
+            format!(
+                "the run '{id}' of {workflow} is parked, because {what}{}() must succeed and has \
+                 no retries left: {}; fix the cause, then redrive operation '{}:0'",
+                call.name,
+                call.message,
+                call_id(id, call.call)
+            )
+        });
+        for message in held.into_iter().chain(parked).collect::<Vec<_>>() {
+            if self.alerts.insert(message.clone()) {
+                // A replaced owner finds out when it writes the status, before anyone is alerted.
+                effects.late.push(Effect::Alert { message });
+            }
+        }
+    }
+
+    /// The progress of the run's only operation. With a completion, the run ends `now`.
+    pub(super) fn step_summary(
+        &self,
+        completion: Option<&Completion>,
+        now: Timestamp,
+    ) -> StepSummary {
+        let with = |key: &str, value: &Value| Some(Value::Map(vec![(key.into(), value.clone())]));
+        let (state, result) = match completion {
+            None => (StepState::Executing, None),
+            Some(Completion::Returned(value)) => (StepState::Completed, with("value", value)),
+            Some(Completion::Raised { error, .. }) => (StepState::Failed, with("error", error)),
+            Some(Completion::Stopped { .. }) => (StepState::Compensated, None),
+        };
+        let error = completion.and_then(Completion::error_message);
+        StepSummary {
+            operation_id: self.assignment.request.operations[0].id.clone(),
+            state,
+            attempts: 1,
+            compensation_attempts: 0,
+            result,
+            note: error.map(|it| shortened(it.to_owned())).or_else(|| self.status.message.clone()),
+            started_at: Some(self.began_at),
+            completed_at: completion.map(|_| now),
+            compensation_started_at: None,
+            compensated_at: None,
+            parked_at: None,
+            redrives: Vec::new(),
+        }
+    }
+}
