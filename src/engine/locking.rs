@@ -26,12 +26,13 @@ use crate::locks::{
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{ClusterId, CoordinationId};
 use crate::model::lock::{Fence, LockMode, RequesterId, ResourceId};
-use crate::model::outcome::{Outcome, OutcomeKind};
+use crate::model::outcome::{Decision, Outcome, OutcomeKind, Vote};
 use crate::model::record::Reason;
 use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::step::{StepAnswer, TransientCause, Work};
 use crate::model::time::Timestamp;
-use crate::protocol::Input;
 use crate::protocol::lock_plan::{PlannedLock, locks_of};
+use crate::protocol::{Effect, Input};
 
 use super::Found;
 use super::admission::{refuse, respond_from_journal};
@@ -40,6 +41,7 @@ use super::drive::EngineState;
 use super::error::EngineError;
 use super::followers::Follower;
 use super::permits::Permit;
+use super::planted::Bug;
 use super::table::{Entry, SlotKey};
 
 /// The maximum number of rejected coordinations whose first start time is remembered.
@@ -312,7 +314,11 @@ impl EngineState {
                 let message = format!("a lock was lost while waiting in the queue: {message}");
                 return self.abort_queued(core, key, code, message);
             }
+            let withheld = entry.withhold_calls(&message);
             self.step(core, key, Input::LockLost { message });
+            for response in withheld {
+                self.step(core, key, response);
+            }
         }
     }
 
@@ -420,6 +426,40 @@ impl EngineState {
         for (id, grants) in self.followers.take_locks().filter(|_| !keeps_orphaned) {
             release_grants(manager.as_ref(), &RequesterId::from(id), &grants);
         }
+    }
+}
+
+impl Entry {
+    /// Removes the calls that are waiting for a record and would change data before the decision,
+    /// and returns the responses that report them as not made. Another coordination may hold the
+    /// lost lock by the time that the record is written. A prepare is kept, because it changes
+    /// nothing and an abort follows it.
+    fn withhold_calls(&mut self, lost: &str) -> Vec<Input> {
+        let mut responses = Vec::new();
+        if self.pending_effects.is_empty()
+            || self.machine.view().decision == Some(Decision::Commit)
+            || Bug::CallsAfterLockLoss.is_planted()
+        {
+            return responses;
+        }
+        let has_last_resource = self.machine.last_resource().is_some();
+        let message = || format!("not called, because a lock was lost: {lost}");
+        self.pending_effects.retain(|effect| {
+            responses.push(match *effect {
+                Effect::Execute { step, work: work @ Work::Execute, attempt, .. } => {
+                    // Like the call of a paused store, it has no effect and uses up no attempt.
+                    let cause = TransientCause::Paused;
+                    let answer = StepAnswer::Transient { message: message(), cause };
+                    Input::StepAnswered { step, work, attempt, answer }
+                }
+                Effect::Propose { decision: Decision::Commit } if has_last_resource => {
+                    Input::ProposalRefused { vote: Vote::Abort { reason: message() } }
+                }
+                _ => return true,
+            });
+            false
+        });
+        responses
     }
 }
 

@@ -19,6 +19,10 @@ pub(crate) enum Bug {
     RepeatReleasesLocks,
     /// A slip turns back because its hop did not start, although another delivery has started it.
     HopTurnsBackEarly,
+    /// Calls that were waiting for a record are made although a lock was lost in the meantime.
+    CallsAfterLockLoss,
+    /// Work is reported as finished before the result of its last step is recorded.
+    ReportsEndEarly,
 }
 
 #[cfg(not(test))]

@@ -112,15 +112,27 @@ impl Entry {
     fn is_outcome_certain(&self) -> bool {
         (self.is_recorded() || Bug::AcknowledgesUnrecorded.is_planted())
             && !self.awaits_decision()
-            && !self.awaits_operator_record()
+            && !self.awaits_outcome_record()
     }
 
-    /// Whether the journal has yet to confirm that the coordination is parked, or an operator's
-    /// action.
-    fn awaits_operator_record(&self) -> bool {
+    /// Whether the journal has yet to confirm that the coordination is parked, an operator's
+    /// action, or the result of the last step.
+    fn awaits_outcome_record(&self) -> bool {
         self.pending_record.is_some()
             && !self.awaits_decision()
-            && (!self.commands.is_empty() || self.machine.outcome().kind == OutcomeKind::Heuristic)
+            && (!self.commands.is_empty()
+                || self.machine.outcome().kind == OutcomeKind::Heuristic
+                || self.awaits_last_result())
+    }
+
+    /// Whether all steps have finished, but the journal has yet to confirm that. Until it does, a
+    /// process that takes over would run the last step again.
+    pub(super) fn awaits_last_result(&self) -> bool {
+        use TransactionState::{Aborted, Committed};
+        self.pending_record.is_some()
+            && self.machine.request().kind.has_steps()
+            && matches!(self.machine.outcome().state, Committed | Aborted)
+            && !Bug::ReportsEndEarly.is_planted()
     }
 
     /// Whether the view may show something that the journal has not confirmed. A two-phase commit's
@@ -130,7 +142,7 @@ impl Entry {
         // Only the journal has a run's summary.
         self.machine.run().is_some()
             || has_steps && self.pending_record.is_some()
-            || self.awaits_operator_record()
+            || self.awaits_outcome_record()
     }
 
     /// Responds to callers that are waiting for completion, if only an operator can finish the
@@ -236,7 +248,7 @@ impl EngineState {
             Lookup::Recorded(key) => {
                 let is_current = |entry: &&Entry| match entry.machine.run() {
                     Some(run) => run.is_outcome_current(),
-                    None => !entry.awaits_operator_record(),
+                    None => !entry.awaits_outcome_record(),
                 };
                 let entry = self.table.get(key).filter(is_current);
                 if let Some(entry) = entry {

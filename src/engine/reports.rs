@@ -153,7 +153,9 @@ impl Collecting {
         let id = entry.id().to_string();
         let kind = view.outcome.kind;
         let list = match view.state {
-            TransactionState::Committed | TransactionState::Aborted if entry.awaits_decision() => {
+            TransactionState::Committed | TransactionState::Aborted
+                if entry.awaits_decision() || entry.awaits_last_result() =>
+            {
                 return;
             }
             TransactionState::Committed => &mut self.report.committed,

@@ -24,7 +24,9 @@
 //!    [`Input::VersionRefused`].
 //! 3. Respond to every [`Effect::Call`] and [`Effect::Execute`] exactly once, even if late. Report
 //!    a lost response as [`Vote::Unknown`], [`Acknowledgement::Unknown`] or
-//!    [`StepAnswer::Unknown`]. A step's response must carry its attempt number.
+//!    [`StepAnswer::Unknown`]. A step's response must carry its attempt number. If a lock is
+//!    lost before a commit is decided, drop the executions and the last resource's commit that are
+//!    still held back, and report them as having had no effect.
 //! 4. Respond to every [`Effect::Acquire`] with [`Input::Locked`] or [`Input::LockRefused`], unless
 //!    an intervening [`Effect::Release`] has cancelled the request. Release any locks that are
 //!    granted to a machine that no longer exists.

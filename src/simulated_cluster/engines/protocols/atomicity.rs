@@ -76,6 +76,12 @@ impl Model {
         rival.map_or(Ok(()), |it| Err(format!("it conflicts with {}, which is prepared", it.id)))
     }
 
+    /// A process may have lost its locks without knowing, so the store must be able to reject it.
+    pub(super) fn check_fences(&self, call: &PrepareCall) -> Verdict {
+        let is_free = !self.has_locks || locks_of(&call.request).is_empty();
+        ensure(is_free || !call.fences.is_empty(), "a last resource commits without fencing tokens")
+    }
+
     /// The consensus service keeps a decision, so the journal must keep the request that it is for.
     pub(super) fn check_proposal(&self, id: &CoordinationId) -> Verdict {
         let is_synced = !self.journals[0].leader().disk.is_unsynced(id, "begin");

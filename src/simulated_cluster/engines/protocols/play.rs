@@ -238,7 +238,12 @@ impl Model {
                 if self.protocol == Protocol::Transaction {
                     return self.check_transaction_result(moment, &request, result);
                 }
-                self.check_result(moment, &request, result.outcome.kind, is_only)
+                self.check_result(moment, &request, result.outcome.kind, is_only)?;
+                // Otherwise the result may be that of a request that ended without a record.
+                if is_only || moment.before.is_some() {
+                    self.check_finished(&request.id, result.outcome.state)?;
+                }
+                Ok(())
             },
         )
     }

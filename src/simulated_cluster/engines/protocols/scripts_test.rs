@@ -7,7 +7,7 @@ use super::super::clients::Told;
 use super::super::log::LEASE;
 use super::super::scripts_test::MOMENT;
 use super::super::work::STORES;
-use super::super::world::{World, simulate};
+use super::super::world::{TICK, World, simulate};
 use super::model::{Flaw, Model, Protocol};
 use super::requests::undo;
 use super::rows;
@@ -18,6 +18,7 @@ use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::request::RequestParts;
 use crate::model::value::Value;
 use crate::participants::Abilities;
+use crate::participants::last_resource::LastResourceUse;
 
 /// Runs a script in one process whose stores never fail and can list their prepared transactions.
 /// Returns the violated invariant with the trace.
@@ -48,26 +49,41 @@ fn id(text: &str) -> CoordinationId {
     CoordinationId::new(text).unwrap()
 }
 
-/// Submits a transaction over both stores, or other work for the first.
 fn submit(
     world: &World,
     model: &Arc<Model>,
     id: &str,
     key: Option<&str>,
 ) -> Told<CoordinationResult> {
+    submit_parts(world, model, request(model, id, key))
+}
+
+fn submit_parts(
+    world: &World,
+    model: &Arc<Model>,
+    parts: RequestParts,
+) -> Told<CoordinationResult> {
+    model.register(parts.clone());
+    Arc::clone(model).submit(world, 0, parts, true)
+}
+
+/// A transaction or a saga over both stores, or other work for the first.
+fn request(model: &Model, id: &str, key: Option<&str>) -> RequestParts {
     let (kind, consistency, stores) = match model.protocol {
         Protocol::Transaction => ("two_phase_commit", "strong", &STORES[..]),
+        Protocol::Saga => ("saga_orchestration", "strong", &STORES[..]),
         Protocol::Route => ("saga_choreography", "strong", &STORES[..1]),
         _ => ("eventual_consistency", "eventual", &STORES[..1]),
     };
     let is_route = model.protocol == Protocol::Route;
+    let is_saga = is_route || model.protocol == Protocol::Saga;
     let operation = |store: &&str| {
         let fields =
             [("store", *store), ("type", "do")].into_iter().chain(key.map(|it| ("key", it)));
         let fields = fields.map(|(name, text)| (name.into(), text.into()));
-        Value::Map(fields.chain(is_route.then(undo)).collect())
+        Value::Map(fields.chain(is_saga.then(undo)).collect())
     };
-    let parts = RequestParts {
+    RequestParts {
         id: id.into(),
         kind: kind.into(),
         stores: stores.iter().map(|store| (*store).into()).collect(),
@@ -75,9 +91,7 @@ fn submit(
         timeout_seconds: if is_route { 1.0 } else { 30.0 },
         consistency: consistency.into(),
         metadata: Value::Map(vec![("variant".into(), 0.into())]),
-    };
-    model.register(parts.clone());
-    Arc::clone(model).submit(world, 0, parts, true)
+    }
 }
 
 #[test]
@@ -194,4 +208,92 @@ fn a_slip_does_not_turn_back_while_another_delivery_runs_its_hop() {
         is_caught |= flawed.is_err_and(|it| it.starts_with("a store differs from the outcome"));
     }
     assert!(is_caught);
+}
+
+/// Stalls a process until another has released its locks, at each moment around its begin record.
+/// Only the planted bug may violate the invariant.
+fn lose_locks_around_begin(protocol: Protocol, change: fn(&mut RequestParts), invariant: &str) {
+    let run = |bug: Option<Bug>, turns: u32| {
+        let play = move |world: &mut World, model: &Arc<Model>| {
+            if let Some(bug) = bug {
+                bug.plant();
+            }
+            let mut parts = request(model, "one", Some("key"));
+            change(&mut parts);
+            submit_parts(world, model, parts);
+            world.run_until("its locks", |it| {
+                !it.cluster.leader().exclusive_locks(&id("one")).is_empty()
+            });
+            world.run_for(TICK * turns);
+            model.state().faulty_until = world.network.now() + 2 * LEASE;
+            world.stall(0, true);
+            world.run_for(2 * LEASE);
+            world.stall(0, false);
+        };
+        let configure = |model: &mut Model| {
+            model.processes = 2;
+            if let Some(store) = model.state().stores.get_mut(STORES[0]) {
+                store.usage = LastResourceUse::Always;
+            }
+        };
+        script(protocol, configure, play)
+    };
+    (0..4).for_each(|turns| run(None, turns).unwrap());
+    let is_caught = |turns| {
+        run(Some(Bug::CallsAfterLockLoss), turns).is_err_and(|it| it.starts_with(invariant))
+    };
+    assert!((0..4).any(is_caught));
+}
+
+#[test]
+fn a_saga_that_loses_its_locks_while_it_begins_calls_no_step() {
+    let start_with_pivot = |parts: &mut RequestParts| {
+        let Value::Map(fields) = &mut parts.operations[0] else { unreachable!() };
+        fields.retain(|(name, _)| name != "compensation");
+        fields.push(("pivot".into(), Value::Bool(true)));
+    };
+    let invariant = "a step is called without its locks";
+    lose_locks_around_begin(Protocol::Saga, |_| {}, invariant);
+    lose_locks_around_begin(Protocol::Saga, start_with_pivot, invariant);
+}
+
+#[test]
+fn a_last_resource_does_not_commit_if_the_locks_are_lost_while_its_transaction_begins() {
+    let keep_one_store = |parts: &mut RequestParts| {
+        parts.stores.truncate(1);
+        parts.operations.truncate(1);
+    };
+    let invariant = "a last resource commits without fencing tokens";
+    lose_locks_around_begin(Protocol::Transaction, keep_one_store, invariant);
+}
+
+#[test]
+fn the_end_is_not_reported_before_the_last_result_is_recorded() {
+    // The last result is that of a delivery, or that of the compensation of a saga's first step.
+    for (protocol, work) in [(Protocol::Eventual, "execute"), (Protocol::Saga, "compensate")] {
+        let run = |bug: Option<Bug>| {
+            let play = move |world: &mut World, model: &Arc<Model>| {
+                if let Some(bug) = bug {
+                    bug.plant();
+                }
+                model.state().operations.entry("one:1".to_owned()).or_default().is_doomed = true;
+                submit(world, model, "one", Some("key"));
+                world.run_until("the last call", |_| {
+                    let state = model.state();
+                    state.operations.get("one:0").is_some_and(|it| it.told.contains_key(work))
+                });
+                world.stall(0, true);
+                world.run_for(MOMENT);
+                let repeated = submit(world, model, "one", Some("key"));
+                let status = world.status(0, &id("one"));
+                world.run_for(MOMENT);
+                assert_eq!([repeated.get().is_some(), status.get().is_some()], [bug.is_some(); 2]);
+                world.stall(0, false);
+            };
+            script(protocol, |_| {}, play)
+        };
+        run(None).unwrap();
+        let flawed = run(Some(Bug::ReportsEndEarly)).unwrap_err();
+        assert!(flawed.starts_with("the end was reported before the last result"), "{flawed}");
+    }
 }

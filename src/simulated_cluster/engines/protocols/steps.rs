@@ -15,7 +15,7 @@ use super::super::checks::{Verdict, ensure};
 use super::model::{Flaw, Model, Protocol};
 use super::rows;
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::outcome::{Decision, OutcomeKind};
+use crate::model::outcome::{Decision, OutcomeKind, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::step::{StepAnswer, StepState, TransientCause, Work};
@@ -287,6 +287,23 @@ impl Model {
         let is_free = is_resolved || !self.has_consensus;
         ensure(is_agreed || is_free, "the journal differs from the consensus service")?;
         check_summaries(&row)
+    }
+
+    /// A step without a recorded result runs again after a takeover, so its work has not finished.
+    pub(super) fn check_finished(&self, id: &CoordinationId, state: TransactionState) -> Verdict {
+        let Some(row) = self.row(id) else { return Ok(()) };
+        let (done, undone) = (rows::done(&row, Work::Execute), rows::done(&row, Work::Compensate));
+        let is_recorded = match (self.protocol, state) {
+            (Protocol::Saga | Protocol::Eventual, TransactionState::Committed) => {
+                (0..row.request.operations.len()).all(|step| done.contains(&step))
+            }
+            (Protocol::Saga, TransactionState::Aborted) => {
+                let steps = steps_of(&row.request);
+                done.iter().all(|it| steps[*it].undo != Undo::Compensate || undone.contains(it))
+            }
+            _ => true,
+        };
+        ensure(is_recorded, "the end was reported before the last result is recorded")
     }
 
     pub(super) fn check_reported(&self, id: &CoordinationId) -> Verdict {

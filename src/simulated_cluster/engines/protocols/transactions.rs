@@ -273,7 +273,11 @@ impl LastResource for Port {
 
     fn decide(&self, call: DecideCall, reply: Reply<DecideAnswer>) {
         let (what, flaw) = (format!("decide {}", call.work.id()), self.model.flaw);
-        self.verify(|model| model.check_prepare(&call.work, &self.link.host.instance), &what);
+        let check = |model: &Model| {
+            model.check_prepare(&call.work, &self.link.host.instance)?;
+            model.check_fences(&call.work)
+        };
+        self.verify(check, &what);
         let reply = reply.from_answer(move |answer: DecideAnswer| match answer {
             DecideAnswer::Unknown { message } if flaw == Some(Flaw::LostIsFailed) => {
                 DecideAnswer::Refused { reason: message }
