@@ -447,7 +447,7 @@ def _check_distinct(streams: list[str | None]) -> None:
 def _operations(changes: _Changes) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the type and fields of each new event. The first carries the expected version."""
     if changes.stream is None:
-        raise InvalidUse("the aggregate is new; save it with `add` and a stream id")
+        raise InvalidUse("cannot save a new aggregate without a stream id; use add() instead")
     for number, (event_type, data) in enumerate(changes.events):
         fields: dict[str, Any] = {"stream": changes.stream, "data": data}
         if number == 0:

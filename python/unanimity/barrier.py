@@ -100,8 +100,8 @@ class First:
     def result(self, value: Any) -> None:
         if not self._is_first:
             raise InvalidUse(
-                "the result was already stored by the first execution; set it only under `if "
-                "first:`"
+                "cannot set the barrier's result, because this is a repeated execution; set the "
+                "result only inside `if first:`"
             )
         text = _text_of(value)
         if len(text) > _RESULT_CHARACTERS_MAX:
@@ -214,7 +214,7 @@ class Barrier:
         )
         if changed != 1:
             raise UnanimityError(
-                "the barrier's row is gone, because the database transaction has already ended "
+                "the barrier's row no longer exists, because the database transaction was ended "
                 "inside the barrier block",
                 hint="exit the barrier before you commit or roll back",
             )

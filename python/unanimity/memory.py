@@ -222,7 +222,7 @@ class Memory(AsyncResource):
         self._search = Search(self)
         self._whole = ConsistentFactReader(self.service, self._names, self._writer)
         if embed is not None and vectors is None:
-            raise InvalidRequest("embed requires vectors=, a store for the embeddings")
+            raise InvalidRequest("embed= requires a store for the embeddings; pass one as vectors=")
         self._embedder = None if embed is None else Embedder(embed)
         self._changes = GroupedChanges(self._coordinate)
         # The length of the stored embeddings, or None while it is unknown.
@@ -403,8 +403,8 @@ class Memory(AsyncResource):
         if text is not None and embedding is None and self._vectors is not None:
             if self._embedder is None:
                 raise InvalidRequest(
-                    "new text requires a new embedding; otherwise searches would still use the "
-                    "old embedding"
+                    "cannot change the text of a fact without a new embedding, because searches "
+                    "would still use the old one; pass an embedding with the text"
                 )
             embedding = self._embedder.of_text
         if not callable(metadata):
@@ -958,7 +958,8 @@ def _check_stores(stores: Mapping[str, Any], keys: Mapping[str, str]) -> None:
     for name in keys:
         if name not in stores:
             raise InvalidRequest(
-                f"keys= contains {name!r}, but the memory has only {', '.join(stores)}"
+                f"keys= refers to the store {name!r}, but the memory's only stores are "
+                f"{', '.join(stores)}"
             )
     for name in ("files", "cache"):
         if isinstance(stores.get(name), SqlStore):

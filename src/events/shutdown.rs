@@ -12,7 +12,8 @@ pub(super) fn shut_down_off_runtime(end: impl FnOnce() + Send + 'static) {
     if let Err(error) = thread.spawn(end) {
         tracing::warn!(
             %error,
-            "could not start a thread to close an event bus, so the bus stops as if it had crashed"
+            "could not start a thread to close an event bus, so the bus was stopped without a \
+             clean shutdown"
         );
     }
 }

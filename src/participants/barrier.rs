@@ -223,8 +223,8 @@ pub(super) fn encode(result: &Value) -> Result<String, String> {
     let json = result.to_json();
     if json.len() > RESULT_BYTES_MAX {
         return Err(format!(
-            "its result is {} bytes as JSON, which exceeds the limit of {RESULT_BYTES_MAX}; \
-             return less data, such as only the keys",
+            "the step's result is {} bytes as JSON, which exceeds the limit of \
+             {RESULT_BYTES_MAX}; return less data, such as only the keys",
             json.len()
         ));
     }

@@ -250,7 +250,8 @@ class Eraser:
                 return
             await self._delete(ids + without_row)
         raise UnanimityError(
-            "other callers keep writing data for this subject; stop them, and erase again"
+            "the erasure cannot finish, because new data keeps being written for this subject; "
+            "stop the writers, and call erase() again"
         )
 
     async def _without_row(self, present: set[str]) -> list[str]:

@@ -97,7 +97,8 @@ class AuditedService(ServiceCore):
             return keys, "subject"
         if self._default_keys is None:
             raise InvalidRequest(
-                'specify where the stores keep their ids: pass keys={"rows": "facts.id", '
-                '"files": "facts/{}.txt"}, or call name_keys() once'
+                "the location of the ids in each store is unknown; pass "
+                'keys={"rows": "facts.id", "files": "facts/{}.txt"}, or set a default with '
+                "name_keys()"
             )
         return self._default_keys

@@ -92,5 +92,5 @@ def text_of(file: Path) -> bytes:
             text = text.decode(encoding, "replace").encode()
     text = text.removesuffix(b"\n").removesuffix(b"\r")
     if not text:
-        raise ConfigError("the file is empty")
+        raise ConfigError("the secret file is empty")
     return text

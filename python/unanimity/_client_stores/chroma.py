@@ -381,7 +381,7 @@ def _query_among(
             # A record may have been deleted in the meantime.
             if is_last or len(collection.get(ids=there, include=[])["ids"]) == len(there):
                 raise
-    raise AssertionError("the last attempt returns or raises")
+    raise AssertionError("unreachable: the retry loop exited without a result")
 
 
 def _dimensions_of(collection: Any) -> int | None:

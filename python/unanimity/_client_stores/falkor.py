@@ -146,7 +146,8 @@ class FalkorStore(StagedDuties):
                     found = bool(graph.ro_query(statement, parameters).result_set)
                     if found is not bool(operation.get("exists", True)):
                         raise Refused(
-                            f"the check failed: it found {'a' if found else 'no'} row: {statement}"
+                            "the check failed: the query returned "
+                            f"{'a row' if found else 'no rows'}: {statement}"
                         )
                     continue
                 wrapped = _STATEMENT.format(statement.strip().rstrip(";"))
@@ -159,7 +160,7 @@ class FalkorStore(StagedDuties):
                 if isinstance(error, self._response_error) and self._refusal_of(error) is None:
                     # A transient error, for example while the server is loading its data.
                     raise
-                raise Refused(f"the statement was rejected: {error}: {statement}") from None
+                raise Refused(f"cannot run the statement {statement!r}: {error}") from None
             changes.append(Change(str(len(changes)), [wrapped, parameters]))
         return changes, None
 

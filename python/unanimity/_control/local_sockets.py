@@ -81,7 +81,7 @@ def _make_socket_in(folder: Path, name: str) -> tuple[socket.socket, Path]:
             # An exiting process removes the folder if it is empty, so retry.
             if attempt == _ATTEMPTS - 1:
                 raise
-    raise AssertionError("the last attempt returns or raises")
+    raise AssertionError("unreachable: the retry loop exited without a result")
 
 
 @contextmanager

@@ -87,7 +87,8 @@ class Source:
         if plan.left and not count:
             driver = ", ".join(plan.left)
             raise InvalidRequest(
-                f"only {driver} can retry the steps of {store}, but it is not responding"
+                f"the steps of store {store} can only be retried by {driver}, which is not "
+                "responding"
             )
         return count
 
@@ -102,7 +103,9 @@ class Source:
             if service is None:
                 driver.resolve(coordination_id, "abort", reason)
             elif not service.abort(coordination_id, reason):
-                raise InvalidRequest(f"{coordination_id} is committed and cannot be aborted")
+                raise InvalidRequest(
+                    f"coordination {coordination_id} is committed and cannot be aborted"
+                )
 
     def release(self, holder: str, reason: str) -> int:
         """Release all locks of a holder without notifying it, and return how many there were."""
@@ -117,7 +120,7 @@ class Source:
         for _, row in found:
             if row["paused"] is not None:
                 who = f" by {row['paused_by']}" if row["paused_by"] else ""
-                raise InvalidRequest(f"{store} is already paused{who}: {row['paused']}")
+                raise InvalidRequest(f"store {store} is already paused{who}: {row['paused']}")
         for service, _ in found:
             service.pause(store, reason, by)
 
@@ -125,7 +128,7 @@ class Source:
         """Resume a store in every service that has it."""
         resumed = [service.resume(store, by, reason) for service, _ in self._with_store(store)]
         if not any(resumed):
-            raise InvalidRequest(f"{store} is no longer paused")
+            raise InvalidRequest(f"store {store} is no longer paused")
 
     def _with_store(self, store: str) -> list[tuple[Service, dict[str, Any]]]:
         """Return the services that have a store, each with its row for that store."""

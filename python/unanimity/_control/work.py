@@ -119,8 +119,8 @@ class Work:
             begun = self._started.get(key)
         if begun is None:
             raise InvalidRequest(
-                "this service has no record of the operation; it may have restarted, or already "
-                "returned the result"
+                "this service has no record of the operation; the service may have restarted, or "
+                "the result may have been fetched already"
             )
         return begun
 

@@ -61,8 +61,8 @@ async def _deliver(store: Any, outcome: str, coordination_id: str) -> Any:
     method = getattr(store, f"{outcome}_transaction", None)
     if method is None:
         raise InvalidRequest(
-            "cannot resend the decision from this service; retry from a service that is "
-            "configured with the store that rejected it"
+            "cannot resend the decision, because this service does not have the store that "
+            "rejected it; retry from a service that has that store"
         )
     is_async = iscoroutinefunction(method)
     call = method(coordination_id) if is_async else in_thread(method, coordination_id)

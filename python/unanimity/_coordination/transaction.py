@@ -232,8 +232,8 @@ class Transaction:
             )
         if hasattr(asyncio.get_running_loop(), "run_of_workflow"):
             raise InvalidUse(
-                "a workflow would repeat this transaction after a restart; in a workflow, use "
-                "`async with durable.transaction() as tx:`"
+                "this transaction cannot be used in a workflow, because it would run again after "
+                "a restart; use `async with durable.transaction() as tx:` instead"
             )
         self._has_begun = True
         return self

@@ -395,9 +395,8 @@ class _SqlAlchemy(OpenConnection):
         if hasattr(bind, "in_transaction") and bind.in_transaction():
             # The session's commit() would leave the connection's transaction open.
             raise InvalidUse(
-                "a transaction is already open on this connection, and the session joined that "
-                "transaction rather than starting it; enlist the connection itself instead of "
-                "the session"
+                "cannot enlist this session, because it joined a transaction that was already "
+                "open on this connection; enlist the connection instead"
             )
         self.was_open = bool(self._connection.in_transaction())
 

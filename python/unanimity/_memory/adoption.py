@@ -119,8 +119,8 @@ class _Adopter:
         memory, report = self._memory, self.report
         if self._source is not None and not isinstance(memory._vectors, VectorDatabase):
             raise InvalidRequest(
-                "only points in a vector database can have an id field; if the embeddings are in "
-                'a SQL table, specify the column with Memory(keys={"vectors": "TABLE.COLUMN"})'
+                "an id field can only be used with a vector database; if the embeddings are in a "
+                'SQL table, specify their id column with Memory(keys={"vectors": "TABLE.COLUMN"})'
             )
         await memory.start()
         ids = await self._rows()

@@ -41,7 +41,8 @@ class JoinedTransaction:
         if not TransactionInternals(tx).belongs_to(service):
             raise InvalidRequest(
                 "tx belongs to a different service than the memory; start the transaction with "
-                "memory.service.transaction(), or create the memory with service="
+                "memory.service.transaction(), or pass the transaction's service to "
+                "Memory(service=...)"
             )
 
     async def lock(self, requests: Iterable[tuple[str, LockType]]) -> None:

@@ -75,7 +75,7 @@ class Search:
         if words_in(wanted):
             return wanted
         if text is None:
-            raise InvalidRequest(f"{wanted!r} contains no words")
+            raise InvalidRequest(f"the keyword query {wanted!r} contains no words to search for")
         # A hybrid search can still use its embedding.
         return None
 

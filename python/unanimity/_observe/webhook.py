@@ -76,7 +76,10 @@ class WebhookAlerting(IAlertingService):
         self._origin = _checked_url(url)
         self._payload = payload
         if payload is not None and not callable(payload):
-            raise ConfigError("payload is not callable", hint=("pass a function that takes a dict"))
+            raise ConfigError(
+                f"payload must be callable, got {type(payload).__name__}",
+                hint=("pass a function that takes a dict"),
+            )
         waits = Retries(
             attempts=int(_number(attempts, "attempts", 1, 1_000)),
             base_seconds=_number(retry_base_seconds, "retry_base_seconds", 0, 3_600),

@@ -306,8 +306,8 @@ def _call_sync(
     except (KeyboardInterrupt, SystemExit) as error:
         # In a worker thread, this never comes from a signal. In a task, it would stop the loop.
         raise RuntimeError(
-            f"the method raised {error!r}; it is treated as a failed call, and the program does "
-            "not exit"
+            f"the method raised {error!r}, which is treated as a failed call instead of exiting "
+            "the program"
         ) from error
 
 

@@ -134,7 +134,9 @@ class CancellableSteps:
                 return await method(*arguments)
             except asyncio.CancelledError as error:
                 if step.end():
-                    raise AbandonedStep("its saga was aborted") from error
+                    raise AbandonedStep(
+                        "the step was cancelled because its saga was aborted"
+                    ) from error
                 raise
             finally:
                 step.end()

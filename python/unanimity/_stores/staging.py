@@ -426,8 +426,8 @@ def _lock_keys(connection: Any, holder: Holder, keys: Iterable[str]) -> None:
             key, other = locked_key[0], locked_key[1].lstrip(".")
             if _state(connection, other) == "held":
                 raise KeyLocked(
-                    f"{key} is locked by {other}, whose change was rejected by the store after "
-                    f"the decision to commit; an operator must resolve {other} first"
+                    f"{key} is locked by {other}, whose change could not be applied after the "
+                    f"decision to commit; an operator must resolve {other} first"
                 )
             raise KeyLocked(
                 f"{key} is being changed by {other}; try again after that transaction finishes"

@@ -74,7 +74,7 @@ def plain_json(value: Any) -> Any:
         raise ValueError(str(error)) from None
     except UnicodeEncodeError:
         raise ValueError(
-            "it contains a string with a lone surrogate, which is not valid Unicode"
+            "the value contains a string with a lone surrogate, which is not valid Unicode"
         ) from None
     return json.loads(text)
 
@@ -119,12 +119,12 @@ def check_numbers(vector: Any, what: str = "the vector") -> None:
             raise ValueError(f"{what} contains {number:.3g}, which is too large for a 32-bit float")
 
 
-def _find_non_finite(value: Any, location: str = "it") -> str | None:
+def _find_non_finite(value: Any, location: str = "the value") -> str | None:
     """Describe the first number that is infinite or NaN."""
     if isinstance(value, float):
         return None if math.isfinite(value) else f"{location} is {value}"
     if isinstance(value, Mapping):
-        parts = ((f"its field {name!r}", one) for name, one in value.items())
+        parts = ((f"the field {name!r}", one) for name, one in value.items())
     elif isinstance(value, (list, tuple)):
         parts = ((location, one) for one in value)
     elif hasattr(value, "tolist"):
@@ -154,5 +154,6 @@ def _plain(value: Any) -> Any:
         return dict(value)
     kind = type(value).__name__
     raise ValueError(
-        f"it contains a value of type {kind}, which JSON cannot represent; use a string or a number"
+        f"the value contains an object of type {kind}, which JSON cannot represent; use a string "
+        "or a number"
     )

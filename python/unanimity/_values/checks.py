@@ -68,5 +68,5 @@ def _contents(value: Any, choice: Choice) -> list[tuple[Any, Any, Hint]]:
         keys = [] if choice.is_typed_dict else [(key, key, choice.item(0)) for key in value]
         return keys + [(key, item, choice.value(key)) for key, item in value.items()]
     if choice.length not in (None, len(value)):
-        raise Problem(f"has {len(value)} items, but the annotation has {choice.length}")
+        raise Problem(f"has {len(value)} items, but its type annotation requires {choice.length}")
     return [(index, item, choice.item(index)) for index, item in enumerate(value)]

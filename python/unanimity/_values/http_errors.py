@@ -162,7 +162,9 @@ def _built(part: dict[str, Any] | None) -> Any:
         return None
     package = part["package"]
     if package not in (*_CLIENTS, "multidict"):
-        raise LookupError(f"{package} is not an HTTP client")
+        raise LookupError(
+            f"cannot restore the recorded error: {package} is not a supported HTTP client"
+        )
     return _BUILD[part["form"]](sys.modules[package], part)
 
 

@@ -25,5 +25,8 @@ def row_of(items: Mapping[str, Any]) -> Any:
     """Return a row with these columns."""
     module = sys.modules.get("sqlalchemy.engine.result")
     if module is None:
-        raise MissingClass("is a SQLAlchemy row; import sqlalchemy before the service starts")
+        raise MissingClass(
+            "is a SQLAlchemy row, which cannot be restored until sqlalchemy is imported; import "
+            "it before the service starts"
+        )
     return module.result_tuple(list(items))(tuple(items.values()))._mapping

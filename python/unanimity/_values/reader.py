@@ -107,7 +107,9 @@ class Reader:
         tag = record.tag
         method = _METHODS.get(tag.kind)
         if method is None:
-            raise MissingClass(f"has the tag '{tag.kind}'; upgrade unanimity to read it")
+            raise MissingClass(
+                f"was recorded with the unknown type tag '{tag.kind}'; upgrade unanimity to read it"
+            )
         try:
             return method(self, tag, record.plain(), record.state or {}, hint)
         except (Problem, RecursionError, MemoryError):

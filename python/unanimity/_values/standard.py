@@ -36,7 +36,9 @@ def _by_name(*forms: Form) -> dict[str, Form]:
 
 def _view_bytes(view: memoryview) -> list[Any]:
     if view.ndim != 1:
-        raise Problem("is a multidimensional memoryview; convert it with bytes()")
+        raise Problem(
+            "is a multidimensional memoryview, which cannot be recorded; convert it with bytes()"
+        )
     return [view.tobytes(), view.format]
 
 

@@ -189,7 +189,10 @@ class Writer:
         if isinstance(value, defaultdict) and value.default_factory is not None:
             state["factory"] = getattr(value.default_factory, "__name__", "")
             if FACTORIES.get(state["factory"]) is not value.default_factory:
-                raise Problem("is a defaultdict with a custom factory; convert it with dict()")
+                raise Problem(
+                    "is a defaultdict with a custom factory, which cannot be recorded; convert "
+                    "it with dict()"
+                )
         if isinstance(value, deque) and value.maxlen is not None:
             state["maxlen"] = value.maxlen
         if not isinstance(value, _CONSTRUCTED):

@@ -19,8 +19,8 @@ def check_filter(wanted: Mapping[str, Any]) -> None:
     for name, condition in wanted.items():
         if name in (*_LOGICAL, *_OPERATORS):
             raise InvalidRequest(
-                f"The filter has {name!r} where a field name is expected. A LangGraph filter "
-                "maps fields to conditions, all of which must match"
+                f"{name!r} is not supported at the top level of a filter. A LangGraph filter maps "
+                "field names to conditions, all of which must match"
             )
         _check(name, condition)
 

@@ -326,8 +326,8 @@ def _check_selects(ids: Collection[str] | None, filters: MetadataFilters | None)
 
     if ids is None and (filters is None or has_empty_group(filters)):
         raise InvalidRequest(
-            "delete_nodes() requires node_ids, or filters without an empty group (an empty "
-            "group would match every node); use clear() to delete all nodes"
+            "delete_nodes() requires node_ids or filters, and a filter group must not be empty, "
+            "because it would match every node; use clear() to delete all nodes"
         )
 
 

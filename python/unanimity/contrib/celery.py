@@ -171,8 +171,8 @@ def _send_in_saga(tx: sync.Transaction | Transaction, signature: Any, store: str
     if request.coordination_type is not CoordinationType.SAGA_ORCHESTRATION:
         raise InvalidUse(
             "a Celery task cannot be rolled back, so it cannot be part of a two-phase commit; "
-            "pass the connection that you enlisted, or create the transaction with "
-            "coordination_type=CoordinationType.SAGA_ORCHESTRATION"
+            "pass an enlisted connection instead of the transaction, or create the transaction "
+            "with coordination_type=CoordinationType.SAGA_ORCHESTRATION"
         )
     (operation,) = task_request(signature, store).operations
     tx.add(**operation)

@@ -230,9 +230,9 @@ class Faults:
     def _add_crash(self, point: str, kind: str, nth: int) -> None:
         if not (self._may_kill or _may_kill):
             raise ConfigError(
-                f"{kind}('{point}') would kill the test process; use `replay` to run the "
-                "scenario in a separate process, or pass faults(..., may_kill=True) in a "
-                "process that may be killed"
+                f"{kind}('{point}') would kill the test process; use `replay` to run the scenario "
+                "in a separate process, or use faults(..., may_kill=True) if it is safe to kill "
+                "this process"
             )
         self._add(point, kind, nth, 1)
 
@@ -266,7 +266,7 @@ class Faults:
         if "hold" in due:
             await due["hold"].value.passed()
         if "drop" in due:
-            raise FaultInjected(f"the request {points[0]} was lost", store=name)
+            raise FaultInjected(f"injected fault: the request {points[0]} was lost", store=name)
         if "fail" in due:
             error = due["fail"].value
             if isinstance(error, Exception):
@@ -278,7 +278,7 @@ class Faults:
         if "crash_after" in due:
             die()
         if "drop_answer" in due:
-            raise FaultInjected(f"the response to {points[0]} was lost", store=name)
+            raise FaultInjected(f"injected fault: the response to {points[0]} was lost", store=name)
         return answer
 
 

@@ -220,8 +220,8 @@ async def lists_prepared(bench: DutyFixture) -> None:
     if not named:
         await bench.end("abort", first)
         raise Unsupported(
-            "the store does not list its prepared transactions, so the journal must write to "
-            "disk before each prepare"
+            "the store does not list its prepared transactions, so the journal must be flushed "
+            "to disk before each prepare"
         )
     expect(first in named, "list_prepared_transactions does not list a prepared transaction", first)
     await bench.end("commit", first)

@@ -342,7 +342,7 @@ mod tests {
         for byte in all {
             state.receive(&[byte], &mut answers);
         }
-        // The earlier request, the mark, the three requests, and the server's own answer.
+        // The earlier request, the mark, the three requests, and the server's own response.
         assert_eq!(tags(&answers), "2DCZZ2DCZ2DCZ2DCZZ");
         assert!(!state.rewrites_responses() && state.expected.is_empty());
     }

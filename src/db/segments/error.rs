@@ -11,10 +11,10 @@ pub enum LogError {
     #[error("{0}")]
     Io(io::Error),
     /// Another process holds the lock.
-    #[error("another process holds its lock")]
+    #[error("the log is locked by another process")]
     Busy,
     /// The next records have been removed, because they are now stored elsewhere.
-    #[error("records were removed before this process read them")]
+    #[error("log records were removed before this process could read them")]
     Gap,
     /// A segment belongs to another log.
     #[error("{0}")]

@@ -215,10 +215,16 @@ impl Member {
                 Ok(()) => return self.answer(sequence, AckKind::Ack).await,
                 Err(error @ EventBusError::Refused { .. }) => {
                     let id = &record.parked.event.id;
-                    tracing::error!(id, "could not park an event, so it was dropped: {error}");
+                    tracing::error!(
+                        id,
+                        "could not move a failed event to the parked events, so it was dropped: \
+                         {error}"
+                    );
                     return self.answer(sequence, AckKind::Term).await;
                 }
-                Err(error) => tracing::warn!("cannot park an event yet: {error}"),
+                Err(error) => tracing::warn!(
+                    "could not move a failed event to the parked events; retrying: {error}"
+                ),
             }
             let waited = stopped.wait_for(|stopped| *stopped);
             if tokio::time::timeout(PAUSE, waited).await.is_ok() {

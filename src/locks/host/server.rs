@@ -147,8 +147,8 @@ impl LockServer {
             Ok(listener) => drop(tokio::spawn(listen(Arc::downgrade(&server), listener))),
             Err(error) => tracing::warn!(
                 %error,
-                "cannot share locks with other processes that use this journal; their \
-                 coordinations with consistency_level \"strong\" will be rejected"
+                "cannot share locks with the other processes that use this journal, so their \
+                 coordinations will be rejected if they use consistency_level \"strong\""
             ),
         }
         if others > 0 {

@@ -144,7 +144,7 @@ impl Process {
     }
 }
 
-/// Runs the paused runtime until the answer has arrived.
+/// Runs the paused runtime until the response has arrived.
 fn receive<T>(answer: &Receiver<T>) -> T {
     let poll = async {
         loop {

@@ -241,7 +241,10 @@ impl SharedManager {
             let shared = self.clone();
             self.handle.spawn(async move {
                 if let Err(error) = shared.delete_node(&held).await {
-                    tracing::warn!(%error, "could not delete the node of an expired lease");
+                    tracing::warn!(
+                        %error,
+                        "could not delete the ZooKeeper node of a lock whose lease expired"
+                    );
                 }
             });
         }

@@ -151,8 +151,8 @@ fn check_folder(root: &Path, folder: &Path) -> Result<(), String> {
     let device = |path: &Path| system::stat(path).map(|found| found.id.device);
     if device(folder).map_err(explain)? != device(&root.join(METADATA_FOLDER)).map_err(explain)? {
         return Err(format!(
-            "{} is on a different file system than the store's root, so files cannot be \
-             renamed into it; create a separate store with that folder as its root",
+            "{} is on a different file system from the store's root, so files cannot be moved \
+             there atomically; create a separate store with that folder as its root",
             folder.display()
         ));
     }

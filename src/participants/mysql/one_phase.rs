@@ -112,7 +112,10 @@ pub(super) async fn commit_forgotten(conn: &mut Conn, name: &str) {
     }
     match conn.query_drop(format!("XA COMMIT '{name}'")).await {
         Ok(()) => {
-            tracing::warn!(name, "committed a transaction that a server crash had left prepared");
+            tracing::warn!(
+                name,
+                "committed a transaction that was left in the prepared state by a server crash"
+            );
         }
         // Either another service has committed it, or the next listing will find it again.
         Err(error) => tracing::debug!(

@@ -81,7 +81,8 @@ pub(super) async fn end(
                 if is_lost || checks == CHECKS_MAX {
                     tracing::warn!(
                         xid = xid.text,
-                        "the server lost track of a prepared transaction"
+                        "the MySQL server no longer recognizes a prepared XA transaction; \
+                         attempting to recover it"
                     );
                     make_xid_known(pool, xid).await?;
                     checks = 0;

@@ -123,7 +123,7 @@ impl<D: OutboxDatabase> OutboxWorker<D> {
             let mut has_worked = false;
             let Err(reason) = self.session(&mut has_worked).await else { return };
             let (store, server) = (self.database.store(), self.database.location());
-            tracing::warn!(store, server, reason, "cannot serve the outbox; retrying");
+            tracing::warn!(store, server, reason, "could not process the outbox; retrying");
             pause = if has_worked { BACKOFF_MIN } else { (pause * 2).min(BACKOFF_MAX) };
             tokio::select! {
                 () = sleep(pause) => {}

@@ -83,7 +83,8 @@ async fn wait(
             tracing::warn!(
                 server = shared.label,
                 error,
-                "WAITAOF does not work on the Redis server"
+                "the WAITAOF command failed on the Redis server, so the store will not wait for \
+                 writes to reach the disk"
             );
             false
         }

@@ -113,6 +113,9 @@ async fn wait_for_disk(connection: &mut MultiplexedConnection, limit: Duration) 
     }
     match last.as_sequence() {
         Some([Value::Int(1..), ..]) => Ok(()),
-        _ => Err(format!("the server did not write to disk within {} s", limit.as_secs())),
+        _ => Err(format!(
+            "the Redis server did not flush the write to disk within {} s",
+            limit.as_secs()
+        )),
     }
 }

@@ -78,7 +78,12 @@ async fn answer<D: Dialect>(
 ) -> DecisionStatus {
     let answer = timeout(call.timeout, answer).await;
     answer.unwrap_or_else(|_| Err("no response".to_owned())).unwrap_or_else(|reason| {
-        tracing::warn!(id = %call.id, store = store.label(), reason, "could not read a decision");
+        tracing::warn!(
+            id = %call.id,
+            store = store.label(),
+            reason,
+            "could not read the transaction's decision row"
+        );
         DecisionStatus::Unknown
     })
 }

@@ -151,7 +151,11 @@ impl Writer {
                 None
             }
             Err(error) => {
-                tracing::warn!(%id, error = self.describe(&error), "could not write an ABORT row");
+                tracing::warn!(
+                    %id,
+                    error = self.describe(&error),
+                    "could not record the decision to abort the transaction"
+                );
                 Some(DecisionStatus::Unknown)
             }
         }
@@ -160,7 +164,11 @@ impl Writer {
     /// Reads the current decision row.
     pub(super) fn row(&self, id: &CoordinationId) -> DecisionStatus {
         read(&self.connection, &self.owner, id).unwrap_or_else(|error| {
-            tracing::warn!(%id, error = self.describe(&error), "could not read a decision");
+            tracing::warn!(
+                %id,
+                error = self.describe(&error),
+                "could not read the transaction's decision row"
+            );
             DecisionStatus::Unknown
         })
     }

@@ -119,7 +119,12 @@ impl Writer {
             if let Err(ReapplyError::Final(message) | ReapplyError::Retryable(message)) =
                 self.reapply(&id)
             {
-                tracing::warn!(%id, message, "could not reapply a staged transaction yet");
+                tracing::warn!(
+                    %id,
+                    message,
+                    "could not reapply a transaction that an exited process had prepared; it \
+                     remains staged"
+                );
             }
         }
         if self.held.is_none() {

@@ -200,7 +200,7 @@ def test_mistakes_are_named(no_upcasters: None) -> None:
     async def run() -> None:
         accounts = Aggregates(service, Account, "view")
         async with service:
-            with pytest.raises(InvalidUse, match="save it with `add`"):
+            with pytest.raises(InvalidUse, match="new aggregate without a stream id"):
                 await accounts.save(Account("Ada"))
 
     asyncio.run(run())

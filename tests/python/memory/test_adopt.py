@@ -160,7 +160,7 @@ def test_other_stores_of_the_service_are_compared(tmp_path: Path) -> None:
             found = await adoption.adopt(memory, None, {"graph": "edges.note"}, is_applied=True)
             assert found.others == {"graph": (3, 1, 2)} and found.is_complete
             assert "graph" in str(found)
-            with pytest.raises(InvalidRequest, match="only points in a vector database"):
+            with pytest.raises(InvalidRequest, match="only be used with a vector database"):
                 await adoption.adopt(memory, "note_id", {}, is_applied=False)
 
     asyncio.run(main())

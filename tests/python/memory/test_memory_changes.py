@@ -214,7 +214,7 @@ def test_a_rate_limited_model_is_retried_after_a_pause(
 def test_a_function_that_makes_no_embeddings_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         rows, vectors = SqliteStore(tmp_path / "r.db"), SqliteStore(tmp_path / "v.db")
-        with pytest.raises(InvalidRequest, match="embed requires vectors="):
+        with pytest.raises(InvalidRequest, match="embed= requires a store"):
             Memory(rows, journal="memory:", embed=lambda texts: [])
         with pytest.raises(InvalidRequest, match=r"embed must be a function .* got list"):
             Memory(rows, vectors, journal="memory:", embed=[1.0])  # type: ignore[arg-type]

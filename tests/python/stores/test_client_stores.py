@@ -432,7 +432,7 @@ def test_checks_of_a_graph_hold_until_the_commit(tmp_path: Path, falkor: str) ->
         assert (await vote(store, "one", new, create)) == "COMMIT"
         assert "is being changed by one" in await vote(store, "two", new, create)
         await store.commit_transaction("one")
-        assert "the check failed: it found a row" in await vote(store, "three", new, create)
+        assert "the query returned a row" in await vote(store, "three", new, create)
         assert "this store supports execute and check" in await vote(store, "four", {"type": "put"})
         # A statement that fails only at run time is rejected before the vote.
         divide = {"type": "execute", "statement": "MATCH (p:Person) SET p.part = 1 % $zero"}

@@ -131,7 +131,7 @@ def test_a_transaction_is_required(account: Account) -> None:
     connection.execute("BEGIN")
     with barrier(connection, asked()) as again:
         assert not again and again.result is None
-        with pytest.raises(RuntimeError, match="only under `if first:`"):
+        with pytest.raises(RuntimeError, match="only inside `if first:`"):
             again.result = 1
     connection.close()
 
@@ -141,7 +141,7 @@ def test_a_rollback_inside_the_barrier_is_detected(
 ) -> None:
     connection = account.connect()
     with (
-        pytest.raises(Exception, match="the barrier's row is gone"),
+        pytest.raises(Exception, match="the barrier's row no longer exists"),
         barrier(connection, asked()) as first,
     ):
         first.result = 1

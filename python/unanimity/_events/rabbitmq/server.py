@@ -140,9 +140,9 @@ async def await_response(
         raise
     if not done:
         task.cancel()
-        raise Disconnected(f"no response within {seconds:g} s")
+        raise Disconnected(f"RabbitMQ did not respond within {seconds:g} s")
     if task.cancelled():
-        raise Disconnected("the connection was closed")
+        raise Disconnected("the connection to RabbitMQ was closed")
     error = task.exception()
     if error is None:
         return task.result()

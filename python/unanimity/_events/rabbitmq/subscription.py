@@ -172,9 +172,9 @@ class Member:
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 if closed - {stopping}:
-                    raise Disconnected("the connection was closed")
+                    raise Disconnected("the connection to RabbitMQ was closed")
                 if log.is_cut_off() or any(one.is_cut_off() for one in self._positions.values()):
-                    raise Disconnected("the server cancelled a consumer")
+                    raise Disconnected("RabbitMQ cancelled one of the subscription's consumers")
         finally:
             for waiting in (stopping, *closings):
                 if not waiting.cancel() and not waiting.cancelled():

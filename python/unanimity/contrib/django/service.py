@@ -78,8 +78,8 @@ def _make_service() -> sync.CoordinationService:
     service = make_service() if callable(make_service) else make_service
     if make_service is service or not isinstance(service, sync.CoordinationService):
         raise ImproperlyConfigured(
-            f"{_SETTING} is {path}, which must be a function that returns a "
-            f"unanimity.sync.CoordinationService, got {service!r}"
+            f"{_SETTING} must name a function that returns a unanimity.sync.CoordinationService, "
+            f"but {path} produced {service!r}"
         )
     # If a store is unavailable, still serve the requests that do not need it.
     Internals(service._async).allow_late_stores()

@@ -93,7 +93,7 @@ impl LogContents {
         let index = entry.log_id.index;
         if last.is_some_and(|last| last + 1 != index) {
             return Err(format!(
-                "entry {index} is out of sequence after entry {}",
+                "log entry {index} is out of sequence after entry {}",
                 last.unwrap_or(0)
             ));
         }
@@ -134,7 +134,7 @@ impl LogContents {
         let expected = self.purged.map_or(0, |id| id.index + 1);
         match self.entries.front().map(|entry| entry.log_id.index) {
             Some(first) if first != expected => {
-                Err(format!("entries {expected} to {} are missing", first - 1))
+                Err(format!("log entries {expected} to {} are missing", first - 1))
             }
             _ => Ok(()),
         }

@@ -190,7 +190,11 @@ impl Inner {
         }
         let reason = lost_data_message(from);
         if is_new {
-            tracing::error!(node = %self.options.node_id, %reason, "rejected a node");
+            tracing::error!(
+                node = %self.options.node_id,
+                %reason,
+                "rejected a cluster node that has lost its data"
+            );
         }
         Some(reason)
     }
@@ -218,7 +222,11 @@ impl Inner {
                  replaced by this one. Keep only one of the two clusters: see \"When a \
                  majority is lost\" in docs/operate/operations.md"
             );
-            tracing::error!(node = %id, %reason, "rejected a node");
+            tracing::error!(
+                node = %id,
+                %reason,
+                "rejected a node that belongs to an older cluster"
+            );
             return reason;
         }
         let reason = lost_data_message(id);

@@ -342,8 +342,8 @@ async fn open_storage(
     let Some(data_dir) = options.data_dir.clone() else {
         tracing::warn!(
             node = %options.node_id,
-            "this node has no data_dir, so its log and votes are lost when the process exits, \
-             and restarting such nodes can lose decisions; set data_dir in production"
+            "this node has no data_dir, so its Raft log and votes are kept only in memory, and a \
+             restart can lose committed decisions; set data_dir in production"
         );
         let state = StateMachine::open(None, instance)?;
         return Ok((LogStore::in_memory().purging_covered(state.covered()), state, None));

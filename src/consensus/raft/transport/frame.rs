@@ -18,11 +18,11 @@ const HEADER_BYTES: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     /// The length exceeds the limit.
-    #[error("a frame of {length} bytes exceeds the limit of {bound}")]
+    #[error("a network frame of {length} bytes exceeds the limit of {bound} bytes")]
     TooLong { length: usize, bound: usize },
-    #[error("a frame has an invalid checksum")]
+    #[error("a network frame has an invalid checksum")]
     Damaged,
-    #[error("a frame was not signed with the secret, or is out of sequence")]
+    #[error("a network frame was not signed with the cluster secret, or arrived out of sequence")]
     Forged,
 }
 

@@ -26,7 +26,7 @@ pub(super) enum Message {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a frame does not contain a valid message")]
+#[error("a network frame does not contain a valid message")]
 pub(super) struct InvalidMessage;
 
 impl Message {

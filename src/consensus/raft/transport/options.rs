@@ -154,8 +154,7 @@ pub enum SetupError {
     /// The address requires authentication.
     #[error(
         "{0} is not a loopback address, so it requires authentication; configure tls or a \
-         secret on all nodes, or set insecure if everyone who can reach this network is \
-         trusted to act as a node"
+         secret on all nodes, or set insecure if every host on this network is trusted"
     )]
     Exposed(String),
 }

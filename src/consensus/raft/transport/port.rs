@@ -102,7 +102,7 @@ pub enum TransportError {
     #[error("timed out: {0}")]
     Timeout(String),
     /// The request or its response exceeds the frame size limit.
-    #[error("too large: {0}")]
+    #[error("message too large: {0}")]
     TooLarge(String),
     /// This side was closed.
     #[error("the transport is closed")]

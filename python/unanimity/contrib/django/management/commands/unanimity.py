@@ -52,7 +52,10 @@ class Command(BaseCommand):  # type: ignore[misc]
         for name, ids in found.items():
             self.stdout.write(f"{name:<12} {len(ids)}")
         if found["in_doubt"]:
-            raise CommandError(f"in doubt: {', '.join(found['in_doubt'])}")
+            raise CommandError(
+                "these coordinations are still in doubt after recovery: "
+                f"{', '.join(found['in_doubt'])}"
+            )
 
     def _serve(self) -> None:
         stopped = Event()
@@ -72,7 +75,9 @@ class Command(BaseCommand):  # type: ignore[misc]
 def _forward_to_cli(arguments: list[str]) -> None:
     journal = Internals(get_service()._async).journal
     if journal == "memory:":
-        raise CommandError("the service's journal is in memory, so commands cannot read it")
+        raise CommandError(
+            "the service's journal is in memory, so management commands cannot read it"
+        )
     before = os.environ.get("UNANIMITY_JOURNAL")
     os.environ["UNANIMITY_JOURNAL"] = journal
     try:
