@@ -38,12 +38,13 @@ from ._workflows.definitions import (
     WorkflowFunction,
     check_compensation,
 )
-from ._workflows.description import WorkflowDescription, WorkflowStep
+from ._workflows.description import WorkflowDescription, WorkflowMessage, WorkflowStep
 from ._workflows.errors import StepFailed, WorkflowCancelled
 from ._workflows.handle import WorkflowRun
+from ._workflows.keys import CURRENT_KEY, run_of_key
+from ._workflows.listing import WorkflowSummary
 from ._workflows.retries import Backoff, RetryAfter
 from ._workflows.run import current_run, run_here
-from ._workflows.store import CURRENT_KEY, run_of_key
 from ._workflows.transactions import TransactionBlock
 from ._workflows.turns import BLOCKS, awaited
 
@@ -51,7 +52,9 @@ __all__ = [
     "Backoff",
     "RetryAfter",
     "WorkflowDescription",
+    "WorkflowMessage",
     "WorkflowStep",
+    "WorkflowSummary",
     "StepFailed",
     "WorkflowCancelled",
     "WorkflowRun",

@@ -351,6 +351,8 @@ class Eraser:
     def _has_steps_elsewhere(self, record: dict[str, Any]) -> bool:
         """Whether a store of another service still has records of the coordination's steps."""
         has_steps = record["coordination_type"] not in ("two_phase_commit", "event_sourcing")
+        # The steps of a workflow run are in its own history.
+        has_steps = has_steps and not record.get("run", {}).get("is_recorded")
         return has_steps and not set(record["participating_stores"]) <= set(self._service.stores)
 
     @property

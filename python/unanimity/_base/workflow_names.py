@@ -6,20 +6,25 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from .._engine import RUN_KEY, WORKFLOW_KEY
+from .times import utc_time
 
 __all__ = [
+    "INBOX_STORE",
     "NEEDS_CODE",
     "NOBODY",
     "RUN_KEY",
     "WORKFLOW_KEY",
+    "activity_of",
+    "call_in",
     "is_asleep",
     "is_run_of_workflow",
-    "sleep_of",
     "store_name",
     "waiting_words",
     "workflows_in",
 ]
 
+INBOX_STORE = "workflows"
+"""The participant through which transactions start runs and send messages."""
 NEEDS_CODE = "waits for other code: "
 """The prefix of the note on a run or step that this process cannot resume."""
 NOBODY = "nobody"
@@ -39,16 +44,37 @@ def is_asleep(owner: str) -> bool:
     return owner.startswith(_ASLEEP)
 
 
-def sleep_of(owner: str, topics: Collection[str] | None = None) -> str | None:
-    """Describe what a suspended run is waiting for. The `topics` come from its records."""
+def call_in(id: str) -> tuple[str, int] | None:
+    """Split an id of the form `RUN//n` into the id of the run and the number of the call."""
+    run_id, _, number = id.rpartition("//")
+    is_number = number.isascii() and number.isdecimal() and len(number) < 10
+    return (run_id, int(number)) if run_id and is_number else None
+
+
+def activity_of(run: Mapping[str, Any]) -> str | None:
+    """Describe what an open run is doing or waiting for. `run` is its row from the engine."""
+    if not run["is_recorded"]:
+        return _sleep_of(run["owner"])
+    calls = ", ".join(f"{name}()" for name in sorted(run["calls"]))
+    until = None if run["due"] is None else f"{utc_time(run['due']):%Y-%m-%d %H:%M:%S}"
+    if run["state"] == "retrying" and calls:
+        return f"retries {calls}" + ("" if until is None else f" at {until} UTC")
+    if run["state"] == "parked":
+        return "waits for an operator, or for other code"
+    if run["state"] in ("running", "undoing"):
+        return f"runs {calls}" if calls else None
+    if calls and not run["topics"]:
+        return f"waits for {calls}"
+    return waiting_words(run["topics"], until)
+
+
+def _sleep_of(owner: str) -> str | None:
+    """Describe a run that an earlier release has suspended, with the time in its owner's name."""
     if not is_asleep(owner):
         return None
     until = owner.rpartition(_UNTIL)[2]
-    # The time is approximate, because a run is resumed a few seconds before it is due.
-    about = f"about {until[:16].replace('T', ' ')}" if until[:1].isdigit() else None
-    if topics:
-        return waiting_words(topics, about)
-    return "waits for a message" if about is None else f"waits until {about} UTC"
+    about = until[:16].replace("T", " ")
+    return f"waits until about {about} UTC" if about[:1].isdigit() else "waits for a message"
 
 
 def waiting_words(topics: Collection[str] | None, until: str | None) -> str:

@@ -23,7 +23,6 @@ from .._types import CoordinationType, TransactionState
 from .._views.data import as_json
 from .._views.model import Facts, Section, Table
 from .._workflows.description import WorkflowDescription, read_run
-from .._workflows.view import is_run
 from .actions import actions, for_record, redrive
 from .failures import BAD
 from .frame import Frame, notice, page, pager, section
@@ -293,8 +292,8 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
         )
         return page(frame, "", "Coordination not found", notice(words), status=404, is_live=False)
     record = CoordinationRecord.from_engine(row)
-    if is_run(record):
-        return _run_page(frame, record, read_run(context.reader, record, row.get("activity")))
+    if record._run is not None:
+        return _run_page(frame, record, read_run(context.reader, record))
     parts: list[object] = [
         tag(
             "p",

@@ -10,7 +10,6 @@ from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, duration
-from .._base.workflow_names import sleep_of
 from .._history.latency import Latency
 from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
@@ -52,7 +51,7 @@ def coordination_table(
             ", ".join(record.participating_stores),
             time_ago(record.created_at),
             "-" if record.duration is None else duration(record.duration),
-            in_words(record.error_message or sleep_of(record.owner) or ""),
+            in_words(record._remark or ""),
         )
         for record in records
     ]

@@ -26,13 +26,14 @@ METHODS = frozenset(
         *("resolve", "preview", "cluster", "abort", "stores", "pause", "resume", "waits"),
         *("nodes", "process", "release", "refusals"),
         *("interventions", "count_ended", "events", "stream", "stream_version", "last_event"),
-        *("begin_work", "result_of_work", "cancel_work"),
+        *("begin_work", "result_of_work", "cancel_work", "list_runs", "read_run"),
+        *("send", "resolve_call"),
     )
 )
 _MUTATING = frozenset(
     (
         *("redrive", "redrive_steps", "resolve", "abort", "pause", "resume", "release"),
-        *("begin_work", "result_of_work", "cancel_work"),
+        *("begin_work", "result_of_work", "cancel_work", "send", "resolve_call"),
     )
 )
 

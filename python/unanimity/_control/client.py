@@ -86,6 +86,25 @@ class ServiceClient:
         row: dict[str, Any] | None = self._call("describe", id=id)
         return row
 
+    def list_runs(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
+        """List workflow runs, newest first."""
+        rows: list[dict[str, Any]] = self._call("list_runs", filter=filter)
+        return rows
+
+    def read_run(self, id: str) -> str | None:
+        """Return the records of a workflow run."""
+        records: str | None = self._call("read_run", id=id)
+        return records
+
+    def send(self, run_id: str, topic: str, value: Any, id: str) -> bool:
+        """Send a message to a workflow run. Returns False if the run has finished."""
+        return bool(self._call("send", run_id=run_id, topic=topic, value=value, id=id))
+
+    def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
+        """End a step of a workflow run. Returns False if the run has finished."""
+        arguments = {"run_id": run_id, "call": call, "outcome": outcome, "reason": reason}
+        return bool(self._call("resolve_call", **arguments))
+
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
     ) -> list[dict[str, Any]]:

@@ -12,9 +12,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from .._base.batches import batches
+from .._base.workflow_names import call_in, workflows_in
 from .._engine import JournalReader
 from .._history.records import ALL, history_filter
 from .._history.steps import DeadLetter, chosen_letters, is_projection
+from .._workflows.listing import read_runs, run_filter
 
 if TYPE_CHECKING:
     from .source import Reader, Service
@@ -78,6 +80,11 @@ def plan_of(reader: Reader, services: Mapping[str, Service], letters: list[DeadL
     status = reader.status()
     chosen = history_filter("failed", None, None, None, ALL, only_open=True, outline=True)
     owners = {row["coordination_id"]: row["owner"] for row in reader.history(chosen)}
+    if any(workflows_in([one.store]) for one in letters):
+        runs = {it["id"]: it["owner"] for it in read_runs(reader, run_filter(None, "parked", None))}
+        for one in letters:
+            if (call := call_in(one.coordination_id)) is not None and call[0] in runs:
+                owners.setdefault(one.coordination_id, runs[call[0]])
     # Drop the steps that are no longer parked, because they were retried after they were read.
     letters = [one for one in letters if is_projection(one) or one.coordination_id in owners]
     plan, now = Plan(), dict[str, list[DeadLetter]]()

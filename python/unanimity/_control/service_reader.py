@@ -22,6 +22,7 @@ from .._base.formatting import count_of, plain
 from .._base.log import logger
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
+from .._workflows.step_records import describe_or_step
 from .work import Work
 
 if TYPE_CHECKING:
@@ -125,14 +126,35 @@ class ServiceReader:
         return found
 
     def describe(self, id: str) -> dict[str, Any] | None:
-        """Return the details of one coordination, including a workflow run's current activity."""
-        row: dict[str, Any] | None = self._call_coordinator(
-            lambda coordinator, future: coordinator.describe(id, future)
+        """Return the details of one coordination."""
+        return self._call_coordinator(lambda coordinator, future: coordinator.describe(id, future))
+
+    def list_runs(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
+        """List workflow runs, newest first."""
+        rows: _engine.Rows = self._call_coordinator(
+            lambda coordinator, future: coordinator.runs().list(filter, future)
         )
-        workflows = Internals(self.service()).workflows
-        if row is not None and workflows is not None:
-            row["activity"] = workflows.activity_of(id)
-        return row
+        return rows.take(filter["limit"])
+
+    def read_run(self, id: str) -> str | None:
+        """Return the records of a workflow run."""
+        return self._call_coordinator(
+            lambda coordinator, future: coordinator.runs().read(id, future)
+        )
+
+    def send(self, run_id: str, topic: str, value: Any, id: str) -> bool:
+        """Send a message to a workflow run. Returns False if the run has finished."""
+        _log(f"send the message '{topic}' to {run_id}", None)
+        return self._call_coordinator(
+            lambda coordinator, future: coordinator.runs().send(run_id, id, topic, value, future)
+        )
+
+    def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
+        """End a step of a workflow run. Returns False if the run has finished."""
+        _log(f"resolve {run_id}//{call} as {outcome}", reason)
+        return self._call_coordinator(
+            lambda it, future: it.runs().resolve_call((run_id, call), outcome, reason, future)
+        )
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
@@ -166,7 +188,7 @@ class ServiceReader:
         """Record an operator's decision, and return the updated coordination."""
         _log(f"resolve {id} as {outcome}", reason)
         self._run_on_loop(lambda service: service.resolve(id, outcome, reason))
-        row = self.describe(id)
+        row = describe_or_step(self, id)
         assert row is not None, "the coordination was just resolved"
         return row
 

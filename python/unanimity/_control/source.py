@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from .._base.contexts import contextmanager
 from .._exceptions import InvalidRequest
 from .._history.steps import cause_of
+from .._workflows.step_records import describe_or_step
 from .redriving import Choice, plan_of
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ class Source:
 
         While a coordination is open, only the service that drives it knows its votes.
         """
-        row = self.reader.describe(coordination_id)
+        row = describe_or_step(self.reader, coordination_id)
         if row is None or row["completed_at"] is not None:
             return row
         service = self.services().get(row["owner"])
@@ -54,7 +55,7 @@ class Source:
     @contextmanager
     def _driver_of(self, coordination_id: str) -> Iterator[tuple[Reader, Service | None]]:
         """Yield the reader that can change a coordination, and its service if one is running."""
-        row = self.reader.describe(coordination_id)
+        row = describe_or_step(self.reader, coordination_id)
         if row is None:
             raise InvalidRequest(f"the journal has no coordination {coordination_id}")
         service = self.services().get(row["owner"])

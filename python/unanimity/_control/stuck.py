@@ -17,7 +17,6 @@ from .._base.workflow_names import NEEDS_CODE, NOBODY, is_asleep, is_run_of_work
 from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
-from .._workflows.view import failure_of
 from .causes import grouped
 from .store_states import States, StoreState, one_per_store, states_of
 
@@ -109,9 +108,7 @@ def find_open_work(
     running = services() if owners else {}
     states = states_of(running)
     silent = live.keys() - running.keys()
-    # A run keeps the note of its last failure even after it has resumed.
-    candidates = [it for it in records if not (_is_run_with_note(it) and activity_of(running, it))]
-    stuck = list(_stuck(candidates, letters, live, after_seconds, silent, states))
+    stuck = list(_stuck(records, letters, live, after_seconds, silent, states))
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -240,9 +237,25 @@ def _classify(
             ", ".join(it.store for it in record.stores or () if not it.acknowledged_at) or stores
         )
         return stuck("operator", word, step, f"{refused} rejected the decision")
+    run, is_old = record._run, now - record.created_at > timedelta(seconds=after_seconds)
+    if (
+        run is not None
+        and run["state"] == "retrying"
+        and is_old
+        and (driver or is_asleep(record.owner))
+    ):
+        cause = f"{next(iter(run['calls']), 'a step')}() of {stores} is failing"
+        return stuck(
+            "waiting", run["message"], "fix the cause; the service retries automatically", cause
+        )
     if is_asleep(record.owner):
         return None
     last_error = next((it.note for it in record.steps or () if it.note), "")
+    if run is not None and run["is_recorded"]:
+        last_error = run["message"] if run["state"] == "parked" else ""
+        if last_error and not last_error.startswith(NEEDS_CODE):
+            # Its parked steps are listed instead.
+            return None
     is_held = driver is not None and last_error.startswith(NEEDS_CODE)
     if is_held or (record.owner == NOBODY and last_error):
         why = (
@@ -263,11 +276,6 @@ def _classify(
         # An operator has just retried it, typically after its timeout had passed.
         return None
     is_late = now - record.created_at > timedelta(seconds=record.timeout_seconds)
-    is_old = now - record.created_at > timedelta(seconds=after_seconds)
-    if last_error and is_old and _is_step_of_run(record):
-        cause = f"{record.operations[0]['type']}() of {stores} is failing"
-        step = "fix the cause; the service retries automatically"
-        return stuck("waiting", failure_of(record), step, cause)
     if not is_late and not is_stalled:
         return None
     note = f": {record.error_message}" if record.error_message else ""
@@ -325,15 +333,6 @@ def _classify(
     return stuck("waiting", why, step, f"the stores {stores} are making no progress")
 
 
-def _is_run_with_note(record: CoordinationRecord) -> bool:
-    is_run = is_run_of_workflow(record.participating_stores, record.operations)
-    return is_run and any(step.note for step in record.steps)
-
-
-def _is_step_of_run(record: CoordinationRecord) -> bool:
-    return record.is_saga and bool(workflows_in(record.participating_stores))
-
-
 def _is_redriven(step: StepRecord) -> bool:
     """Whether the step's note records an operator's retry rather than an error."""
     return step.state in _RETRIED and (step.note or "").startswith("redriven by an operator")
@@ -360,10 +359,3 @@ def future_of(record: CoordinationRecord) -> str:
             "it will be rolled back, unless its last resource or a cluster has already committed it"
         )
     return "it will resume where it stopped"
-
-
-def activity_of(services: Mapping[str, Service], run: CoordinationRecord) -> str | None:
-    """Ask the owning service for a workflow run's current activity; None if it has no owner."""
-    service = services.get(run.owner)
-    row = None if service is None else service.describe_live(run.coordination_id)
-    return None if row is None else row.get("activity")

@@ -57,8 +57,6 @@ class Workflow(Protocol):
 class WorkflowHost(Protocol):
     """Runs the workflows of a service."""
 
-    coordinator: Coordinator
-
     @property
     def stores(self) -> Mapping[str, Any]:
         """The participants that run the workflows, by name."""
@@ -83,8 +81,8 @@ class WorkflowHost(Protocol):
     async def send(self, run_id: str, topic: str, value: Any, message_id: str | None, /) -> bool:
         """Send a message to a run. Returns False if the run has finished."""
 
-    def activity_of(self, run_id: str, /) -> str | None:
-        """Describe what a run is doing, or return None if this process is not driving it."""
+    def attach(self, coordinator: Coordinator, /) -> None:
+        """Use the service's coordinator, which is about to start."""
 
     def stop(self) -> None:
         """Stop driving runs. Called before the engine closes."""

@@ -25,6 +25,7 @@ from .._base.contexts import asynccontextmanager
 from .._base.ids import mint
 from .._base.journal_address import checked_journal, shown_journal
 from .._base.shell import command
+from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
 from .._engine import HELD_LOCKS_KEY
@@ -355,7 +356,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         )
         self._engine_metrics.source = self._coordinator
         if self._workflows is not None:
-            self._workflows.coordinator = self._coordinator
+            self._workflows.attach(self._coordinator)
         started: asyncio.Future[None] = loop.create_future()
         self._started = started
         self._start_has_begun(started)
@@ -778,7 +779,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         coordination_id: str | None = None,
         reason: str | None = None,
     ) -> int:
-        """Retry this process's parked steps, and return the number of steps retried.
+        """Retry the parked steps of this process and of all workflows, and return their number.
 
         Args:
             store: Retry only the steps of this store.
@@ -797,7 +798,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             [
                 (letter.operation_id, None if is_projection(letter) else letter.coordination_id)
                 for letter in chosen_letters(await self.dead_letters(), **given)
-                if is_projection(letter) or letter.coordination_id in here
+                if is_projection(letter)
+                or letter.coordination_id in here
+                or workflows_in([letter.store])
             ],
             reason,
         )
@@ -900,12 +903,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             lambda coordinator, future: coordinator.describe(coordination_id, future)
         )
         return None if row is None else CoordinationRecord.from_engine(row)
-
-    async def _describe_calls(self, coordination_ids: list[str]) -> list[Any]:
-        """Read the replay data for these calls of a workflow run, in a single engine call."""
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.describe_calls(coordination_ids, future)
-        )
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not started" if self._started is None else "started"

@@ -13,3 +13,9 @@ class HistoryReader(Protocol):
 
     def describe(self, id: str, /) -> dict[str, Any] | None:
         """Return one coordination, or None if it is unknown."""
+
+    def list_runs(self, filter: dict[str, Any], /) -> list[dict[str, Any]]:
+        """List workflow runs, newest first."""
+
+    def read_run(self, id: str, /) -> str | None:
+        """Return the records of a workflow run, for `RunHistory`."""

@@ -13,6 +13,7 @@ from typing import Any, overload
 from .._base.formatting import count_of, duration
 from .._base.module_names import keep_module_name
 from .._base.times import fields_in
+from .._base.workflow_names import activity_of
 from .._exceptions import InvalidRequest
 from .._types import CoordinationType, Outcome, TransactionState
 from .._views.frames import Column, Framed, to_arrow, to_pandas
@@ -109,7 +110,7 @@ class CoordinationRecord(Drawn):
     def from_engine(cls, row: dict[str, Any]) -> CoordinationRecord:
         """Convert a dict returned by the engine."""
         reason, outcome = row["reason"] or {}, row["outcome"] or {}
-        return cls(
+        record = cls(
             **{
                 **fields_in(row, cls),
                 "coordination_type": CoordinationType(row["coordination_type"]),
@@ -124,6 +125,21 @@ class CoordinationRecord(Drawn):
                 "steps": [StepRecord.from_engine(step) for step in row["steps"]],
             }
         )
+        if "run" in row:
+            record.__dict__["_run_row"] = row["run"]
+        return record
+
+    @property
+    def _run(self) -> dict[str, Any] | None:
+        """The engine's row for a workflow run. None for any other coordination."""
+        return self.__dict__.get("_run_row")
+
+    @property
+    def _remark(self) -> str | None:
+        """The error, or what an open workflow run is waiting for."""
+        if self._run is None or self.completed_at is not None:
+            return self.error_message
+        return self.error_message or self._run["message"] or activity_of(self._run)
 
     @property
     def duration(self) -> timedelta | None:
@@ -146,7 +162,7 @@ class CoordinationRecord(Drawn):
         return timeline_of(self)
 
     def _view(self) -> View:
-        # A workflow run is displayed by its steps, not as the saga that implements it.
+        # A workflow run is displayed by its steps.
         sections = self.__dict__.get("_run_sections")
         return record_view(self) if sections is None else View("", self, sections)
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of
-from .._base.workflow_names import sleep_of
 from .._views.model import Facts, Section, State, Steps, Table, View
 
 if TYPE_CHECKING:
@@ -31,7 +30,7 @@ def history_view(records: Sequence[CoordinationRecord]) -> View:
             len(record.operations),
             record.created_at,
             None if record.duration is None else round(record.duration.total_seconds() * 1000, 1),
-            record.error_message or sleep_of(record.owner),
+            record._remark,
         )
         for record in records
     ]

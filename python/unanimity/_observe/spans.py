@@ -16,7 +16,7 @@ from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from opentelemetry.util.types import Attributes
 
-from .._base.workflow_names import RUN_KEY, WORKFLOW_KEY
+from .._base.workflow_names import WORKFLOW_KEY
 from .._types import CoordinationRequest, CoordinationResult
 
 # An observation from the engine: act, coordination_id, start and end in nanoseconds, ending, code,
@@ -24,7 +24,6 @@ from .._types import CoordinationRequest, CoordinationResult
 Observation = tuple[str, str, int, int, str, str, str, dict[str, Any]]
 
 PROPAGATOR = TraceContextTextMapPropagator()
-_WORKFLOW_VERBS = {"run": "workflow", "step": "step", "undo": "undo"}
 
 
 @dataclass
@@ -50,7 +49,7 @@ class Trace:
     span: Span
     context: Context
     is_workflow: bool = False
-    """Whether this is a workflow run or step. Leaving one of those open is not an error."""
+    """Whether this is a workflow run. Leaving one open is not an error."""
     has_begun: bool = False
     is_awaited: bool = False
     """Whether a caller is waiting. If so, the span ends when the caller gets the result."""
@@ -81,15 +80,14 @@ def attributes_of(request: CoordinationRequest, kind: str) -> Attributes:
 
 
 def workflow_name_of(work: object, function: object) -> str | None:
-    """Return the span name for a workflow run or step, or None for other work."""
-    verb = _WORKFLOW_VERBS.get(work) if isinstance(work, str) else None
-    return None if verb is None else f"{verb} {function}"
+    """Return the span name for a workflow run, or None for other work."""
+    return f"workflow {function}" if work == "run" else None
 
 
 def workflow_name_in(request: CoordinationRequest) -> str | None:
     """Like `workflow_name_of`, but for a request."""
     metadata = request.metadata
-    if not isinstance(metadata, dict) or not (WORKFLOW_KEY in metadata or RUN_KEY in metadata):
+    if not isinstance(metadata, dict) or WORKFLOW_KEY not in metadata:
         return None
     first = request.operations[0] if request.operations else {}
     return workflow_name_of(first.get("work"), first.get("type"))

@@ -118,6 +118,41 @@ class Tracing:
         """Mark the current span as failed, even though the engine receives a normal response."""
         fail(otel.get_current_span(), type(error).__qualname__, str(error))
 
+    def context_of_run(
+        self, run_id: str, started_in: contextvars.Context | None
+    ) -> contextvars.Context:
+        """Return a context that contains only the span of a workflow run."""
+        context, trace = contextvars.Context(), self._traces.get(run_id)
+        if trace is not None:
+            context.run(attach, trace.context)
+        elif started_in is not None:
+            # A trace that is not sampled is still propagated.
+            started_in.copy().run(self.carry_into, context)
+        return context
+
+    @contextmanager
+    def call_of_run(self, task: _engine.Task) -> Iterator[None]:
+        """Make the run's span current, or a new span if the task is an attempt of a step."""
+        trace, span = self._traces.get(task.run_id), None
+        if trace is not None and (task.kind, task.purpose) == ("step", "attempt"):
+            with _logged("failed to start a span for %r", task.id):
+                span = self._tracer.start_span(
+                    f"{'undo' if task.is_compensation else 'step'} {task.name}",
+                    trace.context,
+                    attributes={
+                        "unanimity.coordination.id": task.id,
+                        "unanimity.attempt": task.attempt,
+                    },
+                )
+        if trace is not None:
+            attach(trace.context if span is None else set_span_in_context(span, trace.context))
+        try:
+            yield
+        finally:
+            if span is not None:
+                with _logged("failed to end the span for %r", task.id):
+                    span.end()
+
     def _begin(
         self,
         request: CoordinationRequest,
@@ -158,7 +193,11 @@ class Tracing:
     ) -> None:
         trace.is_awaited = False
         with _logged("failed to end the span for %r", coordination_id):
-            self._end_by_future(trace, future)
+            if not (trace.is_workflow and trace.has_begun):
+                self._end_by_future(trace, future)
+            elif trace.end is not None:
+                # The caller of a workflow waits only for its start, but the span covers the run.
+                end_as_observed(trace, trace.end)
         if not trace.has_begun and self._traces.get(coordination_id) is trace:
             # The request was rejected, or its id is a duplicate, so the engine will report nothing
             # more.

@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from .._audit.service import AuditedService
-from .._base.workflow_names import WORKFLOW_KEY
+from .._base.arguments import checked_text
+from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
 from .._consensus import IConsensusService
 from .._console.site import ConsoleSite
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
     from .._workflows.definitions import WorkflowFunction
     from .._workflows.handle import WorkflowRun
+    from .._workflows.listing import WorkflowSummary
     from .._workflows.runtime import Workflows
 from typing import cast
 
@@ -53,6 +55,17 @@ _OBJECTS = (
     "alerting_service",
     "workflows",
 )
+
+
+_Method = TypeVar("_Method")
+
+
+def _documented_like(original: object) -> Callable[[_Method], _Method]:
+    def document(method: _Method) -> _Method:
+        method.__doc__ = original.__doc__
+        return method
+
+    return document
 
 
 class ICoordinationService(ABC):
@@ -197,6 +210,24 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Return a handle to the run with this id, whichever process is running it."""
         return self._runs().run_of(id)
 
+    def list_workflows(
+        self,
+        workflow: WorkflowFunction[..., Any] | str | None = None,
+        *,
+        state: str | Iterable[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> AsyncIterator[WorkflowSummary]:
+        """Iterate over the workflow runs in the journal, newest first.
+
+        Args:
+            workflow: List only the runs of this workflow.
+            state: List only runs in this state, or in one of these.
+            labels: List only runs that have all of these labels.
+        """
+        from .._workflows.listing import list_runs, run_filter
+
+        return list_runs(self, run_filter(workflow, state, labels))
+
     async def stuck(self, *, after_seconds: float = 30) -> StuckWork:
         """List stuck work with its cause and the suggested action, like `unanimity stuck`.
 
@@ -214,11 +245,57 @@ class CoordinationService(AuditedService, ICoordinationService):
         The record of a workflow run is displayed with the run's first steps.
         """
         record = await self._describe(coordination_id)
-        if record is not None and WORKFLOW_KEY in record.metadata:
+        if record is None:
+            return await self._step(coordination_id)
+        if record._run is not None:
             from .._workflows.description import display_as_run
 
-            await display_as_run(self._describe, record, self._workflows)
+            await display_as_run(self, record)
         return record
+
+    # A step of a workflow is not a coordination, but these methods accept its id.
+
+    async def _step(self, id: object) -> CoordinationRecord | None:
+        if not isinstance(id, str) or call_in(id) is None:
+            return None
+        from .._workflows.step_records import step_in
+
+        return await step_in(self, id)
+
+    @_documented_like(AuditedService.get_coordination_status)
+    async def get_coordination_status(self, coordination_id: str) -> CoordinationResult | None:
+        if (step := await self._step(coordination_id)) is None:
+            return await super().get_coordination_status(coordination_id)
+        from .._workflows.step_records import result_of_step
+
+        return result_of_step(step)
+
+    @_documented_like(AuditedService.wait_for)
+    async def wait_for(
+        self, coordination_id: str, timeout: float | None = None
+    ) -> CoordinationResult:
+        if (step := await self._step(coordination_id)) is None:
+            return await super().wait_for(coordination_id, timeout)
+        from .._workflows.step_records import wait_for_step
+
+        return await asyncio.wait_for(wait_for_step(self, step), timeout)
+
+    @_documented_like(AuditedService.resolve)
+    async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:
+        step = await self._step(coordination_id) if outcome in ("commit", "abort") else None
+        if step is None:
+            return await super().resolve(coordination_id, outcome, reason)
+        from .._workflows.step_records import resolve_step
+
+        return await resolve_step(self, step, outcome, checked_text(reason, "reason"))
+
+    @_documented_like(AuditedService.abort_coordination)
+    async def abort_coordination(self, coordination_id: str, reason: str) -> bool:
+        if (step := await self._step(coordination_id)) is None:
+            return await super().abort_coordination(coordination_id, reason)
+        if step.completed_at is not None:
+            return step.decision == "ABORT"
+        return not (await self.resolve(coordination_id, "abort", reason)).success
 
     def _runs(self) -> Workflows:
         return cast("Workflows", super()._runs())

@@ -435,6 +435,7 @@ class WorkflowRun(Blocking, async_class=_WorkflowRun):
     describe = blocking(_WorkflowRun.describe)
     send = blocking(_WorkflowRun.send)
     cancel = blocking(_WorkflowRun.cancel)
+    retry = blocking(_WorkflowRun.retry)
 
 
 class CoordinationService(BlockingContext, async_class=_CoordinationService):
@@ -549,6 +550,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         blocking(cast("Any", _CoordinationService.start_workflow), WorkflowRun),
     )
     get_workflow = plain(_CoordinationService.get_workflow, WorkflowRun)
+    list_workflows = iterating(_CoordinationService.list_workflows)
     send = blocking(_CoordinationService.send)
 
     def read(

@@ -349,8 +349,8 @@ class PythonStore:
     compensable: set[str]
     compensation_types: set[str] | None
     list_is_exclusive: bool
-    runs_workflow: bool = False
-    """Whether `execute_operation` takes the id, operation and attempt instead of a request."""
+    worker: object | None = None
+    """If the store stands for a workflow: the object that runs its code."""
 
     @classmethod
     def adapt(cls, name: str, store: object) -> PythonStore:

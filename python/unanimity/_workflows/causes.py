@@ -2,9 +2,6 @@
 
 Invariant: neither a programming error nor an outage causes a run to be compensated, because neither
 means that its work has failed.
-
-Neither a code error nor an outage compensates a run. A stopping driver aborts its transactions
-first, because one that waits for a lock has no record.
 """
 
 from __future__ import annotations
@@ -12,14 +9,15 @@ from __future__ import annotations
 from traceback import walk_tb
 
 from .._coordination.attempts import COMMITTED_BEFORE
-from .._exceptions import ConfigError, InvalidUse, UnanimityError
-from .endings import Ending, Interrupted, Overtaken, TakenOver
+from .._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
 from .outages import is_outage
 
 __all__ = [
+    "ABANDONED",
     "MISTAKES",
     "PAUSE_SECONDS",
-    "ending_for",
+    "id_is_taken",
+    "is_interruption",
     "is_journal_outage",
     "is_mistake",
     "is_temporary",
@@ -27,8 +25,9 @@ __all__ = [
     "uses_foreign_loop",
 ]
 
-# The first and the longest interval for polling a parked step or an unavailable journal.
-PAUSE_SECONDS = (0.1, 2.0)
+ABANDONED = "the workflow is no longer waiting for it"
+# The interval for polling a step or an unavailable journal.
+PAUSE_SECONDS = 0.1
 MISTAKES = (
     *(NameError, AttributeError, TypeError, ImportError, SyntaxError, NotImplementedError),
     *(ConfigError, InvalidUse),
@@ -82,14 +81,18 @@ def stops_run(error: BaseException) -> bool:
     return is_unknown or is_mistake(error) or is_journal_outage(error)
 
 
-def ending_for(code: str | None, message: str) -> Ending | None:
-    """Return how a driver ends after this error code; None if the run itself is at fault."""
-    if code in ("request.conflict", "request.not_found"):
-        # The journal has a different record under the call's id, or has rejected its begin record.
-        return Overtaken(message)
-    if code == _TAKEN_OVER:
-        return TakenOver(message)
-    return Interrupted(message) if code in _JOURNAL_OUTAGES or code == _PAUSED else None
+def is_interruption(error: BaseException) -> bool:
+    """Whether this process cannot work on a call right now, for no fault of the call."""
+    is_paused_or_replaced = _code_of(error) in (_PAUSED, _TAKEN_OVER)
+    return is_paused_or_replaced or isinstance(error, ServiceClosed) or is_journal_outage(error)
+
+
+def id_is_taken(call_id: str) -> InvalidUse:
+    """Return the error for a call whose id belongs to an unrelated coordination."""
+    return InvalidUse(
+        f"the call needs the id '{call_id}', which another coordination has; abort the run, and "
+        "start it with another id"
+    )
 
 
 def is_temporary(error: BaseException) -> bool:

@@ -8,19 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar, cast
 
+from .._base.forks import cached_property
 from .._base.workflow_names import store_name
+from .._engine import Policy
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._runtime.bridge import in_step_thread
 from .._stores import is_async
 from .._values import module_of
 from .._values.annotations import signature_of
+from . import retries
+from .fingerprint import fingerprint
+from .labels import checked_labels
 from .retries import Backoff
 from .run import run_here
 from .values import Shape
@@ -37,15 +43,15 @@ __all__ = [
     "compensation_arguments",
     "known_step",
     "look_like",
+    "policy_of",
     "register",
 ]
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 
-# The same as the engine's default for a step.
-MAX_RETRIES = 3
 _NAME_MAX = 64
+_RETRIES_MAX = 2**31
 
 
 class CallKind(Enum):
@@ -53,8 +59,7 @@ class CallKind(Enum):
 
     STEP = "step"
     TRANSACTION = "transaction"
-    RUN = "run"
-    """A child workflow."""
+    CHILD = "child"
 
 
 @dataclass(frozen=True)
@@ -65,7 +70,7 @@ class StepOptions:
     is_pivot: bool = False
     is_read_only: bool = False
     max_retries: int | None = None
-    """None: `MAX_RETRIES`, not counting attempts that fail because of an outage."""
+    """None: three, not counting attempts that fail because of an outage."""
     timeout_seconds: float | None = None
     permanent: tuple[type[BaseException], ...] = ()
     kind: CallKind = field(default=CallKind.STEP, kw_only=True)
@@ -96,6 +101,25 @@ def known_step(name: str, module: str, workflow: str) -> Registered | None:
             return chosen
     one = alike or list(found.values())
     return one[0] if len(one) == 1 else None
+
+
+def policy_of(step: Registered) -> Policy:
+    """Describe a step or a transaction function for the state machine."""
+    options, limit = step.options, step.options.max_retries
+    backoff, compensation = options.backoff or retries.DEFAULT_BACKOFF, options.compensation
+    return Policy(
+        step.name,
+        step.module,
+        options.kind.value,
+        is_read_only=options.is_read_only,
+        is_pivot=options.is_pivot,
+        is_compensable=compensation is not None,
+        max_retries=None if limit is None else min(limit, _RETRIES_MAX),
+        delays=(backoff.first_seconds, backoff.factor, backoff.max_seconds),
+        has_own_delays=options.backoff is not None,
+        code=fingerprint(step.function),
+        compensation_code=fingerprint(compensation or step.function),
+    )
 
 
 def register(step: Registered) -> None:
@@ -130,6 +154,7 @@ class StepFunction(Generic[_Parameters, _Result]):
     """
 
     __name__: str
+    undoing = None
 
     def __init__(
         self,
@@ -147,6 +172,11 @@ class StepFunction(Generic[_Parameters, _Result]):
         self._is_called_plainly = False
         register(self)
         look_like(self, function)
+
+    @cached_property
+    def policy(self) -> Policy:
+        """The declaration, for the state machine."""
+        return policy_of(self)
 
     def call_plainly(self) -> None:
         """Make calls outside a workflow go directly to the function, without a coroutine."""
@@ -226,6 +256,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
     """A function that either completes or is compensated, even across crashes."""
 
     __name__: str
+    undoing = None
 
     def __init__(self, function: Callable[_Parameters, Awaitable[_Result]], name: str | None):
         """Wrap the function. Instances are created by `@durable.workflow`."""
@@ -235,7 +266,18 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         self.store_name = store_name(self.name)
         self.module = module_of(function.__module__)
         self.shape = Shape(function)
+        self.labels: dict[str, str] = {}
         look_like(self, function)
+        self.policy = Policy(self.name, self.module, CallKind.CHILD.value)
+
+    def options(self, *, labels: Mapping[str, str]) -> WorkflowFunction[_Parameters, _Result]:
+        """Return the same workflow with options for the runs that are started from it.
+
+        `labels` are names and values by which `list_workflows` finds a run.
+        """
+        configured = copy(self)
+        configured.labels = checked_labels({**self.labels, **checked_labels(labels)})
+        return configured
 
     def __call__(
         self, *args: _Parameters.args, **kwargs: _Parameters.kwargs
@@ -264,7 +306,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         return f"<workflow {self.name}>"
 
 
-_CHILD = StepOptions(kind=CallKind.RUN)
+_CHILD = StepOptions(kind=CallKind.CHILD)
 
 
 async def _never() -> Any:
@@ -298,7 +340,9 @@ def compensation_arguments(
             given["result"] = None if result is None else step.result(result)
     except InvalidRequest as problem:
         # Retrying does not help; a process with other code may be able to read the record.
-        raise InvalidUse(f"its arguments cannot be read: {problem}") from problem
+        raise InvalidUse(
+            f"the recorded arguments of the step cannot be read: {problem}"
+        ) from problem
     return given
 
 

@@ -3,37 +3,49 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
-from dataclasses import dataclass
-from datetime import datetime, timedelta
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from .._base.workflow_names import NOBODY, sleep_of
-from .._coordination.attempts import attempt_id
-from .._types import Outcome
-from .._views.model import Facts, State, Table, View
-from .._views.viewed import Viewed
-from .records import Started, child_id, one_by_one, read_history
-from .view import describe_with, failure_of, state_of
+from .._base.formatting import count_of, duration
+from .._base.times import utc_time, utc_time_or_none
+from .._base.workflow_names import NOBODY
+from .._history.records import CoordinationRecord
+from .._views.model import Facts, Lane, Lanes, Section, Span, State, Table, View
+from .._views.viewed import Drawn
+from .legacy import Describe, history_of
+from .listing import summary_of
 
 if TYPE_CHECKING:
-    from .._coordination.protocols import WorkflowHost
+    from .._coordination.service import ServiceCore
+    from .._engine import RecordedCall, RunHistory
     from .._history.reader import HistoryReader
-    from .._history.records import CoordinationRecord
-    from .records import Describe
 
-__all__ = ["WorkflowDescription", "WorkflowStep", "describe_run", "display_as_run", "read_run"]
+__all__ = [
+    "WorkflowDescription",
+    "WorkflowMessage",
+    "WorkflowStep",
+    "describe_in",
+    "describe_with",
+    "display_as_run",
+    "history_in",
+    "read_run",
+]
 
-_COLUMNS = ("step", "state", "started", "duration", "error", "coordination")
-# Keeps `service.describe` cheap for a run of any length.
-_DISPLAYED_RECORDS_MAX = 100
+_COLUMNS = ("step", "state", "attempts", "started", "duration", "error", "coordination")
+_LANES_MAX = 40
+# Keeps the display of `service.describe` short for a run of any length.
+_DISPLAYED_STEPS_MAX = 100
 
 
 @dataclass(frozen=True)
 class WorkflowStep:
     """A step, transaction, child workflow or compensation that a run has started.
 
-    `error` is its most recent error, and is None once it has succeeded.
+    `error` is its most recent error, and is None once it has succeeded. `errors` has the time and
+    the error of each of its last 20 failed attempts. `kind` is "step", "transaction", "child" or
+    "compensation".
 
     Examples:
         >>> from unanimity import durable
@@ -54,14 +66,41 @@ class WorkflowStep:
     duration: timedelta | None
     error: str | None
     coordination_id: str
+    kind: str = "step"
+    attempts: int = 1
+    errors: tuple[tuple[datetime, str], ...] = ()
+    next_attempt_at: datetime | None = None
 
 
 @dataclass(frozen=True)
-class WorkflowDescription(Viewed):
-    """A run at one moment. `print` and notebooks display it as a table of its steps.
+class WorkflowMessage:
+    """A message that was sent to a run. It is delivered once the function could receive it.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def approve() -> None:
+        ...     await durable.receive("approval")
+        >>> run = await memory_service(workflows=[approve]).start_workflow(approve)
+        >>> await run.send("approval", id="click-1"), await run.result()
+        (True, None)
+        >>> [(it.topic, it.id, it.is_delivered) for it in (await run.describe()).messages]
+        [('approval', 'click-1', True)]
+    """
+
+    id: str
+    topic: str
+    sent_at: datetime
+    is_delivered: bool
+
+
+@dataclass(frozen=True)
+class WorkflowDescription(Drawn):
+    """A run at one moment. Notebooks display it as a timeline and a table of its steps.
 
     `state` is as in `unanimity list --runs`. `message` says what the run is waiting for, or why it
-    is parked or has failed.
+    is parked or has failed. `children` has the ids of its child workflows, and `unread` counts the
+    messages of each topic that a finished run has not received.
 
     Examples:
         >>> from unanimity import durable
@@ -80,6 +119,12 @@ class WorkflowDescription(Viewed):
     started_at: datetime
     duration: timedelta | None
     steps: tuple[WorkflowStep, ...]
+    waits_for: str | None = None
+    messages: tuple[WorkflowMessage, ...] = ()
+    children: tuple[str, ...] = ()
+    parent: str | None = None
+    labels: dict[str, str] = field(default_factory=dict, hash=False)
+    unread: dict[str, int] = field(default_factory=dict, hash=False)
 
     def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [
@@ -89,112 +134,142 @@ class WorkflowDescription(Viewed):
             ("started", self.started_at),
             ("duration", self.duration),
             ("message", self.message),
+            ("parent", self.parent),
+            ("labels", ", ".join(f"{name}={it}" for name, it in self.labels.items()) or None),
+            ("unread", ", ".join(f"{name} ({it})" for name, it in self.unread.items()) or None),
         ]
         return [fact for fact in facts if fact[1] is not None]
 
-    def _table(self, title: str = "steps of the workflow") -> Table:
+    def _table(self, title: str = "steps of the workflow", most: int | None = None) -> Table:
         rows = [
-            (it.name, State(it.state), it.started_at, it.duration, it.error, it.coordination_id)
-            for it in self.steps
+            (
+                it.name,
+                State(it.state),
+                it.attempts,
+                it.started_at,
+                it.duration,
+                it.error,
+                it.coordination_id,
+            )
+            for it in self.steps[:most]
         ]
         return Table(title, _COLUMNS, rows, "No step has started yet.")
 
+    def _messages_table(self) -> Table:
+        rows = [(it.topic, it.sent_at, it.is_delivered, it.id) for it in self.messages]
+        return Table("messages", ("topic", "sent", "delivered", "id"), rows)
+
+    def _lanes(self) -> Lanes:
+        """Return a timeline with one lane for each of the latest steps."""
+        ended = None if self.duration is None else self.started_at + self.duration
+        lanes = [_lane_of(step) for step in self.steps[-_LANES_MAX:]]
+        if self.messages:
+            sent = self.messages[-_LANES_MAX:]
+            spans = [Span("decide", it.sent_at, it.sent_at, it.topic) for it in sent]
+            lanes.append(Lane("messages", spans, count_of(len(self.messages), "message")))
+        whole = Span("wait", self.started_at, ended, self.state)
+        lanes.insert(0, Lane(f"{self.workflow}()", [whole], self.state))
+        times = [it for lane in lanes for span in lane.spans for it in (span.begin, span.end) if it]
+        end = max(ended or datetime.now(timezone.utc), *times)
+        is_cut = len(self.steps) > _LANES_MAX
+        note = f"{self.state}, the last {_LANES_MAX} steps" if is_cut else self.state
+        return Lanes(self.id, note, min(times), end, lanes)
+
+    def _sections(self, table: Table) -> Sequence[Section]:
+        return Facts(self._facts()), self._lanes(), table, self._messages_table()
+
     def _view(self) -> View:
-        return View("", self, (Facts(self._facts()), self._table()))
+        return View("", self, self._sections(self._table()))
+
+    # In a notebook, the HTML card already includes the picture.
+    _repr_svg_ = None  # type: ignore[assignment]
 
     def __str__(self) -> str:
         return self.to_text()
 
 
-async def describe_run(
-    describe: Describe,
-    run: CoordinationRecord,
-    activity: str | None,
-    alive: Collection[str] | None = None,
-) -> WorkflowDescription:
-    """Read the steps of a run. `alive` has the live processes, if the caller knows them."""
-    records: dict[str, CoordinationRecord | None] = {}
+def _lane_of(step: WorkflowStep) -> Lane:
+    end = None if step.duration is None else step.started_at + step.duration
+    phase = "compensate" if step.kind == "compensation" else "execute"
+    phase = "fail" if step.state in ("failed", "parked", "aborted") else phase
+    spans = [Span(phase, step.started_at, end, step.state)]
+    spans += [Span("fail", at, at, error) for at, error in step.errors]
+    took = "" if step.duration is None else f" in {duration(step.duration)}"
+    tries = f", {step.attempts} attempts" if step.attempts > 1 else ""
+    return Lane(step.name, spans, f"{step.state}{took}{tries}")
 
-    async def keep(coordination_id: str) -> CoordinationRecord | None:
-        records[coordination_id] = await describe(coordination_id)
-        return records[coordination_id]
 
-    run_id = run.coordination_id
-    history = await read_history(one_by_one(keep), run_id)
-    steps, failing = [], None
-    for started in history.started:
-        first = records[child_id(run_id, started.number)]
-        assert first is not None, "the history was read from these records"
-        record = await _last_attempt(describe, first)
-        steps.append(_step_of(started, record))
-        if record.completed_at is None and steps[-1].error:
-            failing = record
-    alive = {run.owner} - {NOBODY} if alive is None else alive
-    state, message = state_of(run, failing, alive, lambda _: activity)
-    message = sleep_of(run.owner, history.topics) or message
-    name = run.operations[0]["type"]
-    return WorkflowDescription(
-        run_id, name, state, message, run.created_at, run.duration, tuple(steps)
+def describe_with(reader: HistoryReader) -> Describe:
+    """Adapt a blocking reader to `Describe`."""
+
+    async def describe(coordination_id: str) -> CoordinationRecord | None:
+        row = reader.describe(coordination_id)
+        return None if row is None else CoordinationRecord.from_engine(row)
+
+    return describe
+
+
+async def history_in(service: ServiceCore, run_id: str) -> RunHistory:
+    """Read the history of a run through a service."""
+    records: Any = await service._call_coordinator(
+        lambda it, future: it.runs().read(run_id, future)
     )
+    return await history_of(service._describe, run_id, records)
+
+
+async def describe_in(service: ServiceCore, run: CoordinationRecord) -> WorkflowDescription:
+    """Describe a run through a service."""
+    return _description(run, await history_in(service, run.coordination_id), {run.owner} - {NOBODY})
 
 
 def read_run(
-    reader: HistoryReader,
-    run: CoordinationRecord,
-    activity: str | None,
-    alive: Collection[str] | None = None,
+    reader: HistoryReader, run: CoordinationRecord, alive: Collection[str] | None = None
 ) -> WorkflowDescription:
-    """Like `describe_run`, through a reader that blocks."""
-    return asyncio.run(describe_run(describe_with(reader), run, activity, alive))
+    """Describe a run through a blocking reader. `alive` has the live processes, if known."""
+    records = reader.read_run(run.coordination_id)
+    history = asyncio.run(history_of(describe_with(reader), run.coordination_id, records))
+    return _description(run, history, {run.owner} - {NOBODY} if alive is None else alive)
 
 
-async def display_as_run(
-    describe: Describe, run: CoordinationRecord, host: WorkflowHost | None
-) -> None:
+async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
     """Make the record of a run display the run's first steps."""
-    omitted = False
+    found = await describe_in(service, run)
+    table = found._table()
+    if len(found.steps) > _DISPLAYED_STEPS_MAX:
+        title = "first steps only; run.describe() lists all of them"
+        table = found._table(title, _DISPLAYED_STEPS_MAX)
+    run.__dict__["_run_sections"] = found._sections(table)
 
-    async def first_records(coordination_id: str) -> CoordinationRecord | None:
-        nonlocal omitted
-        number = coordination_id.removeprefix(child_id(run.coordination_id, ""))
-        if number.isdecimal() and int(number) >= _DISPLAYED_RECORDS_MAX:
-            return None
-        record = await describe(coordination_id)
-        omitted |= record is not None and number == str(_DISPLAYED_RECORDS_MAX - 1)
-        return record
 
-    activity = None if host is None else host.activity_of(run.coordination_id)
-    found = await describe_run(first_records, run, activity)
-    table = (
-        found._table("first steps only; run.describe() lists all of them")
-        if omitted
-        else found._table()
+def _description(
+    record: CoordinationRecord, history: RunHistory, alive: Collection[str]
+) -> WorkflowDescription:
+    assert record._run is not None, "the caller has checked that it is a run"
+    run = summary_of(record._run, alive)
+    steps = tuple(_step_of(call, run.id) for call in history.calls())
+    messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
+    return WorkflowDescription(
+        *(run.id, run.workflow, run.state, run.message, run.started_at, run.duration, steps),
+        waits_for=run.waits_for,
+        messages=tuple(messages),
+        children=tuple(step.coordination_id for step in steps if step.kind == "child"),
+        parent=run.parent,
+        labels=run.labels,
+        unread=record._run["unread"],
     )
-    run.__dict__["_run_sections"] = (Facts(found._facts()), table)
 
 
-async def _last_attempt(describe: Describe, first: CoordinationRecord) -> CoordinationRecord:
-    """Return the last attempt of a transaction. Retries after an abort have separate ids."""
-    record, number = first, 2
-    while record.outcome is Outcome.ABORTED:
-        later = await describe(attempt_id(first.coordination_id, number))
-        if later is None:
-            break
-        record, number = later, number + 1
-    return record
-
-
-def _step_of(started: Started, record: CoordinationRecord) -> WorkflowStep:
-    error = None
-    if started.result is not None and "error" in started.result:
-        state, error = "failed", started.result["error"].get("text")
-    elif record.outcome is Outcome.COMMITTED:
-        state = "completed"
-    else:
-        is_open_step = record.steps and record.completed_at is None
-        state = record.steps[0].state if is_open_step else record.state.value
-        error = failure_of(record) or record.error_message
-    name = f"undo {started.name}" if started.is_undo else started.name
+def _step_of(call: RecordedCall, run_id: str) -> WorkflowStep:
+    name, ended = call.name or "transaction", call.completed_at
     return WorkflowStep(
-        name, state, record.created_at, record.duration, error or None, record.coordination_id
+        f"undo {name}" if call.is_compensation else name,
+        call.state,
+        utc_time(call.started_at),
+        None if ended is None else timedelta(microseconds=max(ended - call.started_at, 0)),
+        call.error,
+        call.id_in(run_id),
+        kind="compensation" if call.is_compensation else call.kind,
+        attempts=call.attempts,
+        errors=tuple((utc_time(at), error) for _, at, error in call.errors()),
+        next_attempt_at=utc_time_or_none(call.next_attempt_at),
     )

@@ -6,16 +6,16 @@ import asyncio
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
 from .._types import CoordinationResult, Outcome
 from .._values.hints import ANY
 from .._values.recording import WORKFLOWS
 from .causes import PAUSE_SECONDS, is_journal_outage
-from .description import WorkflowDescription, describe_run
+from .description import WorkflowDescription, describe_in
 from .errors import WorkflowCancelled
-from .records import LAST, child_id
+from .legacy import outcome_of
 from .values import error_from_record
-from .view import is_run
 
 if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
@@ -61,7 +61,8 @@ class WorkflowRun(Generic[_Result]):
                 if returned:
                     return cast(_Result, returned[0])
                 record = await service._describe(self.id)
-                noted = None if ended.success else await service._describe(child_id(self.id, LAST))
+                is_over = record is not None and record.completed_at is not None
+                outcome = await outcome_of(service._describe, record) if record and is_over else {}
             except asyncio.TimeoutError as error:
                 if timeout is None or error.args:
                     raise
@@ -72,30 +73,25 @@ class WorkflowRun(Generic[_Result]):
             except UnanimityError as error:
                 if not is_journal_outage(error):
                     raise
-                await asyncio.sleep(PAUSE_SECONDS[0])
+                await asyncio.sleep(PAUSE_SECONDS)
                 left = None if until is None else max(0.0, until - monotonic())
             else:
-                return self._from_records(ended, record, noted)
+                return self._from_records(ended, record, outcome)
 
     def _from_records(
-        self,
-        ended: CoordinationResult,
-        record: CoordinationRecord | None,
-        noted: CoordinationRecord | None,
+        self, ended: CoordinationResult, record: CoordinationRecord | None, outcome: dict[str, Any]
     ) -> _Result:
-        """Return the recorded result, or raise the error that is recorded in `noted`."""
+        """Return the recorded result, or raise the recorded error."""
         if ended.outcome is Outcome.COMMITTED and record is not None:
-            recorded = record.steps[0].result
-            value = recorded["value"] if isinstance(recorded, dict) else None
             workflow = self._workflows.known.get(record.operations[0]["type"])
-            return cast(_Result, _result_of(workflow, value))
-        if noted is None:
-            words = ended.error_message or f"{self.id} was aborted"
-            if ended.outcome is Outcome.ABORTED:
-                # The run was aborted by an operator, or cancelled while it was parked.
-                raise WorkflowCancelled(words, coordination_id=self.id)
-            raise TransactionFailed(words, result=ended)
-        raise error_from_record(noted.operations[0]["error"])
+            return cast(_Result, _result_of(workflow, outcome.get("value")))
+        if "error" in outcome:
+            raise error_from_record(outcome["error"])
+        message = ended.error_message or f"{self.id} was aborted"
+        if ended.outcome is Outcome.ABORTED:
+            # The run was aborted by an operator, or cancelled while it was parked.
+            raise WorkflowCancelled(message, coordination_id=self.id)
+        raise TransactionFailed(message, result=ended)
 
     async def status(self) -> CoordinationResult:
         """Return the current state. `outcome` is UNKNOWN until the run has finished."""
@@ -105,12 +101,12 @@ class WorkflowRun(Generic[_Result]):
         return found
 
     async def describe(self) -> WorkflowDescription:
-        """Return the state of the run, what it is waiting for, and its steps with their errors."""
-        describe = self._workflows.service._describe
-        record = await describe(self.id)
-        if record is None or not is_run(record):
+        """Return the state of the run, what it is waiting for, its steps and its messages."""
+        service = self._workflows.service
+        record = await service._describe(self.id)
+        if record is None or record._run is None:
             raise InvalidRequest(f"there is no run '{self.id}'", code="request.not_found")
-        return await describe_run(describe, record, self._workflows.activity_of(self.id))
+        return await describe_in(service, record)
 
     async def send(self, topic: str, value: Any = None, *, id: str | None = None) -> bool:
         """Send the run a message, like `CoordinationService.send`."""
@@ -125,6 +121,10 @@ class WorkflowRun(Generic[_Result]):
         finished, or is parked after its pivot.
         """
         return await self._workflows.cancel(self.id, reason)
+
+    async def retry(self, reason: str = "it was retried") -> bool:
+        """Try again whatever is parked in the run. Returns False if the run has finished."""
+        return await self._workflows.send(self.id, RETRY_TOPIC, reason, None)
 
     def __repr__(self) -> str:
         return f"WorkflowRun({self.id!r})"

@@ -1,7 +1,6 @@
 """The messages that were delivered to one run, and the tasks that are waiting for them.
 
-This module does no I/O. Invariants: each message id is delivered once; the messages of a topic are
-received in order.
+This module does no I/O. Invariant: the messages of a topic are received in order.
 """
 
 from __future__ import annotations
@@ -11,19 +10,13 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = ["CANCEL_TOPIC", "RETRY_TOPIC", "Mailbox", "Message"]
-
-CANCEL_TOPIC = "unanimity.cancel"
-"""Also the message id of every cancellation, so that a run is cancelled once."""
-RETRY_TOPIC = "unanimity.retry"
-"""Allows the parked steps of a run to be called again with unchanged code."""
+__all__ = ["Mailbox", "Message"]
 
 
 @dataclass(frozen=True)
 class Message:
     """A message for a run."""
 
-    number: int
     id: str
     topic: str
     value: Any
@@ -43,14 +36,6 @@ class Mailbox:
         self.awaited: set[str] = set()
         """The topics that a task is waiting for."""
         self._topics: dict[str, _Topic] = {}
-        self._known: set[str] = set()
-
-    def is_new(self, message: Message) -> bool:
-        """Whether this is the first message with its id."""
-        if message.id in self._known:
-            return False
-        self._known.add(message.id)
-        return True
 
     def put(self, message: Message) -> None:
         """Pass a message to the task that has waited longest, or buffer it."""
@@ -63,8 +48,7 @@ class Mailbox:
 
     def unread(self) -> list[str]:
         """Return the topic of each message that no task has received."""
-        topics = self._topics.items()
-        return [name for name, topic in topics if name != RETRY_TOPIC for _ in topic.messages]
+        return [name for name, topic in self._topics.items() for _ in topic.messages]
 
     async def take(self, topic: str, timeout_seconds: float | None) -> Any:
         """Return the value of the next message of a topic."""

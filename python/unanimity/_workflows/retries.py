@@ -1,23 +1,14 @@
-"""Retry delays of steps: `Backoff`, `RetryAfter`, and the timers that wait for the next attempt."""
+"""`Backoff` and `RetryAfter`, with which a step declares its retry delays."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, KeysView
 from dataclasses import dataclass
 from datetime import timedelta
 from math import isfinite
-from random import SystemRandom
 
 from .._exceptions import ConfigError
 
-__all__ = ["DEFAULT_BACKOFF", "Backoff", "RetryAfter", "RetryTimers", "delay_for"]
-
-# Independent of `random.seed()` and of forks, which would give all workers the same jitter.
-_JITTER = SystemRandom()
-# Keeps `RetryAfter(0)` from becoming a busy loop.
-_RETRY_AFTER_MIN = 0.05
-_RETRY_AFTER_JITTER_MAX = 5.0
+__all__ = ["DEFAULT_BACKOFF", "Backoff", "RetryAfter"]
 
 
 def _is_number(value: object) -> bool:
@@ -88,61 +79,3 @@ class RetryAfter(Exception):
 
     def __str__(self) -> str:
         return f"retry after {self.seconds:g} s"
-
-
-def delay_for(cause: Backoff | RetryAfter, failures: int = 1) -> float:
-    """Return the seconds until the next attempt, after this many failures."""
-    if isinstance(cause, RetryAfter):
-        least = max(cause.seconds, _RETRY_AFTER_MIN)
-        return least + _JITTER.uniform(0, min(least / 10, _RETRY_AFTER_JITTER_MAX))
-    try:
-        bound = min(cause.first_seconds * float(cause.factor) ** (failures - 1), cause.max_seconds)
-    except OverflowError:
-        bound = cause.max_seconds
-    return _JITTER.uniform(bound / 2, bound)
-
-
-class RetryTimers:
-    """The calls that are waiting for their next attempt. `skip_time` moves their clock."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        """Use `clock`, which returns seconds since 1970."""
-        self._clock = clock
-        self._waiting: dict[str, tuple[float, asyncio.Future[None]]] = {}
-
-    @property
-    def calls(self) -> KeysView[str]:
-        """The ids of the waiting calls."""
-        return self._waiting.keys()
-
-    def due_times(self) -> list[float]:
-        """Return when each waiting call is due."""
-        return [due for due, _ in self._waiting.values()]
-
-    async def wait(self, call_id: str, due: float) -> None:
-        """Return at `due`, or earlier after `wake`."""
-        while (left := due - self._clock()) > 0:
-            future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting[call_id] = entry = due, future
-            try:
-                await asyncio.wait([future], timeout=left)
-            finally:
-                is_woken = self._waiting.get(call_id) is not entry
-                if not is_woken:
-                    del self._waiting[call_id]
-            if is_woken:
-                return
-
-    def wake(self, call_id: str) -> None:
-        """End the wait of a call, if it is waiting."""
-        entry = self._waiting.pop(call_id, None)
-        if entry is not None and not entry[1].done():
-            entry[1].set_result(None)
-
-    def wake_until(self, time: float) -> None:
-        """End the waits that are due by `time`. The others read the clock again."""
-        for call_id, (due, future) in list(self._waiting.items()):
-            if due <= time:
-                self.wake(call_id)
-            elif not future.done():
-                future.set_result(None)

@@ -4,8 +4,6 @@ A run is resumed by calling the function again and delivering the same events in
 This module uses no journal and no wall clock; `driver` connects it to them. Invariants: a call has
 the same path in every replay; events are delivered one at a time, and only while the function is
 idle.
-
-Whatever the function receives is recorded before anything that follows from it.
 """
 
 from __future__ import annotations
@@ -13,36 +11,36 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from datetime import datetime, timezone
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from math import inf
 from queue import SimpleQueue
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._base.workflow_names import waiting_words
+from .._engine import CANCEL_TOPIC, Policy
 from .._exceptions import InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
-from .endings import ReplayMismatch
+from .errors import StepFailed
 from .eviction import unwind
 from .loop import RunLoop, RunTask
-from .mailbox import CANCEL_TOPIC, Mailbox, Message
+from .mailbox import Mailbox, Message
+from .mismatch import ReplayMismatch
 from .timers import Timers
 from .turns import BLOCKS, TURNS, run_in_turns
-from .values import error_from_record, unchecked_message
+from .values import error_from_record, record_of_error, unchecked_message
 
 if TYPE_CHECKING:
     from .definitions import StepOptions, WorkflowFunction
 
-__all__ = ["SHARED_PRIMITIVE", "Call", "Run", "HistoryEvent", "current_run", "run_here"]
+__all__ = ["SHARED_PRIMITIVE", "Call", "CallWork", "Run", "current_run", "run_here"]
 
 _logger = logger("unanimity.workflows")
 
@@ -61,6 +59,14 @@ run_here = _RUN.get
 
 class CallWork(Protocol):
     """The target of a call."""
+
+    @property
+    def policy(self) -> Policy:
+        """The declaration, for the state machine."""
+
+    @property
+    def undoing(self) -> list[dict[str, Any]] | None:
+        """The operations that compensate a transaction block."""
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         """Whether recorded arguments match those of a call by the current code."""
@@ -83,27 +89,11 @@ class Call:
     work: CallWork
     """The target: a step, a transaction or a child workflow."""
     blocks: tuple[int, ...] = ()
-    number: int | None = None
-    """The number of its record, once it has started."""
+    is_started: bool = False
+    """Whether the state machine knows the call."""
     is_over: bool = False
     has_effect: bool = False
     """Whether the call may need compensation."""
-    recorded: Any = None
-    """The serialized result, for the compensation."""
-
-    def take_effect(self, recorded: dict[str, Any]) -> None:
-        """Determine from the outcome whether the call needs compensation."""
-        self.recorded = recorded.get("value")
-        is_refused = self.options.is_transaction or recorded.get("refused", False)
-        self.has_effect = "value" in recorded or not is_refused
-
-
-HistoryEvent: TypeAlias = "Sequence[Any]"
-"""An event that was delivered to the function, as the journal stores it.
-
-The items are the kind ("result", "message" or "time"), the call path or message number, and the
-time of delivery in microseconds since 1970. A failed transaction adds its error.
-"""
 
 
 class Run:
@@ -116,7 +106,7 @@ class Run:
         *("_tasks_max", "_timers", "calls", "cancelled_because", "cut_off", "deliver_if_next"),
         *("expected", "id", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
         *("loop", "new", "now", "on_thread", "open_calls", "patches", "roots", "stores", "task"),
-        *("threads_working", "to_undo", "traced", "trouble", "workflow"),
+        *("new_patches", "threads_working", "to_undo", "traced", "trouble", "workflow"),
     )
     _has_warned = False
     _refused_calls = 0
@@ -171,6 +161,8 @@ class Run:
         """Calls that the function has abandoned before they finished."""
         self.to_undo: list[Call] = []
         self.patches: dict[str, bool] = {}
+        self.new_patches: list[str] = []
+        """The patches that apply, and are not recorded yet."""
         self._finished: list[Call] = []
         self._made: dict[int, CoroutineType[Any, Any, Any]] = {}
         self._made_count = 0
@@ -247,6 +239,8 @@ class Run:
 
         Raises `ReplayMismatch`, and changes nothing, if the result does not have the expected type.
         """
+        if "stopped" in recorded:
+            recorded = {"error": record_of_error(StepFailed(recorded["stopped"]))}
         options, has_failed = call.options, "error" in recorded
         try:
             result = None if has_failed else call.work.result(recorded["value"])
@@ -263,7 +257,7 @@ class Run:
             del self.calls[call.call_path]
         else:
             self._finished.append(call)
-            call.take_effect(recorded)
+            call.has_effect = not (has_failed and (options.is_transaction or "refused" in recorded))
         if has_failed:
             return self._deliver_error(call, error_from_record(recorded["error"], stable_sets=True))
         if options.is_pivot:
@@ -280,10 +274,8 @@ class Run:
             self.loop.call_soon(self._cancel, reason)
 
     def deliver_message(self, message: Message, at: int) -> None:
-        """Deliver a message, unless its id was seen before."""
+        """Deliver a message."""
         self.now = max(self.now, at / 1e6)
-        if not self.mailbox.is_new(message):
-            return
         if message.topic == CANCEL_TOPIC:
             self._cancel(str(message.value))
         else:
@@ -310,24 +302,9 @@ class Run:
         """Return when the next timer is due, in seconds since 1970."""
         return None if self._timers is None else self._timers.next_due()
 
-    def activity(self) -> str:
-        """Describe what the function is waiting for."""
-        running = [call.name for call in self.calls.values() if not call.future.done()]
-        if running:
-            return f"runs {', '.join(f'{name}()' for name in sorted(running)[:5])}"
-        due = self.next_timer()
-        if due is None:
-            return waiting_words(self.awaited_topics(), None)
-        until = datetime.fromtimestamp(due, timezone.utc)
-        return waiting_words(self.awaited_topics(), f"{until:%Y-%m-%d %H:%M:%S}")
-
-    def awaited_topics(self) -> list[str] | None:
-        """Return the topics that the function is waiting for; None if there are none."""
-        return sorted(self.mailbox.awaited) or None
-
-    def undo_all(self) -> None:
-        """Queue the compensation of every call that has an effect, in reverse order."""
-        self._undo(call for call in reversed(self._finished))
+    def awaited_topics(self) -> list[str]:
+        """Return the topics that the function is waiting for."""
+        return sorted(self.mailbox.awaited) if "mailbox" in self.__dict__ else []
 
     def has_unfinished(self) -> bool:
         """Whether the function has an unfinished task or call."""
@@ -538,6 +515,8 @@ class Run:
         """Whether the run reached this patch after the patch was deployed."""
         if name not in self.patches:
             self.patches[name] = not self.is_replaying
+            if self.patches[name]:
+                self.new_patches.append(name)
         return self.patches[name]
 
     def touched_by_thread(self) -> None:

@@ -17,12 +17,14 @@ from .._base.contexts import contextmanager
 from .._base.formatting import count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._base.shell import command
+from .._base.workflow_names import call_in
 from .._control.client import ServiceClient
 from .._control.store_states import StoreState, one_per_store, states_of
 from .._exceptions import InvalidRequest, JournalError
 from .._history.disk_space import full_disk
 from .._history.records import ALL, CoordinationRecord, History, history_filter
 from .._views.shortened import shortened
+from .._workflows.step_records import describe_or_step
 from .output import pairs, print_json, print_json_list, say, warn
 from .services import CLUSTER as IN_CLUSTER
 from .services import driver_of, is_in_cluster, reader_in_cluster, services_by_owner
@@ -247,8 +249,23 @@ def resolve_verb(arguments: Namespace) -> int:
                 "no running service is configured with this coordination's stores; start one, "
                 "then retry"
             )
-        row = driver.resolve(arguments.id, arguments.outcome, signed_reason(arguments.reason))
+        row = _resolve_step(driver, arguments, arguments.outcome) or driver.resolve(
+            arguments.id, arguments.outcome, signed_reason(arguments.reason)
+        )
     return print_record(row, arguments)
+
+
+def _resolve_step(reader: Reader, arguments: Namespace, outcome: str) -> dict[str, Any] | None:
+    """Resolve a step of a workflow run through its journal. None if the id is not such a step."""
+    call = call_in(arguments.id)
+    if call is None or isinstance(reader, ServiceClient) or reader.describe(arguments.id):
+        return None
+    row = describe_or_step(reader, arguments.id)
+    if row is not None and row["completed_at"] is None:
+        reader.resolve_call(*call, outcome, signed_reason(arguments.reason))
+        # The process that has the run, or the next one that takes it, applies the decision.
+        return {**row, "decision": outcome.upper(), "state": "preparing"}
+    return row
 
 
 def _preview(arguments: Namespace) -> int:
@@ -285,9 +302,9 @@ def abort_verb(arguments: Namespace) -> int:
         driver = driver_of(reader, arguments.journal, arguments.id)
         if isinstance(driver, ServiceClient):
             driver.abort(arguments.id, signed_reason(arguments.reason))
-            row = driver.describe(arguments.id)
+            row = describe_or_step(driver, arguments.id)
         else:
-            row = _record_abort(driver, arguments)
+            row = _resolve_step(driver, arguments, "abort") or _record_abort(driver, arguments)
     if row is None:
         raise unknown_id(arguments)
     print_record(row, arguments)

@@ -117,6 +117,12 @@ def _add_inspection(verbs: Verbs) -> None:
         action="store_true",
         help=("list only workflow runs, with the current activity of each"),
     )
+    listing.add_argument(
+        "--label",
+        action="append",
+        metavar="NAME=VALUE",
+        help="with --runs: list only the runs that have this label; can be repeated",
+    )
     _add_short(listing)
     show = _add_journal_command(verbs, "show", "show the details of one coordination", "order-4711")
     show.add_argument("id", metavar="ID", help="the coordination id")

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from .._base.journal_address import is_postgres_journal
 from .._control.client import ServiceClient, running_services
 from .._control.local_sockets import NODE
-from .._control.stuck import activity_of
 from .._exceptions import JournalError
+from .._workflows.step_records import describe_or_step
 from .output import UsageError
 
 if TYPE_CHECKING:
@@ -30,7 +30,6 @@ node_folder: ContextVar[str | None] = ContextVar("node_folder", default=None)
 """The `data_dir` of the configuration."""
 
 __all__ = [
-    "activity_of",
     "all_in_cluster",
     "driver_of",
     "is_in_cluster",
@@ -115,7 +114,7 @@ def driver_of(reader: Reader, journal: str, coordination_id: str) -> Reader:
 
     Otherwise return the journal, which rejects changes to the coordinations of live processes.
     """
-    row = reader.describe(coordination_id)
+    row = describe_or_step(reader, coordination_id)
     if row is None or row["completed_at"] is not None:
         return reader
     return services_by_owner(reader, journal).get(row["owner"], reader)

@@ -14,9 +14,10 @@ from .._base.formatting import plain
 from .._control.stuck import AFTER_SECONDS, OpenWork, find_open_work
 from .._history.records import CoordinationRecord
 from .._views.data import as_json
-from .._views.text import text_table
+from .._views.model import View
+from .._views.text import text_of, text_table
 from .._workflows.description import read_run
-from .._workflows.view import is_run
+from .._workflows.step_records import describe_or_step
 from .journal import open_reader, print_record, short_record, unknown_id
 from .output import pairs, print_json, say
 from .services import services_by_owner
@@ -31,7 +32,7 @@ _STEPS_MAX = 200
 def show(arguments: Namespace) -> int:
     """Show the details of one coordination."""
     with open_reader(arguments.journal) as reader:
-        row = reader.describe(arguments.id)
+        row = describe_or_step(reader, arguments.id)
         if row is None:
             raise unknown_id(arguments)
         is_open = row["completed_at"] is None
@@ -50,8 +51,8 @@ def show(arguments: Namespace) -> int:
             work = find_open_work(
                 reader, AFTER_SECONDS, alive, processes, lambda: services, only=record
             )
-        if is_run(record):
-            _print_run(reader, record, alive, row.get("activity"))
+        if record._run is not None:
+            _print_run(reader, record, alive)
         else:
             print_record(row, arguments)
     if work is not None:
@@ -59,18 +60,20 @@ def show(arguments: Namespace) -> int:
     return 0
 
 
-def _print_run(
-    reader: Reader, run: CoordinationRecord, alive: Collection[str], activity: str | None
-) -> None:
-    """Print a workflow run and its steps, rather than the saga that implements it."""
-    described = read_run(reader, run, activity, alive)
+def _print_run(reader: Reader, run: CoordinationRecord, alive: Collection[str]) -> None:
+    """Print a workflow run with its timeline, its steps and its messages."""
+    described = read_run(reader, run, alive)
     facts, steps = dict(described._facts()), described._table()
     facts["arguments"] = as_json(short_record(run).operations[0]["arguments"])
     facts["owner"] = f"{run.owner}, epoch {run.epoch}"
     say(pairs({name: value for name, value in facts.items() if value is not None}))
+    if described.steps:
+        say("\n" + text_of(View("", described, (described._lanes(),))))
     earlier = len(steps.rows) - _STEPS_MAX
     say(f"\n{steps.title}" + (f", omitting the first {earlier:,}" if earlier > 0 else ""))
     say(text_table(steps.columns, steps.rows[-_STEPS_MAX:]) if steps.rows else steps.empty)
+    if (messages := described._messages_table()).rows:
+        say(f"\nmessages\n{text_table(messages.columns, messages.rows[-_STEPS_MAX:])}")
 
 
 def _print_next_step(work: OpenWork, stores: list[str]) -> None:

@@ -6,34 +6,29 @@ import asyncio
 import json
 import sys
 from argparse import Namespace
-from collections.abc import Iterable, Iterator
-from dataclasses import replace
-from functools import partial
 from importlib import import_module
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of, plain
-from .._base.workflow_names import WORKFLOW_KEY, is_run_of_workflow
-from .._control.stuck import OPEN_MAX, activity_of, open_coordinations
+from .._base.times import utc_time
 from .._coordination.internals import Internals
 from .._exceptions import ConfigError, InvalidUse, JournalError
-from .._history.records import CoordinationRecord
 from .._runtime.blocking import async_of
 from .._service import CoordinationService
 from .._views.text import text_table
 from .._workflows.check import check_open_runs
-from .._workflows.view import RUN_STATES, describe_with, runs_table
+from .._workflows.listing import RUN_STATES, find_runs, run_filter, runs_table
 from .journal import existing_journal, filter_of, open_reader
 from .output import UsageError, print_json, say
-from .services import is_in_cluster, reader_in_cluster, services_by_owner, services_of
+from .services import is_in_cluster, reader_in_cluster, services_of
 
 if TYPE_CHECKING:
-    from .._control.source import Reader
-    from .._views.model import Table
+    pass
 
-# Maps the state of a finished run to the state of its coordination.
-_FINISHED_STATES = {"completed": "committed", "failed": "aborted"}
+# Sorts after the id of every run.
+_LAST_ID = "\U0010fffd"
 
 
 def list_runs(arguments: Namespace) -> int:
@@ -44,17 +39,16 @@ def list_runs(arguments: Namespace) -> int:
             raise UsageError(
                 f"with --runs, --state must be one of {', '.join(RUN_STATES)}, got {state!r}"
             )
+    others = filter_of(Namespace(**{**vars(arguments), "state": None}), arguments.limit)
+    chosen = {**run_filter(None, wanted, _labels_of(arguments.label)), "store": others["store"]}
+    if others["until"] is not None:
+        chosen |= {"before_time": others["until"], "before_id": _LAST_ID}
+    since = utc_time(others["since"] or 0)
     with open_reader(arguments.journal) as reader:
-        rows = {
-            row["coordination_id"]: row
-            for chosen in _filters_for(arguments, wanted)
-            for row in reader.history(chosen)
-        }
-        table = _table_of_runs(
-            reader, arguments.journal, map(CoordinationRecord.from_engine, rows.values())
-        )
-    kept = [row for row in table.rows if not wanted or row[2] in wanted]
-    table = replace(table, rows=kept[: arguments.limit])
+        runs = find_runs(reader, chosen, reader.status()["instances_alive"])
+        recent = takewhile(lambda run: run.started_at >= since, runs)
+        is_possible = others["coordination_type"] in (None, "saga_orchestration")
+        table = runs_table(islice(recent, arguments.limit if is_possible else 0))
     if arguments.json:
         print_json([dict(zip(table.columns, row, strict=True)) for row in table.rows])
     else:
@@ -62,28 +56,11 @@ def list_runs(arguments: Namespace) -> int:
     return 0
 
 
-def _filters_for(arguments: Namespace, wanted: list[str]) -> Iterator[dict[str, Any]]:
-    """Yield history filters that together match a superset of the runs in these states."""
-    unstated = Namespace(**{**vars(arguments), "state": None})
-    runs = {**filter_of(unstated, arguments.limit), "outline": True, "texts": [WORKFLOW_KEY]}
-    if not wanted:
-        yield runs
-    if ended := [_FINISHED_STATES[state] for state in wanted if state in _FINISHED_STATES]:
-        yield {**runs, "states": ended}
-    if "asleep" in wanted:
-        yield {**runs, "open": True, "asleep": True, "limit": arguments.limit + OPEN_MAX}
-    if set(wanted) - {*_FINISHED_STATES, "asleep"}:
-        yield {**runs, "open": True, "limit": OPEN_MAX}
-
-
-def _table_of_runs(reader: Reader, journal: str, records: Iterable[CoordinationRecord]) -> Table:
-    """Return a table of the runs among these coordinations and their activity, newest first."""
-    runs = [it for it in records if is_run_of_workflow(it.participating_stores, it.operations)]
-    runs.sort(key=lambda run: run.created_at, reverse=True)
-    activity = partial(activity_of, services_by_owner(reader, journal))
-    return runs_table(
-        runs, open_coordinations(reader), reader.status()["instances_alive"], activity
-    )
+def _labels_of(given: list[str] | None) -> dict[str, str]:
+    for label in given or ():
+        if "=" not in label:
+            raise UsageError(f"--label must have the form NAME=VALUE, got {label!r}")
+    return dict(label.split("=", 1) for label in given or ())
 
 
 def send_verb(arguments: Namespace) -> int:
@@ -147,7 +124,6 @@ def check_workflows_verb(arguments: Namespace) -> int:
         with open_reader(journal) as reader:
             found = check_open_runs(
                 reader,
-                describe_with(reader),
                 workflows,
                 service.stores,
                 ignores_others=arguments.ignore_others,

@@ -51,12 +51,14 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
     workflows = cast("Workflows | None", Internals(service).workflows)
     if workflows is None:
         raise InvalidUse("the service has no workflows; register them with workflows=[...]")
-    end = workflows.time() + seconds
+    await workflows.service._ready()
+    runs = workflows.runs
+    end = runs.time() + round(seconds * 1e6)
     while True:
-        while not workflows.is_waiting():
+        is_idle, due = await workflows.call(runs.at_rest)
+        if not is_idle or (due is not None and due <= runs.time()):
             await asyncio.sleep(_POLL_SECONDS)
-        due = workflows.next_timer()
-        if due is None or due > end:
-            break
-        workflows.skip_to(due)
-    workflows.skip_to(end)
+        elif due is not None and due <= end:
+            runs.skip_time(max(due - runs.time(), 1))
+        else:
+            return runs.skip_time(max(end - runs.time(), 0))

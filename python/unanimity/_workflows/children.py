@@ -1,0 +1,55 @@
+"""Starts and stops child workflows. A child reports its outcome to its parent with a message."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .._base.workflow_names import RUN_KEY
+from .._engine import CANCEL_TOPIC
+from .._exceptions import InvalidRequest
+from .._types import Outcome
+from .causes import ABANDONED, id_is_taken
+from .definitions import WorkflowFunction
+from .legacy import outcome_of
+
+if TYPE_CHECKING:
+    from .._engine import Task
+    from .worker import Worker
+
+__all__ = ["work_on_child"]
+
+
+async def work_on_child(worker: Worker, task: Task) -> None:
+    """Start, cancel or abort the child of a task, and respond."""
+    workflows, service = worker.workflows, worker.workflows.service
+    if task.purpose == "attempt":
+        called = worker.target_of(task)
+        try:
+            workflow = workflows.checked(
+                called if isinstance(called, WorkflowFunction) else task.name
+            )
+        except InvalidRequest as problem:
+            return worker.hold(task, f"the child workflow cannot start: {problem}", problem)
+        labels = called.labels if isinstance(called, WorkflowFunction) else {}
+        try:
+            started = await workflows.start(
+                workflow.name, task.arguments(), task.id, labels, task.run_id
+            )
+            if started.outcome is Outcome.UNKNOWN:
+                return task.pending()
+        except InvalidRequest as error:
+            if error.code != "request.conflict":
+                raise
+    child = await service._describe(task.id)
+    if child is None or child.metadata.get(RUN_KEY) != task.run_id:
+        if task.purpose == "attempt":
+            raise id_is_taken(task.id)
+        return task.completed({"stopped": ABANDONED}, workflows.limits[1])
+    if child.completed_at is not None:
+        return task.completed(await outcome_of(service._describe, child), workflows.limits[1])
+    if task.purpose == "stop":
+        reason = "the workflow that called it is no longer waiting for it"
+        await workflows.send(task.id, CANCEL_TOPIC, reason, CANCEL_TOPIC)
+    elif task.purpose == "abort":
+        await service.abort_coordination(task.id, "its run was aborted")
+    task.pending()

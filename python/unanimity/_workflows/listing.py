@@ -1,0 +1,158 @@
+"""Lists workflow runs from the journal's index, without reading their histories."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from .._base.times import utc_time
+from .._base.workflow_names import NEEDS_CODE, activity_of, is_asleep, store_name
+from .._exceptions import InvalidRequest
+from .._runtime.portions import taken
+from .._views.model import State, Table
+from .labels import checked_labels
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+    from .._history.reader import HistoryReader
+
+__all__ = [
+    "OPEN_STATES",
+    "RUN_STATES",
+    "WorkflowSummary",
+    "find_runs",
+    "list_runs",
+    "read_runs",
+    "run_filter",
+    "runs_table",
+    "summary_of",
+]
+
+OPEN_STATES = ("running", "waiting", "asleep", "retrying", "parked", "orphaned", "undoing")
+RUN_STATES = (*OPEN_STATES, "completed", "failed")
+# The journal's states in which a run is orphaned if its process has died.
+_OWNED_STATES = ("running", "waiting", "retrying", "undoing")
+_COLUMNS = ("run", "workflow", "state", "began", "took", "message")
+_PAGE = 200
+
+
+@dataclass(frozen=True)
+class WorkflowSummary:
+    """A run in a list. `service.get_workflow(run.id)` returns its handle.
+
+    `waits_for` says what an open run is doing or waiting for. `message` is the same, unless the run
+    is failing, is parked or has failed, in which case it gives the reason. `parent` is the id of
+    the run that has called this one.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def greet() -> None: ...
+        >>> service = memory_service(workflows=[greet])
+        >>> run = await service.start_workflow(greet.options(labels={"user": "ann"}), id="hello")
+        >>> await run.result()
+        >>> [(it.id, it.state) async for it in service.list_workflows(labels={"user": "ann"})]
+        [('hello', 'completed')]
+    """
+
+    id: str
+    workflow: str
+    state: str
+    message: str | None
+    waits_for: str | None
+    started_at: datetime
+    duration: timedelta | None
+    labels: dict[str, str]
+    parent: str | None
+
+
+def summary_of(row: Mapping[str, Any], alive: Collection[str] | None = None) -> WorkflowSummary:
+    """Convert a row from the engine. `alive` has the live processes, if the caller knows them."""
+    state, message, ended = row["state"], row["message"], row["completed_at"]
+    waits_for = None if ended is not None else activity_of(row)
+    if not row["is_recorded"] and ended is None:
+        # An earlier release has only left a note.
+        is_held = (message or "").startswith(NEEDS_CODE)
+        state, message = ("parked", message) if is_held else (state, None)
+    is_owned = state in _OWNED_STATES and not is_asleep(row["owner"])
+    if is_owned and alive is not None and row["owner"] not in alive:
+        state, message = "orphaned", "no process owns it"
+    duration = None if ended is None else timedelta(microseconds=ended - row["started_at"])
+    return WorkflowSummary(
+        *(row["id"], row["workflow"], state, message or waits_for, waits_for),
+        *(utc_time(row["started_at"]), duration, row["labels"], row["parent"]),
+    )
+
+
+def run_filter(
+    workflow: object, state: str | Iterable[str] | None, labels: Mapping[str, str] | None
+) -> dict[str, Any]:
+    """Validate a filter. Its `states` are the journal's, and `wanted` are those to keep."""
+    name = getattr(workflow, "name", workflow)
+    if name is not None and not isinstance(name, str):
+        raise InvalidRequest(f"workflow must be a workflow or its name, got {workflow!r}")
+    wanted = [] if state is None else [state] if isinstance(state, str) else list(state)
+    for one in wanted:
+        if one not in RUN_STATES:
+            raise InvalidRequest(f"state must be one of {', '.join(RUN_STATES)}, got {one!r}")
+    states = {*wanted, *(_OWNED_STATES if "orphaned" in wanted else ())} - {"orphaned"}
+    return {
+        "store": None if name is None else store_name(name),
+        "states": sorted(states),
+        "wanted": wanted,
+        "labels": checked_labels({} if labels is None else labels),
+        "limit": _PAGE,
+    }
+
+
+def _next_page(chosen: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, Any] | None:
+    if len(rows) < chosen["limit"]:
+        return None
+    return {**chosen, "before_time": rows[-1]["started_at"], "before_id": rows[-1]["id"]}
+
+
+def read_runs(reader: HistoryReader, chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the engine's rows for a filter, newest first."""
+    page: dict[str, Any] | None = chosen
+    while page is not None:
+        rows = reader.list_runs(page)
+        yield from rows
+        page = _next_page(page, rows)
+
+
+def find_runs(
+    reader: HistoryReader, chosen: dict[str, Any], alive: Collection[str]
+) -> Iterator[WorkflowSummary]:
+    """Yield the runs that match a filter, newest first, through a reader that blocks."""
+    runs = (summary_of(row, alive) for row in read_runs(reader, chosen))
+    return (run for run in runs if not chosen["wanted"] or run.state in chosen["wanted"])
+
+
+async def list_runs(service: ServiceCore, chosen: dict[str, Any]) -> AsyncIterator[WorkflowSummary]:
+    """Like `find_runs`, through a service."""
+    alive, wanted = None, chosen["wanted"]
+    if "orphaned" in wanted:
+        status: Any = await service._call_coordinator(lambda it, future: it.journal_status(future))
+        alive = status["instances_alive"]
+    page: dict[str, Any] | None = chosen
+    while page is not None:
+        rows = await _read_page(service, page)
+        for run in (summary_of(row, alive) for row in rows):
+            if not wanted or run.state in wanted:
+                yield run
+        page = _next_page(page, rows)
+
+
+async def _read_page(service: ServiceCore, page: dict[str, Any]) -> list[dict[str, Any]]:
+    rows: Any = await service._call_coordinator(lambda it, future: it.runs().list(page, future))
+    return await taken(rows, dict)
+
+
+def runs_table(runs: Iterable[WorkflowSummary]) -> Table:
+    """Return a table with one row per run."""
+    rows = [
+        (it.id, it.workflow, State(it.state), it.started_at, it.duration, it.message) for it in runs
+    ]
+    return Table("", _COLUMNS, rows, "no workflow runs")

@@ -1,0 +1,117 @@
+"""Makes one attempt of a step or of its compensation, and classifies the outcome.
+
+The state machine counts the attempts, and decides whether and when another follows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from .._exceptions import InvalidRequest, Permanent
+from .._runtime.exits import is_for_program
+from .._runtime.steps import waiting_for_thread
+from .._values.errors import safe_to_report
+from .causes import is_mistake
+from .definitions import StepFunction
+from .outages import is_outage
+from .retries import RetryAfter
+from .values import record_of_error
+
+if TYPE_CHECKING:
+    from .._engine import Task
+    from .worker import Worker
+
+__all__ = ["attempt_step"]
+
+
+async def attempt_step(worker: Worker, task: Task) -> None:
+    """Call the function of a task once, and respond."""
+    step, is_compensation = worker.target_of(task), task.is_compensation
+    if not isinstance(step, StepFunction):
+        return worker.hold(
+            task,
+            f"no step '{task.name}' is defined in this process; if it was renamed, keep the old "
+            "name with @durable.step(name=...)",
+        )
+    if is_compensation and step.options.compensation is None:
+        return worker.hold(task, f"{step.name}() no longer has a compensation in the current code")
+    try:
+        args, kwargs = ([], {}) if is_compensation else step.shape.arguments(task.arguments())
+    except InvalidRequest as problem:
+        message = f"the arguments of {step.name}() cannot be read: {problem}"
+        return worker.hold(task, message, problem)
+    try:
+        result = None
+        if is_compensation:
+            await step.undo(task.arguments(), task.result())
+        elif step.is_async and step.options.timeout_seconds is None:
+            result = await step.function(*args, **kwargs)
+        else:
+            result = await _limited(step, args, kwargs)
+    except Exception as error:
+        return _failed(worker, task, step, error)
+    except BaseException as error:
+        if not _is_own(error):
+            raise
+        failure = RuntimeError(f"{step.name}() raised {error!r}")
+        failure.__cause__ = error
+        return _failed(worker, task, step, failure)
+    try:
+        value = None if is_compensation else step.shape.record_result(result, step.name)
+    except InvalidRequest as mistake:
+        return worker.hold(task, str(mistake), mistake, is_bug=True)
+    _complete(worker, task, {"value": value})
+
+
+def _is_own(error: BaseException) -> bool:
+    """Whether the step itself has raised an error that normally ends a task or the program."""
+    if isinstance(error, asyncio.CancelledError):
+        # Python 3.10 cannot tell, so the attempt counts as interrupted there.
+        cancelling = getattr(asyncio.current_task(), "cancelling", None)
+        return cancelling is not None and not cancelling()
+    if isinstance(error, (KeyboardInterrupt, SystemExit)):
+        return not is_for_program(error)
+    return not isinstance(error, GeneratorExit)
+
+
+async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Call a step that is synchronous or has a timeout."""
+    if not step.is_async:
+        # A thread cannot be interrupted, and nothing may follow before it has finished.
+        with waiting_for_thread():
+            return await step.run(*args, **kwargs)
+    seconds = step.options.timeout_seconds
+    try:
+        return await asyncio.wait_for(step.run(*args, **kwargs), seconds)
+    except asyncio.TimeoutError as error:
+        if type(error) is not asyncio.TimeoutError or error.args:
+            raise
+        raise TimeoutError(f"{step.name}() took more than {seconds} s") from None
+
+
+def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exception) -> None:
+    workflows, is_compensation = worker.workflows, task.is_compensation
+    if workflows.service._tracing is not None:
+        workflows.service._tracing.fail_current(error)
+    name = f"the compensation of {step.name}()" if is_compensation else f"{step.name}()"
+    described = f"{type(error).__name__}: {safe_to_report(error)}"
+    if is_mistake(error) and not (is_compensation and workflows.is_closing):
+        return worker.hold(task, f"{name} has a bug: {described}", error, is_bug=True)
+    if isinstance(error, RetryAfter):
+        return task.retry_after(error.seconds)
+    if not is_compensation and isinstance(error, (Permanent, *step.options.permanent)):
+        # A permanent error declares that the step had no effect.
+        return _complete(worker, task, {"error": record_of_error(error), "refused": True})
+    # During a shutdown, the resources that the step needs may already be closed.
+    if not workflows.is_closing:
+        summary = f"{name} raised {described}"
+        task.failed(record_of_error(error), summary, is_outage(error), workflows.limits[1])
+
+
+def _complete(worker: Worker, task: Task, outcome: dict[str, Any]) -> None:
+    try:
+        task.completed(outcome, worker.workflows.limits[1])
+    except InvalidRequest as problem:
+        mistake = InvalidRequest(f"the result of {task.name}() cannot be recorded: {problem}")
+        worker.hold(task, str(mistake), mistake, is_bug=True)

@@ -1,0 +1,228 @@
+"""Runs the transactions of a workflow, and their compensations, exactly once.
+
+Invariants: at most one attempt commits, and its result is recorded with the decision, so it is not
+run again after a crash; an abandoned attempt cannot begin afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from threading import Event
+from typing import TYPE_CHECKING, Any
+
+from .._base.workflow_names import RUN_KEY
+from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
+from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
+from .._runtime.bridge import in_step_thread
+from .._runtime.cleanup import run_to_completion
+from .._stores import is_async
+from .._stores.operations import add_to
+from .._types import Outcome
+from .._values.errors import safe_to_report
+from .causes import ABANDONED, id_is_taken, is_interruption, is_mistake, is_temporary, stops_run
+from .definitions import StepFunction
+from .legacy import committed_at
+from .retries import RetryAfter
+from .transactions import TransactionFunction, add_all
+from .values import record_of_error
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+    from .._coordination.transaction import Transaction
+    from .._engine import Task
+    from .._history.records import CoordinationRecord
+    from .worker import Worker
+
+__all__ = ["work_on_transaction"]
+
+# The attempts of one task. A redrive starts a new count.
+_ATTEMPTS = 8
+# The first and the longest delay between further attempts during an outage. They are not left to
+# the state machine, because each task begins by reading all earlier attempts.
+_OUTAGE_SECONDS = (0.5, 10.0)
+
+
+async def work_on_transaction(worker: Worker, task: Task) -> None:
+    """Run, inspect or stop the transaction of a task, and respond."""
+    if task.purpose == "attempt":
+        return await _run(worker, task)
+    workflows = worker.workflows
+    record = await _committed(workflows.service, task, aborts=task.purpose != "inspect")
+    if record is not None:
+        outcome = record.metadata.get(ANSWER_KEY) or {"value": None}
+        task.completed(outcome, workflows.limits[0], committed_at(record))
+    elif task.purpose == "inspect":
+        task.pending()
+    else:
+        task.completed({"stopped": ABANDONED}, workflows.limits[1])
+
+
+async def _committed(
+    service: ServiceCore, task: Task, *, aborts: bool
+) -> CoordinationRecord | None:
+    """Return the attempt that has committed. One that is still running is awaited or aborted."""
+    for number in count(1):
+        id = attempt_id(task.id, number)
+        state = await service._status_of(id)
+        if state is None:
+            break
+        if state.outcome is Outcome.UNKNOWN:
+            if await _is_foreign(service, id, task):
+                break
+            if aborts:
+                await service.abort_coordination(id, ABANDONED)
+            state = await service._end_of(id)
+        if state.outcome not in (Outcome.ABORTED, Outcome.REFUSED):
+            record = await service._describe(id)
+            if record is not None and record.metadata.get(RUN_KEY) == task.run_id:
+                return record if record._known_decision == "COMMIT" else None
+    return None
+
+
+async def _is_foreign(service: ServiceCore, id: str, task: Task) -> bool:
+    record = await service._describe(id)
+    return record is not None and record.metadata.get(RUN_KEY) != task.run_id
+
+
+async def _run(worker: Worker, task: Task) -> None:
+    """Run a transaction until it commits or fails. A compensation must not fail."""
+    workflows, service = worker.workflows, worker.workflows.service
+    work, undoing, is_compensation = worker.target_of(task), task.undoing(), task.is_compensation
+    if undoing is None and (work is None or isinstance(work, StepFunction)):
+        return _without_code(worker, task)
+    if is_compensation and undoing is None and work.options.compensation is None:
+        return _without_code(worker, task)
+    tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": {RUN_KEY: task.run_id}})
+
+    def record(tx: Transaction, result: Any) -> None:
+        if not tx._request.operations and tx._enlisted is None:
+            # A transaction that changes nothing still records its result.
+            add_to(tx._request, worker.workflow.store_name, "note", {})
+        tries.record(tx, {"value": None if is_compensation else _recorded_result(work, result)})
+
+    async def attempt() -> None:
+        if undoing is not None:
+            do = partial(add_all, undoing)
+        elif is_compensation:
+            do = work.to_undo(task.arguments(), task.result())
+        else:
+            do = work.to_do(task.arguments())
+        await _attempt(service, tries.transaction(), do, record)
+
+    try:
+        if task.attempt == 1 or not await _was_committed(service, task, tries):
+            await _until_committed(service, task, tries, attempt)
+    except RetryAfter as request:
+        return task.retry_after(request.seconds)
+    except Exception as error:
+        if is_mistake(error) and isinstance(work, TransactionFunction):
+            name = f"the compensation of {task.name}()" if is_compensation else f"{task.name}()"
+            message = f"{name} has a bug: {type(error).__name__}: {safe_to_report(error)}"
+            return worker.hold(task, message, error, is_bug=True)
+        if is_compensation or stops_run(error) or is_interruption(error) or workflows.is_closing:
+            raise
+        return task.completed({"error": record_of_error(error)}, workflows.limits[1])
+    task.completed(tries.answer or {"value": None}, workflows.limits[0])
+
+
+def _without_code(worker: Worker, task: Task) -> None:
+    if task.is_compensation:
+        message = f"{task.name}() no longer has a compensation in the current code"
+        return worker.hold(task, message)
+    # The function was not replayed, so the run was aborted, and this pivot has not committed.
+    task.completed({"stopped": ABANDONED}, worker.workflows.limits[1])
+
+
+async def _was_committed(service: ServiceCore, task: Task, tries: Attempts) -> bool:
+    if await _is_foreign(service, task.id, task):
+        raise id_is_taken(task.id)
+    return await tries.has_committed()
+
+
+def _recorded_result(work: Any, result: Any) -> Any:
+    try:
+        return work.record_result(result)
+    except InvalidRequest as problem:
+        # As for a step, this is a programming error, and must not cause compensation.
+        raise InvalidUse(str(problem)) from problem
+
+
+async def _until_committed(
+    service: ServiceCore, task: Task, tries: Attempts, attempt: Callable[[], Awaitable[None]]
+) -> None:
+    """Retry until an attempt commits. Raises any error that is not transient."""
+    pause = _OUTAGE_SECONDS[0]
+    while True:
+        try:
+            if await _has_committed(service, task, tries, attempt):
+                return
+        except Exception as error:
+            if isinstance(error, (ServiceClosed, RetryAfter)) or not is_temporary(error):
+                raise
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _OUTAGE_SECONDS[1])
+
+
+async def _has_committed(
+    service: ServiceCore, task: Task, tries: Attempts, attempt: Callable[[], Awaitable[None]]
+) -> bool:
+    try:
+        await attempt()
+    except UnanimityError as error:
+        if error.code == "request.conflict" and await _is_foreign(service, task.id, task):
+            raise id_is_taken(task.id) from error
+        return await tries.has_committed_after(error)
+    return True
+
+
+async def _attempt(
+    service: ServiceCore,
+    tx: Transaction,
+    function: Callable[[Any], Any],
+    record: Callable[[Transaction, Any], None],
+) -> None:
+    """Call the function in a transaction. Cancellation aborts the transaction."""
+
+    def abort() -> None:
+        # A transaction that is waiting for a lock has no record that the next task could find.
+        service._abort_soon(tx.coordination_id, ABANDONED)
+
+    if not is_async(function):
+        return await _attempt_in_thread(service, tx, function, record, abort)
+    try:
+        async with tx:
+            record(tx, await function(tx))
+    except asyncio.CancelledError:
+        abort()
+        raise
+
+
+class _GivenUp(Exception):
+    """The workflow has abandoned the transaction of a synchronous function."""
+
+
+async def _attempt_in_thread(
+    service: ServiceCore,
+    tx: Transaction,
+    function: Callable[[Any], Any],
+    record: Callable[[Transaction, Any], None],
+    abort: Callable[[], None],
+) -> None:
+    """Like `_attempt`, for a synchronous function. It cannot be interrupted, so it is awaited."""
+    is_given_up = Event()
+
+    def in_thread() -> None:
+        with suppress(_GivenUp), service._blocking_transaction(tx) as blocking:
+            record(tx, function(blocking))
+            if is_given_up.is_set():
+                raise _GivenUp
+
+    def give_up() -> None:
+        is_given_up.set()
+        abort()
+
+    await run_to_completion(in_step_thread(in_thread), give_up)

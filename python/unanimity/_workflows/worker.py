@@ -1,0 +1,178 @@
+"""Executes the requests of the engine's state machine for the runs of one workflow.
+
+`src/participants/workflows.rs` defines the methods. Invariant: a task that ends without a response
+counts as interrupted, so the machine repeats it without using up a retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from .._base.log import logger
+from .._exceptions import InvalidRequest, UnanimityError
+from .._runtime.steps import CURRENT, RunningStep
+from .causes import MISTAKES, is_interruption
+from .children import work_on_child
+from .definitions import known_step
+from .driver import Driver
+from .isolation import Isolation
+from .keys import CURRENT_KEY, key_of
+from .legacy import convert
+from .steps import attempt_step
+from .transaction_attempts import work_on_transaction
+
+if TYPE_CHECKING:
+    from .._engine import Activation, Task
+    from .definitions import WorkflowFunction
+    from .runtime import Workflows
+
+__all__ = ["Worker"]
+
+_logger = logger("unanimity.workflows")
+
+_HANDLERS: dict[str, Callable[[Worker, Task], Awaitable[None]]] = {
+    "step": attempt_step,
+    "transaction": work_on_transaction,
+    "child": work_on_child,
+}
+
+
+class Worker:
+    """Runs the function of one workflow, and its calls."""
+
+    def __init__(self, workflow: WorkflowFunction[..., Any], workflows: Workflows) -> None:
+        """Attach the worker to the service that `workflows` belongs to."""
+        self.workflow = workflow
+        self.workflows = workflows
+        self._drivers: dict[int, Driver] = {}
+        # The tasks of each run, by call, each with its kind.
+        self._running: dict[int, dict[int, tuple[RunningStep, str]]] = {}
+        self._isolated: dict[tuple[int, int], Isolation] = {}
+
+    # ---- the function --------------------------------------------------------------------------
+
+    def activate(self, activation: Activation) -> None:
+        """Run the function of a run until it is idle."""
+        workflows, driver = self.workflows, self._drivers.get(activation.token)
+        if workflows.is_closing:
+            return activation.interrupted()
+        if driver is None:
+            driver = self._drivers[activation.token] = Driver(workflows, self.workflow, activation)
+            workflows.add(driver)
+        try:
+            jobs = activation.jobs()
+        except Exception as error:
+            return activation.parked(f"its history cannot be read: {error}", False)
+        if jobs and jobs[0][0] == "convert":
+            workflows.in_background(self._convert(activation))
+        else:
+            driver.activate(activation, jobs)
+
+    async def _convert(self, activation: Activation) -> None:
+        service = self.workflows.service
+        try:
+            run = await convert(service._describe, activation.run_id, self.workflow.module)
+            activation.converted(run.entries, run.next_call)
+        finally:
+            activation.interrupted()
+        for step in run.parked:
+            # The history has the parked step now, so its old record can finish.
+            with suppress(InvalidRequest):
+                await service._redrive(step.steps[0].operation_id, step.coordination_id)
+
+    def evict(self, token: int) -> None:
+        """Drop the function of a run. Its calls continue."""
+        if (driver := self._drivers.get(token)) is not None:
+            driver.evict()
+
+    def release(self, token: int) -> None:
+        """Drop a run that has finished or has left this process, and interrupt its calls."""
+        if (driver := self._drivers.pop(token, None)) is not None:
+            driver.evict()
+            self.workflows.remove(driver)
+        for step, _ in self._running.pop(token, {}).values():
+            step.cancel()
+        for key in [key for key in self._isolated if key[0] == token]:
+            self._isolated.pop(key).end()
+
+    def stop(self) -> None:
+        """Drop all functions, and interrupt the transactions, which may be waiting for a store."""
+        for driver in list(self._drivers.values()):
+            driver.evict()
+        for tasks in list(self._running.values()):
+            for step, kind in list(tasks.values()):
+                if kind != "step":
+                    step.cancel()
+
+    # ---- calls ---------------------------------------------------------------------------------
+
+    async def work(self, task: Task) -> None:
+        """Work on a call, and respond."""
+        token, call, kind = task.token, task.call, task.kind
+        if task.purpose == "isolate":
+            handler, kind = Worker._isolate, "isolate"
+        else:
+            handler = _HANDLERS[kind]  # type: ignore[assignment]
+        if self.workflows.is_closing:
+            return
+        step = RunningStep()
+        tasks = self._running.setdefault(token, {})
+        tasks[call] = step, kind
+        # Each task has its own context.
+        CURRENT.set(step)
+        CURRENT_KEY.set(key_of(task.run_id, task.path))
+        tracing = self.workflows.service._tracing
+        try:
+            if tracing is None:
+                await handler(self, task)
+            else:
+                with tracing.call_of_run(task):
+                    await handler(self, task)
+        except asyncio.CancelledError:
+            if not step.end():
+                raise
+        except Exception as error:
+            self._failed(task, error)
+        finally:
+            step.end()
+            if tasks.get(call, (None,))[0] is step:
+                del tasks[call]
+            if self._isolated and kind != "isolate" and (token, call) in self._isolated:
+                self._isolated.pop((token, call)).end()
+
+    def _failed(self, task: Task, error: Exception) -> None:
+        """Handle an error that the function must not receive."""
+        if is_interruption(error) or self.workflows.is_closing:
+            return
+        if not isinstance(error, (UnanimityError, *MISTAKES)):
+            _logger.error("the run %s cannot continue", task.run_id, exc_info=error)
+        self.hold(task, f"it cannot continue: {type(error).__name__}: {error}", error)
+
+    async def _isolate(self, task: Task) -> None:
+        isolation = await Isolation.begin(self.workflows.isolation, task.crashes)
+        self._isolated[task.token, task.call] = isolation
+        task.pending()
+
+    def interrupt(self, token: int, call: int) -> None:
+        """Cancel the task of a call."""
+        if (found := self._running.get(token, {}).get(call)) is not None:
+            found[0].cancel()
+
+    def target_of(self, task: Task) -> Any:
+        """Return the code of a call, as the function has called it or else by its name."""
+        driver = self._drivers.get(task.token)
+        found = None if driver is None else driver.targets.get(task.path)
+        return found or known_step(task.name, task.module, self.workflow.module)
+
+    def hold(
+        self, task: Task, message: str, error: BaseException | None = None, *, is_bug: bool = False
+    ) -> None:
+        """Leave a call to other code. A bug is not tried again with the same code."""
+        if error is not None:
+            driver = self._drivers.get(task.token)
+            is_final = driver is not None and driver.run is not None and driver.run.is_past_pivot
+            self.workflows.mistakes.found(task.run_id, error, is_final=is_final)
+        task.needs_code(message, is_bug)
