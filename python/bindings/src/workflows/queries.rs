@@ -195,7 +195,7 @@ pub(crate) fn filter_of(filter: &Bound<'_, PyDict>) -> PyResult<RunFilter> {
         states: strings("states")?.iter().filter_map(|name| RunState::parse(name)).collect(),
         labels: labels.transpose()?.unwrap_or_default().into_iter().collect(),
         before,
-        texts: Texts::new(&strings("texts")?),
+        texts: item("texts")?.and(Texts::new(&strings("texts")?)),
         limit: item("limit")?.map_or(Ok(100), |limit| limit.extract())?,
     })
 }
