@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use crate::protocol::retry::Backoff;
+use crate::protocol::workflow::Settings;
 
 /// The options of an engine.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The limits and delays of workflow runs. A clock offset counts as time that a test has skipped.
+    pub runs: Settings,
     /// The timeout for the first phase (`prepare_phase_timeout_seconds`).
     pub prepare_timeout: Duration,
     /// The maximum time that a caller waits for deliveries (`commit_phase_timeout_seconds`).
@@ -51,6 +54,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
+            runs: Settings::default(),
             prepare_timeout: Duration::from_secs(30),
             commit_timeout: Duration::from_secs(60),
             abort_wait: Duration::from_secs(1),

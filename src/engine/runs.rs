@@ -45,6 +45,13 @@ pub(super) struct RunShared {
     wakes_again: AtomicBool,
 }
 
+impl RunShared {
+    pub(super) fn new(settings: Settings) -> Self {
+        let skipped = Duration::from_micros(settings.clock_offset.try_into().unwrap_or(0));
+        Self { settings: settings.into(), skipped: skipped.into(), ..Self::default() }
+    }
+}
+
 /// Whether every run in this process is waiting, and when the first of them is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunsAtRest {

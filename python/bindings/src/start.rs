@@ -168,7 +168,15 @@ fn seconds(config: &Bound<'_, PyDict>, key: &str, default: Duration) -> PyResult
 pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
     let default = Options::default();
     let prepare = seconds(config, "prepare_phase_timeout_seconds", default.prepare_timeout)?;
+    // Only tests set these.
+    let skipped = seconds(config, "run_skipped_seconds", Duration::ZERO)?;
+    let mut runs = default.runs;
+    runs.clock_offset = skipped.as_micros().try_into().unwrap_or(0);
+    runs.idle_before_suspension = seconds(config, "run_idle_seconds", runs.idle_before_suspension)?;
+    runs.suspension_min = seconds(config, "run_suspension_min_seconds", runs.suspension_min)?;
+    runs.code_retry_interval = seconds(config, "run_code_retry_seconds", runs.code_retry_interval)?;
     Ok(Options {
+        runs,
         prepare_timeout: prepare,
         commit_timeout: seconds(config, "commit_phase_timeout_seconds", default.commit_timeout)?,
         lock_timeout: Some(lock_timeout(config, prepare.max(LOCK_TIMEOUT))?),

@@ -57,6 +57,8 @@ class Workflow(Protocol):
 class WorkflowHost(Protocol):
     """Runs the workflows of a service."""
 
+    settings: dict[str, float]
+
     @property
     def stores(self) -> Mapping[str, Any]:
         """The participants that run the workflows, by name."""

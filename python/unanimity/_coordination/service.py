@@ -344,7 +344,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             bridge,
             journal=None if self._is_journal_in_cluster else self._journal,
             stores=native,
-            config=self._settings,
+            config={**self._settings, **(self._workflows.settings if self._workflows else {})},
             consensus=consensus,
             lock_manager=lock_manager_for_engine(self._manager()),
             event_bus=self.event_bus,

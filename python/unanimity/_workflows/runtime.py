@@ -43,6 +43,8 @@ _logger = logger("unanimity.workflows")
 
 # A run may last as long as the engine allows.
 _FOR_EVER = 10**10
+SETTINGS: dict[str, float] = {}
+"""Overrides the engine's delays for runs in new services. Only tests use this."""
 
 
 class _AlwaysRunning:
@@ -83,6 +85,7 @@ class Workflows:
         self.drivers: dict[str, Driver] = {}
         """The runs that the engine drives in this process."""
         self.mistakes = Mistakes(lambda: service._journal_location() is None, self._parent_of)
+        self.settings = dict(SETTINGS)
         self.is_closing = False
         self._background: set[asyncio.Task[None]] = set()
         self._loop_watch: asyncio.Task[None] | None = None

@@ -29,7 +29,7 @@ from unanimity import (
     TransactionState,
     durable,
 )
-from unanimity._workflows import driver
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import MemoryStore, SqliteStore
 from waiting import until
 
@@ -523,8 +523,7 @@ def test_a_missing_package_warns_once_if_tracing_is_enabled(
 def test_a_run_and_its_steps_have_their_names_and_waiting_is_no_error(
     spans: Spans, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
     tracer = trace.get_tracer("shop")
 
     @durable.step
@@ -549,7 +548,7 @@ def test_a_run_and_its_steps_have_their_names_and_waiting_is_no_error(
         )
         async with service:
             asleep = await service.start_workflow(order, id="a")
-            while service._workflows.executions:
+            while service._workflows.drivers:
                 await asyncio.sleep(0.01)
             await asleep.send("payment")
             await asleep.result()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -33,3 +34,13 @@ def on_journal(request: Any, tmp_path: Path) -> NewService:
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the default delays between retries, in each module that imports this."""
     monkeypatch.setattr(retries, "DEFAULT_BACKOFF", durable.Backoff(0.001, 1, 0.001))
+
+
+async def next_due(service: CoordinationService) -> float | None:
+    """Return when the next timer or attempt is due, once every run of the service is waiting."""
+    await service._ready()
+    while True:
+        is_idle, due = await service._workflows.call(service._workflows.runs.at_rest)
+        if is_idle:
+            return None if due is None else due / 1e6
+        await asyncio.sleep(0.002)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from unanimity import CoordinationService, durable
-from unanimity._workflows import driver
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import MemoryStore
 
 
@@ -47,7 +47,7 @@ async def lottery(way: str) -> int:
 
 
 async def serve(journal: str, way: str) -> None:
-    driver._NOTE_SECONDS = driver._SUSPEND_SECONDS = 0.01
+    SETTINGS["run_idle_seconds"] = 0.01
     stores = {"winners": MemoryStore()}
     service = CoordinationService(stores, journal=journal, workflows=[lottery, drawing])
     async with service:

@@ -23,7 +23,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._workflows import driver
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import FileStore, MemoryStore
 from unanimity.testing import memory_service, skip_time
 from waiting import until
@@ -433,18 +433,14 @@ async def patient_order(item: str) -> str:
 def test_a_restart_does_not_reset_a_sleep(make_service: Make) -> None:
     async def begin() -> None:
         async with make_service({}, workflows=[patient_order]) as service:
-            workflows = service._workflows
-            assert workflows is not None
-            # Pretend that the process ran one and a half days ago.
-            workflows.skipped_seconds = -1.5 * DAY
             await service.start_workflow(patient_order, "lamp", id="patient-2")
             await skip_time(service, DAY)
-            # Wait until the run's history is on disk.
-            await until(lambda: not workflows.drivers["patient-2"]._history_tail)
 
     async def end() -> None:
-        async with make_service({}, workflows=[patient_order]) as service:
-            await skip_time(service, DAY / 2)
+        service = make_service({}, workflows=[patient_order])
+        service._workflows.settings["run_skipped_seconds"] = 1.5 * DAY
+        async with service:
+            await skip_time(service, DAY / 2 + 60)
             assert await service.get_workflow("patient-2").result() == "lamp"
 
     run(begin())
@@ -712,8 +708,7 @@ def test_a_workflow_can_be_a_plain_function(
     make_service: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The run releases its thread as soon as it waits.
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
 
     async def scenario() -> None:
         stores = {"left": MemoryStore("left")}

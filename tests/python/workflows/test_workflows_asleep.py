@@ -17,7 +17,7 @@ from run_owner import owner_of
 from server_places import free_ports
 from test_workflows_processes import journal_of
 from unanimity import CoordinationService, durable
-from unanimity._workflows import driver, runtime
+from unanimity._workflows.runtime import SETTINGS
 from waiting import until
 
 KINDS = ("file", "postgres", "cluster")
@@ -53,8 +53,7 @@ def new_service(
 ) -> NewService:
     """A factory for services that share one journal."""
     done.clear()
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
     if request.param == "cluster":
         return partial(ClusterService, {}, tmp_path, free_ports(1)[0], workflows=[order])
     journal = journal_of(request.param, tmp_path, postgres)
@@ -66,14 +65,13 @@ async def sleeps(service: CoordinationService, *runs: str) -> None:
     for run_id in runs:
 
         async def is_asleep(run_id: str = run_id) -> bool:
-            # The initial suspension is brief.
             owner = await owner_of(service, run_id)
-            return owner.startswith("asleep, workflow order until") and service_is_empty()
+            return owner.startswith("asleep") and service_is_empty()
 
         def service_is_empty() -> bool:
             workflows = service._workflows
             assert workflows is not None and service._coordinator is not None
-            return not (workflows.executions or service._coordinator.active())
+            return not (workflows.drivers or service._coordinator.active())
 
         await until(is_asleep)
 
@@ -123,7 +121,7 @@ def test_an_operator_can_abort_a_suspended_run(new_service: NewService) -> None:
 def test_a_run_is_woken_for_its_timer(
     new_service: NewService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runtime, "_SUSPEND_MIN", 0.0)
+    monkeypatch.setitem(SETTINGS, "run_suspension_min_seconds", 0.001)
 
     async def main() -> None:
         async with new_service() as service:

@@ -11,6 +11,7 @@ import sys
 import threading
 from contextlib import suppress
 from datetime import timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -20,15 +21,14 @@ import requests
 
 import workflow_crashing
 from unanimity import ConfigError, CoordinationService, durable, sync
-from unanimity._workflows.attempt_log import CRASHES_MAX, AttemptLog
 from unanimity._workflows.outages import is_outage
-from unanimity._workflows.retries import delay_for
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_crashing import Alerts
-from workflow_journals import NewService, on_journal  # noqa: F401
+from workflow_journals import NewService, next_due, on_journal  # noqa: F401
 
 HOUR = 3600
+CRASHES_MAX = 5
 HOURLY = durable.Backoff(HOUR, 1, HOUR)
 calls: list[Any] = []
 
@@ -50,20 +50,33 @@ def calling(step: Any) -> Any:
     return job
 
 
-async def is_delayed(service: CoordinationService) -> float:
-    await until(service._workflows.retry_timers.due_times)
-    return service._workflows.retry_timers.due_times()[0]
-
-
 # ---- back-off ------------------------------------------------------------------------------------
 
 
 def test_delays_grow_to_the_limit_with_jitter() -> None:
-    backoff = durable.Backoff(first_seconds=1, factor=3, max_seconds=20)
-    for failures, bound in ((1, 1), (2, 3), (3, 9), (4, 20), (10_000, 20)):
-        delays = {delay_for(backoff, failures) for _ in range(20)}
-        assert len(delays) > 1 and all(bound / 2 <= delay <= bound for delay in delays)
-    assert 60 <= delay_for(durable.RetryAfter(timedelta(minutes=1))) <= 65
+    @durable.step(name="busy", max_retries=5, backoff=durable.Backoff(HOUR, 3, 20 * HOUR))
+    async def busy() -> None:
+        calls.append(service._workflows.runs.time() / 1e6 / HOUR)
+        if len(calls) == 6:
+            raise durable.RetryAfter(timedelta(hours=2))
+        if len(calls) < 6:
+            raise RuntimeError("not yet")
+
+    service = memory_service(workflows=[calling(busy)])
+
+    async def main() -> None:
+        async with service:
+            started = await service.start_workflow("job")
+            await skip_time(service, 100 * HOUR)
+            await started.result()
+            (step,) = (await started.describe()).steps
+            assert (step.attempts, len(step.errors), step.error) == (7, 6, None)
+
+    run(main())
+    *delays, requested = (after - before for before, after in pairwise(calls))
+    shares = [delay / bound for delay, bound in zip(delays, (1, 3, 9, 20, 20), strict=True)]
+    assert all(0.5 <= share <= 1.02 for share in shares) and max(shares) - min(shares) > 0.001
+    assert 2 <= requested <= 2.02
 
 
 @pytest.mark.parametrize(
@@ -77,7 +90,7 @@ def test_an_invalid_backoff_is_rejected(options: dict[str, Any]) -> None:
 def test_the_default_retries_span_seconds_and_no_delay_follows_the_last() -> None:
     @durable.step(name="flaky by default")
     async def flaky() -> None:
-        calls.append(service._workflows.time())
+        calls.append(service._workflows.runs.time() / 1e6)
         raise RuntimeError("not yet")
 
     service = memory_service(workflows=[calling(flaky)])
@@ -88,7 +101,7 @@ def test_the_default_retries_span_seconds_and_no_delay_follows_the_last() -> Non
             await skip_time(service, HOUR)
             with pytest.raises(RuntimeError, match="not yet"):
                 await started.result()
-            assert not service._workflows.retry_timers.calls
+            assert await next_due(service) is None
 
     run(main())
     assert len(calls) == 4 and calls[-1] - calls[0] >= 3.5
@@ -103,9 +116,9 @@ def test_a_restart_resets_neither_the_count_nor_the_delay(on_journal: NewService
     async def main() -> None:
         async with on_journal(workflows=[calling(limited)]) as service:
             await service.start_workflow("job", id="job")
-            due = await is_delayed(service)
+            due = await next_due(service)
         async with on_journal(workflows=[calling(limited)]) as service:
-            assert (await is_delayed(service), len(calls)) == (due, 1)
+            assert (await next_due(service), len(calls)) == (due, 1)
             await skip_time(service, HOUR)
             await skip_time(service, 2 * HOUR)
             with pytest.raises(RuntimeError, match="busy"):
@@ -138,12 +151,9 @@ def test_retry_after_uses_up_no_retry_in_any_kind_of_call(tmp_path: Path) -> Non
     async def main() -> None:
         async with memory_service(workflows=[trip]) as service:
             started = await service.start_workflow(trip)
-            result = asyncio.ensure_future(started.result())
-            while not result.done():
-                if (due := service._workflows.next_timer()) is not None:
-                    service._workflows.skip_to(due)
-                await asyncio.wait([result], timeout=0.001)
-            assert isinstance(result.exception(), ValueError)
+            await skip_time(service, 100 * HOUR)
+            with pytest.raises(ValueError, match="no flight"):
+                await started.result()
 
     run(main())
     assert calls == ["step"] * 21 + ["transaction"] * 21 + ["compensation"] * 21
@@ -168,7 +178,7 @@ def test_ending_a_run_ends_the_delay(by: str) -> None:
     async def main() -> None:
         async with memory_service(workflows=[order]) as service:
             started = await service.start_workflow(order)
-            await is_delayed(service)
+            await next_due(service)
             await (
                 started.cancel() if by == "cancel" else service.abort_coordination(started.id, by)
             )
@@ -300,33 +310,6 @@ def test_a_step_with_a_bug_is_not_repeated_by_the_same_code(on_journal: NewServi
     run(main())
 
 
-def test_version_1_of_an_attempt_log_entry_is_read_and_written() -> None:
-    sample = {
-        "version": 1,
-        "failures": 2,
-        "delays": 3,
-        "due": 1798286400.5,
-        "running": None,
-        "crashes": {"5f0c1b7e9a3d2c48": 1},
-        "bugs": [["worker-1", "5f0c1b7e9a3d2c48"]],
-        "bug": "text() has a mistake: TypeError: no id",
-        "retry_request": -1,
-        "at": 1798286399.5,
-    }
-    note = {"store": "workflow job", "type": "attempt log", "work": "note", "compensation": None}
-
-    async def main() -> None:
-        async with memory_service(workflows=[texting(True)]) as service:
-            await service._workflows.record("job//0/attempts/0", {**note, "arguments": sample})
-            log = AttemptLog(service._workflows, "workflow job", "job//0", texting)
-            await log.load(was_started=True)
-            await log._save()
-            (written,) = (await service.describe("job//0/attempts/1")).operations
-            assert {**written["arguments"], "at": sample["at"]} == sample
-
-    run(main())
-
-
 def test_shutdowns_are_not_crashes(tmp_path: Path) -> None:
     @durable.step(name="train")
     async def train() -> None:
@@ -359,7 +342,5 @@ def test_a_call_that_kills_its_process_is_parked_and_its_neighbor_finishes(
 ) -> None:
     command = [sys.executable, workflow_crashing.__file__, "journal.db", kind]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
-    # A transaction function has no record before its first resumption.
-    deaths = CRASHES_MAX + (kind == "transaction")
-    assert ended.stdout.endswith(f"deaths: {deaths}\ncompleted\n"), ended.stderr
+    assert ended.stdout.endswith(f"deaths: {CRASHES_MAX}\ncompleted\n"), ended.stderr
     assert "died 5 times" in ended.stdout and "resize" not in ended.stdout

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from unanimity import CoordinationService, TransactionFailed, durable, sync
-from unanimity._workflows import driver, loop
+from unanimity._workflows import loop
+from unanimity._workflows.runtime import SETTINGS
 from waiting import until
 
 done: list[str] = []
@@ -21,8 +22,7 @@ done: list[str] = []
 @pytest.fixture(autouse=True)
 def _evicts_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     done.clear()
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
 
 
 @durable.step
@@ -116,7 +116,7 @@ def test_cleanup_steps_run_once_and_not_on_eviction(name: str, tmp_path: Path) -
     async def main() -> None:
         async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[booking]) as here:
             started = await here.start_workflow(booking)
-            await until(lambda: not here._workflows.executions)
+            await until(lambda: not here._coordinator.active())
             gc.collect()
             await started.status()
             assert done == []

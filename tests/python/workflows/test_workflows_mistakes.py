@@ -28,7 +28,7 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._workflows import driver
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from workflow_journals import short_backoff  # noqa: F401
 
@@ -329,7 +329,7 @@ def test_a_pivot_that_runs_decides_whether_anything_is_undone(card: str, by: str
                 await service.abort_coordination("purchase", "the shop has closed")
             else:
                 await began.cancel()
-                while not service._workflows.drivers["purchase"]._history_tail:
+                while not any(it.is_delivered for it in (await began.describe()).messages):
                     await asyncio.sleep(0.005)
             done.append("may answer")
             if (card, by) == ("4711", "cancel"):
@@ -461,8 +461,7 @@ def test_mutating_values_does_not_change_their_records() -> None:
 def test_a_run_that_changes_its_arguments_is_replayed_with_the_recorded_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
 
     @sync.durable.workflow
     def mails(names: list) -> None:
@@ -473,7 +472,7 @@ def test_a_run_that_changes_its_arguments_is_replayed_with_the_recorded_ones(
     async def main() -> None:
         async with memory_service(workflows=[mails]) as service:
             mailing = await service.start_workflow(mails, ["ann", "bob"], id="mails")
-            while service._workflows.executions["mails"].asleep is None:
+            while service._workflows.drivers["mails"].run is not None:
                 await asyncio.sleep(0.01)
             await mailing.send("next")
             await mailing.send("next")

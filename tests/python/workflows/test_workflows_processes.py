@@ -26,9 +26,8 @@ from postgres_cluster import PostgresCluster
 from raft_cluster import RaftCluster
 from suite import SUPPORT
 from unanimity import CoordinationService, durable
-from unanimity._workflows import driver
 from unanimity._workflows.check import check_open_runs
-from unanimity._workflows.view import describe_with
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.cli.journal import open_reader
 from unanimity.stores import FileStore, MemoryStore
 from waiting import eventually
@@ -254,7 +253,7 @@ def test_a_run_is_handed_over_by_a_process_with_incompatible_code(
 
 
 def test_the_list_of_runs_shows_each_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
     journal = str(tmp_path / "journal.db")
 
     @durable.step(pivot=True)
@@ -379,7 +378,7 @@ def test_a_run_resumed_by_compatible_code_is_not_stuck(tmp_path: Path) -> None:
                 eventually, lambda: "the code calls: gift_card()" in stuck().stdout
             )
         async with shop.version("charge") as fitting:
-            while "address" not in (fitting._workflows.activity_of("order-7") or ""):
+            while (await fitting.get_workflow("order-7").describe()).state != "waiting":
                 await asyncio.sleep(0.01)
             await asyncio.to_thread(eventually, lambda: stuck().stdout == "nothing is stuck\n")
 
@@ -389,7 +388,7 @@ def test_a_run_resumed_by_compatible_code_is_not_stuck(tmp_path: Path) -> None:
 def test_new_code_is_checked_for_mistakes_and_renamed_topics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "_SUSPEND_SECONDS", 0.01)
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
     journal = str(tmp_path / "journal.db")
 
     def version(topic: Any) -> Any:
@@ -402,13 +401,13 @@ def test_new_code_is_checked_for_mistakes_and_renamed_topics(
     async def main() -> list[list[str | None]]:
         async with CoordinationService({}, journal=journal, workflows=[version("paid")]) as service:
             await service.start_workflow("order", id="order-7")
-            while service._workflows.executions:
+            while service._workflows.drivers:
                 await asyncio.sleep(0.01)
         return [await problems_of(version(topic)) for topic in ("paid", "payment", None)]
 
     async def problems_of(order: Any) -> list[str | None]:
         with open_reader(journal) as reader:
-            checked = check_open_runs(reader, describe_with(reader), {"order": order}, {})
+            checked = check_open_runs(reader, {"order": order}, {})
             return [problem async for _, problem in checked]
 
     assert asyncio.run(asyncio.wait_for(main(), 60)) == [

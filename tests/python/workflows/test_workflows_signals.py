@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from unanimity import CoordinationService, InvalidRequest, UnanimityError, durable, sync
-from unanimity._workflows import driver, parked, poller
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service
 from waiting import until
 from workflow_crashing import Alerts
-from workflow_journals import NewService, on_journal  # noqa: F401
+from workflow_journals import NewService, next_due, on_journal  # noqa: F401
 
 DAY = 86_400
 done: list[Any] = []
@@ -131,11 +131,7 @@ def test_a_run_that_was_cancelled_while_parked_ends_in_the_next_process(
     assert done == ["claimed", "claimed", "released"]
 
 
-def test_a_run_that_the_code_does_not_match_can_be_cancelled(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(parked, "_HANDOVER_SECONDS", 0.0)
-
+def test_a_run_that_the_code_does_not_match_can_be_cancelled(tmp_path: Path) -> None:
     def service(step: Any) -> CoordinationService:
         @durable.workflow
         async def order() -> None:
@@ -184,10 +180,7 @@ async def with_deadline(kind: str) -> str:
 @pytest.mark.sampled(every=3)
 def test_a_result_that_was_in_time_is_in_time_after_a_restart(
     on_journal: NewService,  # noqa: F811
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # The process ends before it records that the function has received the results.
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", DAY)
     kinds = ("step", "transaction", "child")
 
     async def main() -> None:
@@ -196,7 +189,7 @@ def test_a_result_that_was_in_time_is_in_time_after_a_restart(
                 await service.start_workflow(with_deadline, kind, id=kind)
             await until(lambda: set(kinds) <= set(done))
         service = on_journal(workflows=[with_deadline, helper])
-        service._workflows.skipped_seconds = 2 * DAY
+        service._workflows.settings["run_skipped_seconds"] = 2 * DAY
         async with service:
             for kind in kinds:
                 await service.send(kind, "end", "in time")
@@ -238,10 +231,8 @@ def test_unread_messages_are_reported(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_a_message_from_another_process_just_before_the_end_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(driver.Driver, "poll_later", lambda self: None)
-
     @durable.step
     async def finish() -> None:
         await until(lambda: done)
@@ -348,32 +339,30 @@ def test_a_child_that_is_not_registered_is_reported() -> None:
 # ---- waiting -------------------------------------------------------------------------------------
 
 
-def test_waiting_children_share_their_queries(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_waiting_children_and_their_parent_are_suspended(
+    on_journal: NewService,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(poller, "TICK_SECONDS", 0.002)
-    count, batches = 30, []
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
+    count = 10
 
     @durable.workflow
     async def ask_all() -> int:
         return sum(await asyncio.gather(*(paid() for _ in range(count))))
 
     async def main() -> None:
-        options = {"journal": tmp_path / "j.db"}
-        async with (
-            CoordinationService({}, workflows=[ask_all, paid], **options) as service,
-            CoordinationService({}, workflows=[], **options) as sender,
-        ):
+        async with on_journal(workflows=[ask_all, paid]) as service:
             started = await service.start_workflow(ask_all, id="all")
-            workflows, describe = service._workflows, service.describe
-            await until(lambda: len(workflows.drivers) > count and workflows.is_waiting())
-            read = workflows.poller._describe_calls
-            workflows.poller._describe_calls = lambda ids: batches.append(len(ids)) or read(ids)
-            service.describe = lambda id: done.append(id) or describe(id)
-            await until(lambda: batches.count(count + 1) >= 3)
-            assert done == []
-            for number in range(count):
-                await sender.send(f"all//{number}", "payment", 1)
+
+            async def are_all_asleep() -> bool:
+                return len([it async for it in service.list_workflows(state="asleep")]) > count
+
+            await until(are_all_asleep)
+            await until(lambda: not service._workflows.drivers)
+            described = await started.describe()
+            assert described.waits_for.startswith("waits for paid()")
+            for child in described.children:
+                await service.send(child, "payment", 1)
             assert await started.result() == count
 
     run(main())

@@ -21,12 +21,12 @@ from unanimity import (
     durable,
     sync,
 )
-from unanimity._workflows import transactions
-from unanimity._workflows.records import WINDOW
+from unanimity._workflows import transaction_attempts
 from unanimity.testing import memory_service
 from waiting import until
 from workflow_journals import short_backoff  # noqa: F401
 
+MANY = 100
 done: list[Any] = []
 
 
@@ -63,8 +63,8 @@ async def note(what: str) -> None:
 # ---- once ----------------------------------------------------------------------------------------
 
 
-def test_a_call_after_many_unrecorded_transactions_is_found_on_replay(tmp_path: Path) -> None:
-    sold_out = set(range(5 * WINDOW))
+def test_a_call_after_many_failed_transactions_is_found_on_replay(tmp_path: Path) -> None:
+    sold_out = set(range(MANY))
 
     @durable.transaction()
     async def take(tx: Any, shelf: int) -> int:
@@ -75,7 +75,7 @@ def test_a_call_after_many_unrecorded_transactions_is_found_on_replay(tmp_path: 
 
     @durable.workflow
     async def search() -> int:
-        for shelf in range(6 * WINDOW):
+        for shelf in range(MANY + 1):
             try:
                 found = await take(shelf)
             except LookupError:
@@ -93,16 +93,16 @@ def test_a_call_after_many_unrecorded_transactions_is_found_on_replay(tmp_path: 
     async def end() -> None:
         async with service_in(tmp_path, search) as service:
             await service.send("search", "go on")
-            assert await service.get_workflow("search").result() == 5 * WINDOW
+            assert await service.get_workflow("search").result() == MANY
 
     run(begin())
     sold_out.clear()
     run(end())
-    assert (booked(tmp_path), done) == ([5 * WINDOW], ["found"])
+    assert (booked(tmp_path), done) == ([MANY], ["found"])
 
 
 def test_a_transaction_that_overtakes_many_slow_ones_is_done_once(tmp_path: Path) -> None:
-    count, is_slow = 5 * WINDOW, True
+    count, is_slow = MANY, True
 
     @durable.transaction()
     async def store(tx: Any, number: int) -> None:
@@ -184,7 +184,7 @@ def test_abandoned_transactions_are_not_retried_on_replay(tmp_path: Path) -> Non
     assert done == [*["asked"] * 4, "given up", "ended"]
 
 
-def test_a_transaction_that_waits_for_a_lock_ends_with_its_driver() -> None:
+def test_a_transaction_that_waits_for_a_lock_ends_with_its_run() -> None:
     @durable.workflow
     async def mistaken() -> None:
         async def put() -> None:
@@ -202,6 +202,9 @@ def test_a_transaction_that_waits_for_a_lock_ends_with_its_driver() -> None:
                 started = await service.start_workflow(mistaken, id="mistaken")
                 with pytest.raises(TypeError):
                     await started.result()
+                await started.cancel()
+                with pytest.raises(durable.WorkflowCancelled):
+                    await started.result()
                 assert "mistaken//1" not in await service.list_active_coordinations()
             assert await service.stores["stock"].get("lamp") is None
 
@@ -209,8 +212,8 @@ def test_a_transaction_that_waits_for_a_lock_ends_with_its_driver() -> None:
 
 
 def test_a_transaction_waits_for_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactions, "_ATTEMPTS", 1)
-    monkeypatch.setattr(transactions, "_OUTAGE_SECONDS", (0.001, 0.001))
+    monkeypatch.setattr(transaction_attempts, "_ATTEMPTS", 1)
+    monkeypatch.setattr(transaction_attempts, "_OUTAGE_SECONDS", (0.001, 0.001))
 
     class Away(MemoryStore):
         async def prepare_transaction(self, request: Any) -> Any:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,16 +13,15 @@ from unanimity import CoordinationService, JournalError, MemoryStore, durable
 from unanimity._workflows import driver
 from unanimity.testing import memory_service, skip_time
 from waiting import until
-from workflow_journals import short_backoff  # noqa: F401
+from workflow_journals import next_due, short_backoff  # noqa: F401
 
 DAY = 86_400
 done: list[Any] = []
 
 
 @pytest.fixture(autouse=True)
-def _nothing_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def _nothing_done() -> None:
     done.clear()
-    monkeypatch.setattr(driver, "_NOTE_SECONDS", 0.01)
 
 
 def run(scenario: Any) -> None:
@@ -52,26 +49,19 @@ def test_a_message_counts_by_its_send_time_even_if_no_process_ran(
 
     async def scenario() -> None:
         async with CoordinationService({}, journal=journal, workflows=[approval]) as service:
-            service._workflows.skipped_seconds = -sent_after
             await service.start_workflow(approval, id="approval")
         async with CoordinationService({}, journal=journal, workflows=[]) as sender:
+            await skip_time(sender, sent_after)
             await sender.send("approval", "answer", "yes")
-        with closing(sqlite3.connect(journal)) as tables:
-            # The sender delivered the message before it closed.
-            query = "SELECT coordination_id FROM coordination_transactions WHERE state != ?"
-            assert tables.execute(query, ["committed"]).fetchall() == [("approval",)]
         service = CoordinationService({}, journal=journal, workflows=[approval])
-        service._workflows.skipped_seconds = 2 * DAY
+        service._workflows.settings["run_skipped_seconds"] = 2 * DAY
         async with service:
             assert await service.get_workflow("approval").result() == expected
 
     run(scenario())
 
 
-def test_messages_from_other_processes_are_polled_before_a_timeout(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(driver.Driver, "poll_later", lambda self: None)
+def test_messages_from_other_processes_are_read_before_a_timeout(tmp_path: Path) -> None:
     journal = tmp_path / "journal.db"
 
     async def scenario() -> None:
@@ -97,18 +87,16 @@ def test_a_sleep_that_begins_after_a_replay_is_recorded_too(tmp_path: Path) -> N
     def service() -> CoordinationService:
         return CoordinationService({}, journal=tmp_path / "journal.db", workflows=[patient])
 
-    async def is_recorded(here: CoordinationService, number: int) -> None:
-        while await here.describe(f"patient//{number}") is None:
-            await asyncio.sleep(0.005)
-
     async def scenario() -> None:
         async with service() as first:
             await first.start_workflow(patient, id="patient")
-            await is_recorded(first, 1)
+            first_due = await next_due(first)
         async with service() as second:
-            await until(lambda: second._workflows.next_timer())
-            await skip_time(second, DAY)
-            await is_recorded(second, 2)
+            assert await next_due(second) == first_due
+            await skip_time(second, 1.5 * DAY)
+            second_due = await next_due(second)
+        async with service() as third:
+            assert await next_due(third) == second_due > first_due
 
     run(scenario())
 
@@ -145,9 +133,6 @@ def test_a_message_that_comes_during_a_replay_stays_behind_older_ones(
         async with CoordinationService({}, **options) as second:
             await until(lambda: done)
             await second.send("collect", "number", 2)
-            # Any poll that the message triggered has finished after these queries.
-            await second.describe("collect//inbox/2")
-            await second.describe("collect//inbox/2")
             done.append("go on")
             assert await second.get_workflow("collect").result() == [1, 2]
 
@@ -216,7 +201,7 @@ def test_starting_a_parked_run_again_returns(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[mistaken]) as here:
             await asyncio.gather(*(here.start_workflow(mistaken, id="one") for _ in range(3)))
-            await until(lambda: done and not here._workflows.drivers)
+            await next_due(here)
             await asyncio.wait_for(here.start_workflow(mistaken, id="one"), 30)
             assert done == ["called"]
 
@@ -250,7 +235,6 @@ def test_runs_wait_out_an_outage_of_their_journal_without_an_alert() -> None:
             await until(lambda: done)
             await asyncio.to_thread(server.kill)
             done.append("away")
-            service._workflows.poll(waiting.id)
             await until(lambda: service._coordinator.journal_trouble())
             await asyncio.to_thread(server.start)
             assert await busy.result() == "lamp"

@@ -16,7 +16,6 @@ use unanimity::model::run::{MessageBody, RunState};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Text;
 
-use super::activation::unknown;
 use super::history::text_of_log;
 use super::values::body_of;
 use crate::bridge::Shared;
@@ -56,16 +55,13 @@ impl Runs {
     }
 }
 
-fn seconds(seconds: f64) -> Duration {
-    Duration::try_from_secs_f64(seconds).unwrap_or_default()
-}
-
 #[pymethods]
 impl Runs {
-    /// The maximum sizes of a call's arguments and of its result.
-    fn limits(&self, py: Python<'_>) -> PyResult<(usize, usize)> {
-        let engine = self.engine(py)?;
-        Ok((engine.request_bytes_max(), engine.result_bytes_max()))
+    /// The maximum sizes of a call's arguments and of its result. For the worker of a run.
+    fn limits(&self, py: Python<'_>) -> (usize, usize) {
+        // The engine may activate a run just before the thread that has started it stores it.
+        let engine = py.detach(|| self.engine.wait());
+        (engine.request_bytes_max(), engine.result_bytes_max())
     }
 
     /// The time of runs.
@@ -156,22 +152,6 @@ impl Runs {
     fn skip_time(&self, py: Python<'_>, microseconds: u64) -> PyResult<()> {
         self.engine(py)?.skip_time(Duration::from_micros(microseconds));
         Ok(())
-    }
-
-    /// Changes a setting of the runs that start or resume from now on. For tests.
-    fn change_setting(&self, py: Python<'_>, name: &str, value: f64) -> PyResult<()> {
-        let mut result = Ok(());
-        self.engine(py)?.change_run_settings(|settings| match name {
-            "idle_before_suspension" => settings.idle_before_suspension = seconds(value),
-            "suspension_min" => settings.suspension_min = seconds(value),
-            "code_retry_interval" => settings.code_retry_interval = seconds(value),
-            "compensation_retries" => {
-                settings.compensation_retries =
-                    u32::try_from(seconds(value).as_secs()).unwrap_or(0);
-            }
-            other => result = Err(unknown("setting", other)),
-        });
-        result
     }
 }
 
