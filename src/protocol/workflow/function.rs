@@ -154,7 +154,8 @@ impl Workflow {
         self.new_calls.clear();
         self.abandoned.clear();
         self.to_undo.clear();
-        self.policies.clear();
+        // An attempt may fail before the replay has declared its call again.
+        self.policies.retain(|call, _| self.open.get(*call).is_some());
         for call in self.open.of(Group::Settling).collect::<Vec<_>>() {
             self.open.update(call, |open| open.is_abandoned = false);
         }
