@@ -88,6 +88,15 @@ impl Workflow {
         if open.is_compensation && !is_outage {
             Arc::make_mut(&mut policy).max_retries = Some(self.settings.compensation_retries);
         }
+        let is_declared = self.policies.contains_key(&call);
+        if self.history.abort_reason.is_some()
+            && !is_declared
+            && !open.is_compensation
+            && !is_outage
+        {
+            // Without the function, the limit of a pivot is unknown, and may have been reached.
+            Arc::make_mut(&mut policy).max_retries = Some(0);
+        }
         let must_succeed = recorded.scheduled.is_after_pivot || open.is_compensation;
         match recorded.attempts.after_error((is_outage, open.outages), &policy, seed) {
             Verdict::Retry(failure, delay) => self.retry(time, call, failure, summary, delay),
