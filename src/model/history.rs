@@ -244,7 +244,7 @@ pub enum Entry {
     Value(Definition),
     /// A call was scheduled, and its first attempt follows.
     Scheduled(Scheduled),
-    /// A new owner starts an attempt. If no other entry about the call follows, the owner crashed.
+    /// A later attempt starts. If no other entry about the call follows, the owner crashed.
     AttemptStarted {
         /// The call.
         call: CallNumber,

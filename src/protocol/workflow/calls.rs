@@ -234,6 +234,10 @@ impl Workflow {
                 return self.start_task(call, Purpose::Isolate, effects);
             }
             self.note(Entry::AttemptStarted { call, code: policy.code.clone() });
+        } else if attempts.due.is_some() && open.outages == 0 && target.kind != CallKind::Child {
+            // The record stops an owner that was replaced during the delay.
+            let code = self.policy_of(&recorded.scheduled).code.clone();
+            self.note(Entry::AttemptStarted { call, code });
         }
         self.open.update(call, |open| {
             (open.attempt, open.is_resumed) = (open.attempt.saturating_add(1), false);
