@@ -194,10 +194,13 @@ impl Coordinator {
                 return reply.send(sent);
             }
             let id = same_run.to_string();
-            let is_run =
-                |found: Option<Found>| found.is_some_and(|it| it.stored.request.is_workflow_run());
+            // A run that still accepts messages has started after this one was rejected.
+            let is_closed = |Found { stored, .. }: Found| {
+                stored.request.is_workflow_run()
+                    && (stored.completed_at.is_some() || stored.run.is_some_and(|it| it.is_sealed))
+            };
             let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {
-                if is_run(found?) { Ok(false) } else { Err(EngineError::NotFound { id }) }
+                found?.is_some_and(is_closed).then_some(false).ok_or(EngineError::NotFound { id })
             });
             core.find_stored(&same_run, reply);
         });
