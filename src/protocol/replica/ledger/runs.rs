@@ -65,10 +65,19 @@ impl Ledger {
     ) -> Answer {
         let has_ended = matches!(record, Record::Message { .. })
             && standing.latest().take(4).any(|it| matches!(it, Record::End { .. }));
+        // A proposal is repeated if its response was lost, possibly after the run has finished.
+        let is_repeated = || {
+            let Record::Message { message, .. } = record else { return false };
+            standing.records.iter().any(|(earlier_at, earlier)| {
+                *earlier_at == at
+                    && matches!(earlier, Record::Message { message: it, .. } if it == message)
+            })
+        };
         match admit(standing.summary_for(record).as_ref(), has_ended, record) {
             Admission::Write => {}
             Admission::Repeated => return Answer::Recorded,
             Admission::Outdated => return Answer::Outdated,
+            Admission::Closed if is_repeated() => return Answer::Recorded,
             Admission::Closed => return Answer::Closed,
             Admission::Gap => return Answer::NoBegin,
         }
