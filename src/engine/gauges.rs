@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use crate::base::reply::Reply;
 use crate::journal::Journal;
 use crate::model::request::CoordinationType;
+use crate::model::run::RunState;
 use crate::model::step::StepState;
 use crate::model::time::Timestamp;
 use crate::observe::metrics::{self, Sample};
@@ -18,6 +19,10 @@ use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::Entry;
+
+/// The states that a run can have while a process drives it.
+const RUN_STATES: [RunState; 5] =
+    [RunState::Running, RunState::Waiting, RunState::Retrying, RunState::Parked, RunState::Undoing];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Gauges {
@@ -34,6 +39,7 @@ pub(super) struct Gauges {
     lock_waiting: u64,
     locks_held: u64,
     recovering: u64,
+    runs: [u64; RUN_STATES.len()],
 }
 
 /// The state in which an open coordination is counted.
@@ -44,6 +50,8 @@ enum Progress {
     PendingRecord,
     Parked,
     Delivering,
+    /// A workflow run, which may take years.
+    Run,
     /// The caller is no longer waiting, but the decision or a store's response is outstanding.
     Unfinished,
 }
@@ -58,9 +66,9 @@ fn progress_of(entry: &Entry) -> Progress {
         Progress::Parked
     } else if machine.awaits_response() || !entry.is_recorded() {
         Progress::PendingRecord
-    } else if matches!(machine.request().kind, EventSourcing | EventualConsistency)
-        || machine.request().is_workflow_run()
-    {
+    } else if machine.run().is_some() {
+        Progress::Run
+    } else if matches!(machine.request().kind, EventSourcing | EventualConsistency) {
         // Their callers received a response long ago or need none, and no store has prepared
         // anything.
         Progress::Delivering
@@ -73,7 +81,7 @@ impl Gauges {
     fn count(&mut self, entry: &Entry) {
         match progress_of(entry) {
             Progress::Queued => self.queued += 1,
-            Progress::PendingRecord => {}
+            Progress::PendingRecord | Progress::Run => {}
             Progress::Delivering => self.delivering += 1,
             Progress::Parked => {
                 self.parked += 1;
@@ -90,12 +98,18 @@ impl Gauges {
         }
         self.lock_waiting += u64::from(entry.locks.wait.is_some());
         self.locks_held += entry.locks.grants.len() as u64;
-        self.recovering += u64::from(entry.locks.is_resumed);
+        match entry.machine.run() {
+            Some(run) if !entry.is_queued() => {
+                let index = RUN_STATES.iter().position(|state| *state == run.status().state);
+                self.runs[index.unwrap_or(0)] += 1;
+            }
+            _ => self.recovering += u64::from(entry.locks.is_resumed),
+        }
     }
 
     fn samples(&self, now: Timestamp) -> Vec<Sample> {
         let age = self.oldest.map_or(0.0, |oldest| now.since(oldest).as_secs_f64());
-        vec![
+        let mut samples = vec![
             Sample::boolean(&metrics::UP, true),
             Sample::count(&metrics::RUNNING, self.running),
             Sample::count(&metrics::QUEUED, self.queued),
@@ -107,7 +121,11 @@ impl Gauges {
             Sample::count(&metrics::LOCK_WAITING, self.lock_waiting),
             Sample::count(&metrics::LOCKS_HELD, self.locks_held),
             Sample::count(&metrics::RECOVERY_BACKLOG, self.recovering),
-        ]
+        ];
+        for (state, count) in RUN_STATES.iter().zip(self.runs) {
+            samples.push(Sample::count(&metrics::RUNS, count).labelled([state.as_str()]));
+        }
+        samples
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::journal::Answer;
 use crate::locks::{Grant, LockError};
+use crate::model::history::Completion;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -15,6 +16,7 @@ use crate::model::step::{StepAnswer, Work};
 use crate::model::stream::StreamEvent;
 use crate::model::time::Timestamp;
 use crate::observe::{Activity, Call, Ending, Observation};
+use crate::protocol::workflow::TaskAnswer;
 use crate::protocol::{DecisionStatus, TwoPhaseCall};
 
 use super::core::Core;
@@ -63,6 +65,19 @@ impl Core {
         if let Some(stopwatch) = stopwatch {
             self.observe(stopwatch, call.act(), answer.into());
         }
+    }
+
+    /// Reports an attempt of a workflow's call, if it has failed.
+    pub(super) fn observe_attempt(&self, stopwatch: &Stopwatch, answer: &TaskAnswer) {
+        let (cause, message) = match answer {
+            TaskAnswer::Failed { message, is_outage: true, .. } => ("outage", message),
+            TaskAnswer::Failed { message, .. }
+            | TaskAnswer::Completed(Completion::Raised { message, .. }, _) => ("error", message),
+            TaskAnswer::NeedsCode { message, is_bug: true } => ("bug", message),
+            _ => return,
+        };
+        let ending = Ending::Refused { code: "store.refused", message };
+        self.observe(stopwatch, Activity::AttemptFailed { cause }, ending);
     }
 
     /// The start time of a call to apply an event, or `None` if there is no observer.
@@ -162,7 +177,8 @@ impl Core {
         if self.is_observed() && entry.is_begun {
             let request = entry.machine.request();
             let outcome = entry.machine.outcome();
-            let act = Activity::Ended { outcome: &outcome, is_resumed: entry.locks.is_resumed };
+            let (is_resumed, is_workflow_run) = (entry.locks.is_resumed, request.is_workflow_run());
+            let act = Activity::Ended { outcome: &outcome, is_resumed, is_workflow_run };
             let began_at = entry.machine.began_at();
             self.observe_since(&request.id, request.kind, act, began_at, (&outcome).into());
         }

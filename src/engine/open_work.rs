@@ -59,7 +59,7 @@ enum Cause {
 /// Classifies an entry. `views_left` is the remaining budget for building views.
 fn cause_of(entry: &Entry, is_old: bool, views_left: &mut usize) -> Option<Cause> {
     let machine = &entry.machine;
-    if machine.is_parked() {
+    if machine.is_parked() || machine.run().is_some_and(|run| !run.status().parked.is_empty()) {
         return Some(Cause::Parked);
     }
     // A workflow run may wait for years.

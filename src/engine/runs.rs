@@ -18,7 +18,7 @@ use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
-use crate::protocol::workflow::{RunEffect, RunInput, Settings, Task, TaskAnswer};
+use crate::protocol::workflow::{Purpose, RunEffect, RunInput, Settings, Task, TaskAnswer};
 use crate::protocol::{Coordination, Input};
 
 use super::Coordinator;
@@ -210,9 +210,13 @@ impl Core {
         let work = if task.compensation.is_some() { "compensate" } else { "execute" };
         let (call, point) = (task.call, failpoint_subject(work, task.id.as_str()));
         failpoint::hit("before_ask", &point);
-        let reply = self.run_reply(key, move |answer: TaskAnswer| {
+        let stopwatch = self.stopwatch(&run.request).filter(|_| task.purpose == Purpose::Attempt);
+        let reply = self.reply(move |core, answer: TaskAnswer| {
             failpoint::hit("after_ask", &point);
-            RunInput::Answered(call, answer)
+            if let Some(stopwatch) = &stopwatch {
+                core.observe_attempt(stopwatch, &answer);
+            }
+            core.post_input(key, Input::Run(RunInput::Answered(call, answer)));
         });
         if self.pauses.of(&run.request.stores[0]).is_some() {
             return reply.send(TaskAnswer::Interrupted);

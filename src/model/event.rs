@@ -23,6 +23,8 @@ pub enum CoordinationEvent {
         stores: Vec<StoreName>,
         /// When the coordination started.
         at: Timestamp,
+        /// Whether it is a workflow run. Not published.
+        is_workflow_run: bool,
     },
     /// `COORDINATION_COMPLETED`.
     Completed {
@@ -86,7 +88,7 @@ impl CoordinationEvent {
         let mut entries = vec![("type".into(), Value::from(self.name()))];
         let mut add = |key: &str, value: Value| entries.push((key.into(), value));
         match self {
-            Self::Started { id, kind, stores, at } => {
+            Self::Started { id, kind, stores, at, .. } => {
                 add("coordination_id", id.as_str().into());
                 add("coordination_type", kind.as_str().into());
                 let names = stores.iter().map(|store| store.as_str().into()).collect();

@@ -138,7 +138,8 @@ metrics! {
     FAILED = "coordination_transactions_failed_total", Kind::Counter, "", [], Sum,
         "Number of times that a coordination required manual action.";
     DURATION = "coordination_transaction_duration_seconds", SECONDS, "seconds", [], Sum,
-        "Duration of finished coordinations, from acceptance to completion.";
+        "Duration of finished coordinations, from acceptance to completion. Excludes workflow \
+         runs.";
     ABORTED = "coordination_transactions_aborted_total", Kind::Counter, "", ["code"], Sum,
         "Aborted coordinations, by the error code of their result.";
     REFUSED = "coordination_transactions_refused_total", Kind::Counter, "", ["code"], Sum,
@@ -160,6 +161,19 @@ metrics! {
         "Open coordinations that require manual action.";
     PARKED_OPERATIONS = "coordination_parked_operations", Kind::Gauge, "", [], Sum,
         "Operations whose retries are exhausted (dead letters), and parked projections.";
+"Workflows":
+    RUNS_STARTED = "coordination_workflow_runs_started_total", Kind::Counter, "", [], Sum,
+        "Workflow runs that started, including child workflows.";
+    RUNS_FINISHED = "coordination_workflow_runs_finished_total", Kind::Counter, "", ["outcome"],
+        Sum,
+        "Workflow runs that finished; `outcome` is `completed` or `failed`.";
+    RUNS = "coordination_workflow_runs", Kind::Gauge, "", ["state"], Sum,
+        "Workflow runs in this process; `state` is `running`, `waiting`, `retrying`, `parked` or \
+         `undoing`. A suspended run belongs to no process.";
+    ATTEMPTS_FAILED = "coordination_workflow_attempts_failed_total", Kind::Counter, "", ["cause"],
+        Sum,
+        "Failed attempts of workflow steps, transactions and compensations; `cause` is `error`, \
+         `outage` or `bug` (a programming error).";
 "Stores and records":
     PHASE_DURATION = "coordination_phase_duration_seconds", SECONDS, "seconds", ["phase", "store"],
         Sum,
@@ -187,7 +201,7 @@ metrics! {
     RECOVERED = "coordination_recovered_total", Kind::Counter, "", [], Sum,
         "Coordinations that this process took over from a previous or dead process.";
     RECOVERY_BACKLOG = "coordination_recovery_backlog", Kind::Gauge, "", [], Sum,
-        "Coordinations that were taken over and have not finished yet.";
+        "Coordinations that were taken over and have not finished yet. Excludes workflow runs.";
 "Journal":
     JOURNAL_WRITABLE = "coordination_journal_writable", Kind::Gauge, "", [], Lowest,
         "1 if the journal is writable, 0 if not.";

@@ -11,7 +11,8 @@
 //!    [`Activity::Call`] for each call to a store, [`Activity::Record`] for each record that the
 //!    coordination waited for (begin and decision, plus intents and results for sagas, but not
 //!    records that are written later, such as the end), and [`Activity::Propose`] and
-//!    [`Activity::ReadDecision`] for each call to a consensus service.
+//!    [`Activity::ReadDecision`] for each call to a consensus service. A workflow run reports
+//!    [`Activity::AttemptFailed`] instead of its calls.
 //! 3. [`Activity::Ended`], once, when the coordination leaves this process, because it has finished
 //!    or another process has taken it over. Responses that arrive after that are reported late, or
 //!    never if the process exits.
@@ -97,6 +98,13 @@ pub enum Activity<'a> {
         outcome: &'a Outcome,
         /// As in [`Activity::Began`].
         is_resumed: bool,
+        /// Whether it is a workflow run, whose duration includes its waits.
+        is_workflow_run: bool,
+    },
+    /// An attempt of a workflow's step, transaction or compensation failed.
+    AttemptFailed {
+        /// `error`, `outage` or `bug`.
+        cause: &'static str,
     },
 }
 

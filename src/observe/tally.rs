@@ -46,7 +46,7 @@ impl Codes {
 /// The values of the `phase` label.
 const PHASES: [&str; 6] = ["prepare", "commit", "abort", "execute", "compensate", "apply"];
 /// The kinds of records that a coordination may wait for, as in `Record::kind`.
-const RECORDS: [&str; 10] = [
+const RECORDS: [&str; 11] = [
     "begin",
     "adopted",
     "decision",
@@ -57,7 +57,10 @@ const RECORDS: [&str; 10] = [
     "step_failed",
     "parked",
     "redriven",
+    "history",
 ];
+/// The values of the `cause` label.
+const CAUSES: [&str; 3] = ["error", "outage", "bug"];
 /// The values of the `result` label.
 const LOCK_RESULTS: [&str; 2] = ["granted", "refused"];
 /// The values of the `question` label.
@@ -96,6 +99,44 @@ struct StoreCalls {
     failures: [AtomicU64; PHASES.len()],
 }
 
+/// The counters of workflow runs.
+#[derive(Debug, Default)]
+struct RunCounts {
+    started: AtomicU64,
+    completed: AtomicU64,
+    failed: AtomicU64,
+    failed_attempts: [AtomicU64; CAUSES.len()],
+}
+
+impl RunCounts {
+    fn note(&self, event: &CoordinationEvent) {
+        match event {
+            CoordinationEvent::Started { is_workflow_run: true, .. } => increment(&self.started),
+            CoordinationEvent::Completed { is_workflow_run: true, success, .. } => {
+                increment(if *success { &self.completed } else { &self.failed });
+            }
+            _ => {}
+        }
+    }
+
+    fn note_failed_attempt(&self, cause: &str) {
+        if let Some(index) = CAUSES.iter().position(|known| *known == cause) {
+            increment(&self.failed_attempts[index]);
+        }
+    }
+
+    fn samples(&self, samples: &mut Vec<Sample>) {
+        samples.extend([
+            read(&metrics::RUNS_STARTED, &self.started),
+            read(&metrics::RUNS_FINISHED, &self.completed).labelled(["completed"]),
+            read(&metrics::RUNS_FINISHED, &self.failed).labelled(["failed"]),
+        ]);
+        for (cause, count) in CAUSES.iter().zip(&self.failed_attempts) {
+            samples.push(read(&metrics::ATTEMPTS_FAILED, count).labelled([cause]));
+        }
+    }
+}
+
 /// Counts what one service does.
 #[derive(Debug)]
 pub struct Tally {
@@ -107,6 +148,7 @@ pub struct Tally {
     deadlocks: AtomicU64,
     partitions: AtomicU64,
     recovered: AtomicU64,
+    runs: RunCounts,
     aborted_by: Codes,
     refused: Codes,
     durations: Histogram,
@@ -140,6 +182,7 @@ impl Tally {
             deadlocks: AtomicU64::new(0),
             partitions: AtomicU64::new(0),
             recovered: AtomicU64::new(0),
+            runs: RunCounts::default(),
             aborted_by: Codes::default(),
             refused: Codes::default(),
             durations: Histogram::new(DURATIONS),
@@ -152,6 +195,7 @@ impl Tally {
 
     /// Counts an event.
     pub fn note(&self, event: &CoordinationEvent) {
+        self.runs.note(event);
         match event {
             CoordinationEvent::Started { kind, .. } => increment(&self.started[*kind as usize]),
             CoordinationEvent::Completed { success: true, .. } => increment(&self.committed),
@@ -178,15 +222,17 @@ impl Tally {
         }
     }
 
-    /// Counts a coordination that left this process.
-    fn note_end(&self, outcome: &Outcome, took: Duration) {
+    /// Counts a coordination that left this process. A workflow run has no meaningful duration.
+    fn note_end(&self, outcome: &Outcome, took: Option<Duration>) {
         match outcome.state {
-            TransactionState::Committed => self.durations.add_duration(took),
+            TransactionState::Committed => {}
             TransactionState::Aborted => {
-                self.durations.add_duration(took);
                 self.aborted_by.add(outcome.code.as_deref().unwrap_or("transaction.aborted"));
             }
-            _ => {}
+            _ => return,
+        }
+        if let Some(took) = took {
+            self.durations.add_duration(took);
         }
     }
 
@@ -230,6 +276,7 @@ impl Tally {
             read(&metrics::PARTITIONS, &self.partitions),
             read(&metrics::RECOVERED, &self.recovered),
         ]);
+        self.runs.samples(&mut samples);
         self.aborted_by.samples(&metrics::ABORTED, &mut samples);
         self.refused.samples(&metrics::REFUSED, &mut samples);
         samples
@@ -251,7 +298,10 @@ impl Observer for Tally {
             }
             Activity::Propose { .. } => self.consensus.add(QUESTIONS[0], took),
             Activity::ReadDecision => self.consensus.add(QUESTIONS[1], took),
-            Activity::Ended { outcome, .. } => self.note_end(outcome, took),
+            Activity::Ended { outcome, is_workflow_run, .. } => {
+                self.note_end(outcome, (!is_workflow_run).then_some(took));
+            }
+            Activity::AttemptFailed { cause } => self.runs.note_failed_attempt(cause),
             Activity::Began { .. } => {}
         }
     }

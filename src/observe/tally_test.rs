@@ -96,7 +96,7 @@ fn ended(tally: &Tally, kind: OutcomeKind, state: TransactionState, code: Option
         operations_completed: 0,
         operations_failed: 0,
     };
-    let act = Activity::Ended { outcome: &outcome, is_resumed: false };
+    let act = Activity::Ended { outcome: &outcome, is_resumed: false, is_workflow_run: false };
     observe(tally, act, Ending::from(&outcome));
 }
 
@@ -127,13 +127,39 @@ fn events_are_counted_by_their_kind() {
         tally.note(&completed(success));
     }
     let (kind, at) = (CoordinationType::EventSourcing, Timestamp(0));
-    tally.note(&CoordinationEvent::Started { id: id.clone(), kind, stores: Vec::new(), at });
+    let (stores, is_workflow_run) = (Vec::new(), false);
+    tally.note(&CoordinationEvent::Started { id: id.clone(), kind, stores, at, is_workflow_run });
     tally.note(&CoordinationEvent::Failed { id, message: String::new(), at });
     assert_eq!(count(&tally, &metrics::COMPLETED, &["True"]), Some(2));
     assert_eq!(count(&tally, &metrics::COMPLETED, &["False"]), Some(1));
     assert_eq!(count(&tally, &metrics::STARTED, &["event_sourcing"]), Some(1));
     assert_eq!(count(&tally, &metrics::STARTED, &["two_phase_commit"]), Some(0));
     assert_eq!(count(&tally, &metrics::FAILED, &[]), Some(1));
+    assert_eq!(count(&tally, &metrics::RUNS_STARTED, &[]), Some(0));
+    assert_eq!(count(&tally, &metrics::RUNS_FINISHED, &["completed"]), Some(0));
+}
+
+#[test]
+fn workflow_runs_have_their_own_counters_and_no_duration() {
+    let (tally, id) = (tally(), || CoordinationId::new("c1").unwrap());
+    let (kind, at, is_workflow_run) = (CoordinationType::SagaOrchestration, Timestamp(0), true);
+    for success in [true, true, false] {
+        let (stores, state, duration_ms) = (Vec::new(), "", 1);
+        tally.note(&CoordinationEvent::Started { id: id(), kind, stores, at, is_workflow_run });
+        let id = id();
+        tally.note(&CoordinationEvent::Completed { id, success, state, duration_ms, is_workflow_run });
+    }
+    for cause in ["error", "outage", "outage"] {
+        observe(&tally, Activity::AttemptFailed { cause }, NO);
+    }
+    let outcome = &Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 1);
+    observe(&tally, Activity::Ended { outcome, is_resumed: false, is_workflow_run }, Ending::Done);
+    assert_eq!(count(&tally, &metrics::DURATION, &[]), Some(0));
+    assert_eq!(count(&tally, &metrics::RUNS_STARTED, &[]), Some(3));
+    let finished = ["completed", "failed"].map(|it| count(&tally, &metrics::RUNS_FINISHED, &[it]));
+    assert_eq!(finished, [Some(2), Some(1)]);
+    let failed = ["error", "outage", "bug"].map(|it| count(&tally, &metrics::ATTEMPTS_FAILED, &[it]));
+    assert_eq!(failed, [Some(1), Some(2), Some(0)]);
 }
 
 #[test]

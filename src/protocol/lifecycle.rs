@@ -163,6 +163,7 @@ impl<R: MachineRule> Lifecycle<R> {
             kind: request.kind,
             stores: request.stores.clone(),
             at: now,
+            is_workflow_run: false,
         };
         // Most machines call each store next.
         let mut effects = Vec::with_capacity(2 + request.stores.len());

@@ -88,7 +88,7 @@ impl Observer for RecordingObserver {
                 let (operation, attempt) = (operation.unwrap_or("-"), attempt.unwrap_or(0));
                 format!("{} {store} {operation} {attempt}", call.as_str())
             }
-            Activity::Ended { outcome, is_resumed } => {
+            Activity::Ended { outcome, is_resumed, .. } => {
                 format!("ended {:?} resumed={is_resumed}", outcome.kind)
             }
             other => format!("{other:?}"),

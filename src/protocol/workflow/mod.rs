@@ -291,7 +291,8 @@ impl Workflow {
         let is_shared = self.settings.shares_first_sync && self.settings.can_record;
         let durability = if is_shared { Durability::Accepted } else { Durability::Forced };
         let record = Record::Begin { request, owner, epoch, locks: Vec::new() };
-        let started = CoordinationEvent::Started { id, kind, stores, at: now };
+        let started =
+            CoordinationEvent::Started { id, kind, stores, at: now, is_workflow_run: true };
         let mut effects = vec![Effect::Record { record, durability }, Effect::Publish(started)];
         if !is_shared {
             self.respond(&mut effects);
