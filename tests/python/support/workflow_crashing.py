@@ -77,12 +77,12 @@ async def main(journal: str, kind: str) -> None:
         run = await service.start_workflow(poisoned, kind, id="poisoned")
         await neighbor.result()
         if Path("repaired").exists():
+            await run.retry()
             await run.result()
             print("completed")
         else:
             await until(lambda: any("died" in alert for alert in alerts))
             print(*alerts)
-            await run.send("unanimity.retry")
 
 
 def survives() -> bool:

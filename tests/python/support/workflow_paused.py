@@ -11,6 +11,8 @@ from unanimity import CoordinationService, durable
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import MemoryStore
 
+used: list[int] = []
+
 
 def is_told(what: str) -> bool:
     return Path(f"{what}-{os.getpid()}").exists()
@@ -27,6 +29,7 @@ async def draw() -> int:
 @durable.step
 async def use(number: int) -> None:
     print("uses", number, flush=True)
+    used.append(number)
 
 
 @durable.workflow
@@ -53,7 +56,9 @@ async def serve(journal: str, way: str) -> None:
     async with service:
         run = await service.start_workflow(lottery, way, id="lottery")
         while not is_told("send"):
-            if is_told("go") and "lottery" not in service._coordinator.active():
+            # A parent is also suspended while it waits for its child.
+            is_due = is_told("go") and (used or way != "child")
+            if is_due and "lottery" not in service._coordinator.active():
                 print("has let go", flush=True)
                 break
             await asyncio.sleep(0.01)

@@ -296,12 +296,14 @@ def test_a_step_with_a_bug_is_not_repeated_by_the_same_code(on_journal: NewServi
             started = await service.start_workflow("job", id="job")
             await until(lambda: any("TypeError" in alert for alert in alerts))
             if asks_for_retry:
+                assert calls == ["sent"]
                 await started.send("unanimity.retry")
+                await until(lambda: len(calls) == 2)
+                await next_due(service)
 
     async def main() -> None:
         await park()
         await park(asks_for_retry=True)
-        assert calls == ["sent"]
         await park()
         assert calls == ["sent"] * 2
         async with on_journal(workflows=[texting(True)]) as service:

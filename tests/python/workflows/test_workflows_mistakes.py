@@ -486,7 +486,7 @@ def test_a_run_that_changes_its_arguments_is_replayed_with_the_recorded_ones(
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: json.loads("[" * 400 + "]" * 400), "nested deeper than 400 levels"),
+        (lambda: json.loads("[" * 401 + "]" * 401), "nested deeper than 400 levels"),
         (lambda: bytes(101 << 20), "the journal stores up to 100 MiB"),
     ],
 )
