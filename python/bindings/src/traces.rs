@@ -120,6 +120,8 @@ impl Traces {
                     || (self.samples_request(request) && self.follow(of.coordination))
             }
             Activity::Ended { .. } => self.followed().remove(of.coordination),
+            // Python creates the spans of a workflow's steps.
+            Activity::AttemptFailed { .. } => false,
             _ => self.follows(of.coordination),
         }
     }

@@ -567,4 +567,4 @@ def test_a_run_and_its_steps_have_their_names_and_waiting_is_no_error(
         True,
     ]
     failed = [span for span in spans.all() if span.status.status_code is StatusCode.ERROR]
-    assert [span.status.description for span in failed] == ["no van"]
+    assert [(span.name, span.status.description) for span in failed] == [("step ship", "no van")]

@@ -202,6 +202,12 @@ impl RecordedCall {
         from_value(py, &self.0.values.get(&self.call().scheduled.arguments).ok_or_else(missing)?)
     }
 
+    /// For a transaction block with a compensation: the operations of the compensation.
+    fn undoing(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let Some(stored) = &self.call().scheduled.undoing else { return Ok(None) };
+        from_value(py, &self.0.values.get(stored).ok_or_else(missing)?).map(Some)
+    }
+
     /// None if the call is open.
     fn outcome<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
         if self.call().completed.is_none() {
