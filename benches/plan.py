@@ -186,6 +186,40 @@ WORKLOADS = (
         limits={("steps in a row", "slowdown"): 1.2},
     ),
     Workload(
+        "workflow-message",
+        "A message to a workflow run in another process",
+        (
+            Subject(
+                _OURS,
+                "cases.workflow_message",
+                "two processes share a journal file. The time runs from the call of `send` until "
+                "the step that follows `receive` has started",
+            ),
+        ),
+        callers=(1,),
+        limits={(_OURS, "p50_us"): 20_000},
+    ),
+    Workload(
+        "workflow-space",
+        "The journal's size after one workflow run",
+        (
+            Subject(
+                "agent",
+                "cases.workflow_space",
+                "each of 600 steps receives all earlier messages, and returns one of 1 KB",
+                per_round=False,
+            ),
+            Subject(
+                "pipeline",
+                "cases.workflow_space",
+                "each of 50 steps receives and returns the same 1 MB",
+                per_round=False,
+            ),
+        ),
+        callers=(1,),
+        limits={("agent", "mib"): 5, ("pipeline", "mib"): 5},
+    ),
+    Workload(
         "workflow-asleep",
         "Starting a service with a million suspended runs",
         (

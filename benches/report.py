@@ -73,7 +73,10 @@ _TIMED = ("sustained", "recovery")
 # The page's sections, each with its workloads.
 _TOPICS = {
     "Transactions": ("w2", "w2-far-1", "w2-far-5", "w2-last", "request", "w3", "w3n", "outbox"),
-    "Sagas and workflows": ("w1", "workflow-step", "workflow-replay", "workflow-asleep"),
+    "Sagas and workflows": (
+        "w1",
+        *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
+    ),
     "Agent memory": ("turns", "turns-sqlite"),
     "Consistent reads": ("reads", "searches", "writes-beside-reads"),
     "Locks": tuple(each.name for each in WORKLOADS if each.name.startswith("w4")),

@@ -1,6 +1,6 @@
 """The startup time and memory of a service with many sleeping workflow runs.
 
-One run really goes to sleep, and its row is copied under other ids, because starting a million
+One run really goes to sleep, and its rows are copied under other ids, because starting a million
 takes a quarter of an hour. A message then wakes one of the copies, which shows that they are valid.
 """
 
@@ -28,25 +28,25 @@ async def waits() -> str:
 async def _let_one_sleep(journal: Path) -> None:
     async with CoordinationService({}, journal=journal, workflows=[waits]) as service:
         await service.start_workflow(waits, id="first")
-        first = record = await service.describe("first")
-        # It sleeps for a moment with its next epoch, and for the month with the one after that.
-        while first is not None and record is not None and record.epoch < first.epoch + 2:
+        while (await service.get_workflow("first").describe()).state != "asleep":
             await asyncio.sleep(0.05)
-            record = await service.describe("first")
 
 
 def _copy(journal: Path, count: int) -> None:
-    table = "coordination_transactions"
+    keys = {"coordination_transactions": "coordination_id"}
+    keys |= {"workflow_runs": "run_id", "workflow_records": "run_id"}
     with closing(sqlite3.connect(journal)) as tables, tables:
-        columns = [row[1] for row in tables.execute(f"PRAGMA table_info({table})")]
-        others = ", ".join(name for name in columns if name != "coordination_id")
-        tables.execute(
-            "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT ?) "
-            f"INSERT INTO {table} (coordination_id, {others}) "
-            f"SELECT printf('run-%09d', n), {others} FROM numbers, {table} "
-            "WHERE coordination_id = 'first'",
-            [count],
-        )
+        for table, key in keys.items():
+            columns = [row[1] for row in tables.execute(f"PRAGMA table_info({table})")]
+            others = ", ".join(name for name in columns if name != key)
+            tables.execute(
+                "WITH RECURSIVE numbers(n) AS "
+                "(SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT ?) "
+                f"INSERT INTO {table} ({key}, {others}) "
+                f"SELECT printf('run-%09d', n), {others} FROM numbers, {table} "
+                f"WHERE {key} = 'first'",
+                [count],
+            )
 
 
 def _prepare(journal: Path, count: int) -> None:
