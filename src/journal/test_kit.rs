@@ -8,28 +8,35 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use unanimity::base::reply::{Lost, Reply};
+use unanimity::journal::runs::{RunQuery, RunSupport, Runs};
 use unanimity::journal::streams::Streams;
 use unanimity::journal::{
     Answer, AnswerSink, Append, Durability, HistoryFilter, Journal, JournalError, OpenCoordination,
     StoredCoordination,
 };
+use unanimity::model::history::{Definition, Entry};
 use unanimity::model::ids::{CoordinationId, StoreName, StreamId};
-use unanimity::model::notes::RUN_KEY;
+use unanimity::model::notes::{LABELS_KEY, RUN_KEY, WORKFLOW_KEY};
 use unanimity::model::outcome::{
     Decision, Outcome as Ending, OutcomeKind, StoreSummary, TransactionState,
 };
 use unanimity::model::record::{Reason, Record};
 use unanimity::model::request::{CoordinationRequest, CoordinationType, RequestParts};
+use unanimity::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
 use unanimity::model::stream::StreamEvent;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Forwards responses and health changes to the test.
+/// The report of a message: its run, the number of messages, and whether the run is suspended.
+pub(crate) type Arrival = (String, u64, bool);
+
+/// Forwards responses, health changes and reports of messages to the test.
 struct Listener {
     answers: Mutex<Sender<(u64, Answer)>>,
     health: Mutex<Sender<Option<JournalError>>>,
+    arrivals: Mutex<Sender<Arrival>>,
 }
 
 impl AnswerSink for Listener {
@@ -39,6 +46,10 @@ impl AnswerSink for Listener {
             // A test that has finished no longer listens.
             let _ = sender.send(answer);
         }
+    }
+
+    fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
+        let _ = self.arrivals.lock().unwrap().send((run.to_string(), messages, is_suspended));
     }
 
     fn health_changed(&self, error: Option<JournalError>) {
@@ -51,17 +62,20 @@ pub(crate) struct Client<J: Journal + ?Sized = dyn Journal> {
     pub(crate) journal: Arc<J>,
     pub(crate) answers: Receiver<(u64, Answer)>,
     pub(crate) health: Receiver<Option<JournalError>>,
+    pub(crate) arrivals: Receiver<Arrival>,
 }
 
 impl<J: Journal + ?Sized> Client<J> {
     pub(crate) fn over(journal: Arc<J>) -> Self {
         let (answers_in, answers) = mpsc::channel();
         let (health_in, health) = mpsc::channel();
+        let (arrivals_in, arrivals) = mpsc::channel();
         journal.attach(Arc::new(Listener {
             answers: Mutex::new(answers_in),
             health: Mutex::new(health_in),
+            arrivals: Mutex::new(arrivals_in),
         }));
-        Self { journal, answers, health }
+        Self { journal, answers, health, arrivals }
     }
 
     pub(crate) fn answer(&self) -> (u64, Answer) {
@@ -96,6 +110,26 @@ impl<J: Journal + ?Sized> Client<J> {
 
     pub(crate) fn adopt(&self) -> Vec<OpenCoordination> {
         wait(|reply| self.journal.adopt(stores(), reply)).expect("adopt succeeds")
+    }
+
+    /// The port for workflow runs, after enabling it.
+    pub(crate) fn runs(&self) -> &dyn Runs {
+        let runs = self.journal.runs().expect("the journal supports workflow runs");
+        assert_eq!(wait(|reply| runs.enable(reply)), Ok(RunSupport::Enabled));
+        runs
+    }
+
+    /// Reads all records of a run.
+    pub(crate) fn run_log(&self, name: &str) -> Option<RunLog> {
+        let runs = self.runs();
+        wait(|reply| runs.read_run(id(name), RunQuery::ALL, reply)).expect("the read succeeds")
+    }
+
+    /// Writes a forced record that the journal must accept.
+    #[track_caller]
+    pub(crate) fn write(&self, name: &str, at: i64, record: Record) {
+        let answer = self.put(forced(name, at, record));
+        assert!(matches!(answer, Answer::Recorded), "{answer:?}");
     }
 
     pub(crate) fn streams(&self) -> &dyn Streams {
@@ -206,6 +240,50 @@ pub(crate) fn begin_in_run(
     let metadata = Value::Map(vec![(RUN_KEY.into(), run.into())]);
     let request = Arc::new(CoordinationRequest { kind, metadata, ..(*request(name)).clone() });
     Record::Begin { request, owner: journal.instance().clone(), epoch, locks: Vec::new() }
+}
+
+/// A begin record for a run of the workflow `store`.
+pub(crate) fn begin_run(
+    journal: &(impl Journal + ?Sized),
+    (name, store): (&str, &str),
+    labels: &[(&str, &str)],
+) -> Record {
+    let labels = Value::Map(labels.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect());
+    let operation = vec![("store".into(), store.into()), ("type".into(), "run".into())];
+    let parts = RequestParts {
+        id: name.into(),
+        kind: "saga_orchestration".into(),
+        stores: vec![store.into()],
+        operations: vec![Value::Map(operation)],
+        timeout_seconds: 1e6,
+        consistency: "session".into(),
+        metadata: Value::Map(vec![(WORKFLOW_KEY.into(), 0.into()), (LABELS_KEY.into(), labels)]),
+    };
+    let request = Arc::new(CoordinationRequest::check(parts).unwrap());
+    Record::Begin { request, owner: journal.instance().clone(), epoch: 1, locks: Vec::new() }
+}
+
+/// A batch of a run's history, with a value that contains `text`.
+pub(crate) fn history_batch(number: u64, state: RunState, text: &str) -> Record {
+    let value = Value::List(vec![text.into(), Value::Bytes(vec![0, 255]), "a\0ü".into()]);
+    let entries = Arc::new([Entry::Value(Definition::Whole(value))]);
+    Record::History {
+        number,
+        entries,
+        status: Arc::new(RunStatus { state, ..RunStatus::default() }),
+    }
+}
+
+/// A message whose id and value are `text`.
+pub(crate) fn message(text: &str) -> Record {
+    let body = MessageBody::Value { topic: "news".into(), value: text.into() };
+    let message = Arc::new(Message { id: text.into(), sent_at: Timestamp(1), body });
+    Record::Message { number: 0, message }
+}
+
+/// Suspends a run in its first epoch.
+pub(crate) fn suspend(seen: u64, wake_at: Option<Timestamp>) -> Record {
+    Record::Suspended { seen, epoch: 2, wake_at }
 }
 
 pub(crate) fn decide(decision: Decision) -> Record {

@@ -147,18 +147,26 @@ fn workflow_runs_have_their_own_counters_and_no_duration() {
         let (stores, state, duration_ms) = (Vec::new(), "", 1);
         tally.note(&CoordinationEvent::Started { id: id(), kind, stores, at, is_workflow_run });
         let id = id();
-        tally.note(&CoordinationEvent::Completed { id, success, state, duration_ms, is_workflow_run });
+        tally.note(&CoordinationEvent::Completed {
+            id,
+            success,
+            state,
+            duration_ms,
+            is_workflow_run,
+        });
     }
     for cause in ["error", "outage", "outage"] {
         observe(&tally, Activity::AttemptFailed { cause }, NO);
     }
-    let outcome = &Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 1);
+    let outcome =
+        &Outcome::for_all_operations(OutcomeKind::Committed, TransactionState::Committed, 1);
     observe(&tally, Activity::Ended { outcome, is_resumed: false, is_workflow_run }, Ending::Done);
     assert_eq!(count(&tally, &metrics::DURATION, &[]), Some(0));
     assert_eq!(count(&tally, &metrics::RUNS_STARTED, &[]), Some(3));
     let finished = ["completed", "failed"].map(|it| count(&tally, &metrics::RUNS_FINISHED, &[it]));
     assert_eq!(finished, [Some(2), Some(1)]);
-    let failed = ["error", "outage", "bug"].map(|it| count(&tally, &metrics::ATTEMPTS_FAILED, &[it]));
+    let failed =
+        ["error", "outage", "bug"].map(|it| count(&tally, &metrics::ATTEMPTS_FAILED, &[it]));
     assert_eq!(failed, [Some(1), Some(2), Some(0)]);
 }
 

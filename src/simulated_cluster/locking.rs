@@ -312,7 +312,10 @@ impl World {
                 let message = format!("{lock_id}: {reason}");
                 self.lost(node, message, |grant| grant.lock_id == lock_id);
             }
-            Effect::Deadlock(_) | Effect::EventsAppended { .. } | Effect::SessionEnded { .. } => {}
+            Effect::Deadlock(_)
+            | Effect::EventsAppended { .. }
+            | Effect::MessageArrived { .. }
+            | Effect::SessionEnded { .. } => {}
         }
     }
 

@@ -101,9 +101,10 @@ impl EffectListener {
             Effect::Refused { instance, .. } | Effect::Lost { instance, .. } => {
                 *instance == self.own
             }
-            Effect::Deadlock(_) | Effect::EventsAppended { .. } | Effect::SessionEnded { .. } => {
-                false
-            }
+            Effect::Deadlock(_)
+            | Effect::EventsAppended { .. }
+            | Effect::MessageArrived { .. }
+            | Effect::SessionEnded { .. } => false,
         }
     }
 }

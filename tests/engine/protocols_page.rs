@@ -18,7 +18,8 @@ hand.
 
 Each protocol is a state machine. Its inputs are events, such as a vote or a timeout, and its
 outputs are actions, such as a journal write or a call to a store. The machine does no I/O
-itself.
+itself. The machine of a workflow run has no transition table, and is described in
+[decision 0016](decisions/0016-workflows-as-a-state-machine.md).
 
 ## Two-phase commit
 

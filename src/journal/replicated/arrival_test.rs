@@ -17,6 +17,8 @@ use crate::journal::{
 use crate::model::ids::InstanceId;
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
+use crate::model::run::RunState;
+use crate::model::sleep::wake_key;
 use crate::model::stream::Snapshot;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{self, Command, MoveChange, MoveState, MoveStep, Rules};
@@ -81,7 +83,7 @@ fn used_file(folder: &Path) -> PathBuf {
     }
     old.put(forced("decided", 5, decide(Decision::Commit)));
     for name in ["sleeps", "woken"] {
-        let owner = InstanceId::asleep(&stores()[0], None).unwrap();
+        let owner = InstanceId::new(&wake_key(&stores()[0], None)).unwrap();
         old.put(forced(name, 5, Record::Adopted { owner, epoch: 2 }));
     }
     old.append_events("events", &[("ann", Some(0)), ("bob", Some(0))]);
@@ -89,6 +91,42 @@ fn used_file(folder: &Path) -> PathBuf {
     assert_eq!(wait(|reply| old.streams().save_snapshot(snapshot(), reply)), Ok(true));
     old.journal.close();
     file
+}
+
+#[test]
+fn workflow_runs_arrive_with_their_histories_and_messages() {
+    let (folder, cluster) = (tempfile::tempdir().unwrap(), MemoryCluster::new());
+    let (file, names) = (folder.path().join("journal.db"), ["open", "asleep", "woken", "ended"]);
+    let old = in_file(&file);
+    old.runs();
+    for name in names {
+        old.write(name, 1, begin_run(&*old.journal, (name, "left"), &[]));
+        old.write(name, 2, history_batch(0, RunState::Waiting, name));
+        old.write(name, 3, message("first"));
+    }
+    old.write("asleep", 4, suspend(1, None));
+    old.write("woken", 4, suspend(1, None));
+    old.write("ended", 4, Record::Sealed { seen: 1, outcome: Decision::Commit });
+    old.write("ended", 5, end(Decision::Commit));
+    old.journal.close();
+    let mut step = begin_move(&file, &cluster, "new").unwrap();
+    copy_all(&mut step);
+
+    let old = in_file(&file);
+    old.runs();
+    old.write("woken", 6, message("during the copy"));
+    let logs = names.map(|name| old.run_log(name));
+    old.journal.close();
+    finish(step);
+
+    let new = in_cluster(&cluster);
+    assert_eq!(names.map(|name| new.run_log(name)), logs);
+    let mut adopted: Vec<_> = new.adopt().iter().map(|it| it.id.to_string()).collect();
+    adopted.sort();
+    assert_eq!(adopted, ["open", "woken"]);
+    new.write("asleep", 7, message("later"));
+    assert_eq!(new.adopt().iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), ["asleep"]);
+    assert!(matches!(new.put(forced("ended", 7, message("late"))), Answer::Closed));
 }
 
 #[test]

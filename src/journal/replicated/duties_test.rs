@@ -10,6 +10,8 @@
 mod claim_list;
 #[path = "../../../tests/engine/journal_duties/claims.rs"]
 mod claims;
+#[path = "../../../tests/engine/journal_duties/run_claims.rs"]
+mod run_claims;
 #[path = "../../../tests/engine/journal_duties/stream_claims.rs"]
 mod stream_claims;
 #[path = "../../../tests/engine/journal_duties/stream_load.rs"]

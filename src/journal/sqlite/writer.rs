@@ -6,8 +6,7 @@
 //! view is reloaded before it is used; a failed write only fails the begins whose callers are still
 //! waiting and that cannot be in the log, and all other records are retried until they are in it.
 //!
-//! A deferred record waits up to 5 ms for another sync. A decision within 1 ms of an accepted begin
-//! shares its sync.
+//! A decision within 1 ms of an accepted begin shares its sync.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

@@ -5,9 +5,12 @@
 use super::*;
 use crate::model::ids::StoreName;
 use crate::model::lock::{LockError, LockMode, RequesterId, ResourceId};
+use crate::model::notes::WORKFLOW_KEY;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType, RequestParts, TIMEOUT_MAX};
+use crate::model::run::{Message, MessageBody};
+use crate::model::sleep::wake_key;
 use crate::model::value::Value;
 
 const LEASE: Duration = Duration::from_secs(5);
@@ -83,10 +86,31 @@ fn end() -> Record {
     Record::End { outcome, stores: Vec::new(), steps: Vec::new() }
 }
 
-/// A record that suspends a run in the store `left`.
+/// The record with which release 3d7cb57c suspended a run in the store `left`.
 fn asleep(until: Option<i64>, epoch: u32) -> Record {
-    let owner = InstanceId::asleep(&stores()[0], until.map(Timestamp)).unwrap();
-    Record::Adopted { owner, epoch }
+    Record::Adopted { owner: name(&wake_key(&stores()[0], until.map(Timestamp))), epoch }
+}
+
+/// Begins a workflow run in the store `left`.
+fn begin_run(owner: &str, text: &str) -> Record {
+    let operation = vec![("store".into(), "left".into()), ("type".into(), "run".into())];
+    let parts = RequestParts {
+        id: text.into(),
+        kind: "saga_orchestration".into(),
+        stores: vec!["left".into()],
+        operations: vec![Value::Map(operation)],
+        timeout_seconds: 1.0,
+        consistency: "session".into(),
+        metadata: Value::Map(vec![(WORKFLOW_KEY.into(), 0.into())]),
+    };
+    let request = Arc::new(CoordinationRequest::check(parts).unwrap());
+    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new() }
+}
+
+fn message(text: &str) -> Record {
+    let body = MessageBody::Value { topic: "news".into(), value: text.into() };
+    let message = Arc::new(Message { id: text.into(), sent_at: Timestamp(1), body });
+    Record::Message { number: 0, message }
 }
 
 fn append(text: &str, epoch: u32, at: i64, record: Record) -> Command {
@@ -460,6 +484,44 @@ fn a_run_that_sleeps_is_adopted_when_its_time_has_come_and_does_not_grow() {
     );
 }
 
+#[test]
+fn a_suspended_run_is_adopted_when_it_is_due_or_has_a_message_and_does_not_grow() {
+    let mut feed = Feed::of(&["a"]);
+    let adopt = |feed: &mut Feed, at| {
+        let adopt = Command::Adopt { stores: stores(), at: Some(Timestamp(at)) };
+        let Answer::Adopted(found) = feed.put("a", adopt) else { panic!("it has a session") };
+        found.iter().map(|it| it.records.len()).collect::<Vec<_>>()
+    };
+    let suspend = |epoch, wake_at: Option<i64>| {
+        let wake_at = wake_at.map(Timestamp);
+        append("run", epoch, 2, Record::Suspended { seen: 0, epoch: epoch + 1, wake_at })
+    };
+    feed.put("a", append("run", 1, 1, begin_run("a", "run")));
+    for (epoch, until) in [(1, 100), (3, 200), (5, 300)] {
+        assert_eq!(feed.put("a", suspend(epoch, Some(until))), Answer::Recorded);
+        feed.replica = Replica::restore(&feed.replica.snapshot()).unwrap();
+        assert_eq!(feed.replica.open_coordinations().count(), 0);
+        assert_eq!((adopt(&mut feed, until - 1), adopt(&mut feed, until)), (vec![], vec![3]));
+    }
+    feed.put("a", suspend(7, None));
+    assert!(adopt(&mut feed, 999).is_empty());
+    feed.put("a", append("run", 0, 3, message("one")));
+    assert!(matches!(feed.effects[..], [Effect::MessageArrived { messages: 1, .. }]));
+    assert_eq!(adopt(&mut feed, 3), [4]);
+}
+
+#[test]
+fn a_message_whose_answer_was_lost_is_acknowledged_after_its_run_has_finished() {
+    let mut feed = Feed::of(&["a"]);
+    let sealed = Record::Sealed { seen: 1, outcome: Decision::Commit };
+    for (at, record) in (1..).zip([begin_run("a", "run"), message("one"), sealed, end()]) {
+        assert_eq!(feed.put("a", append("run", 1, at, record)), Answer::Recorded);
+    }
+    assert_eq!(feed.put("a", append("run", 0, 2, message("one"))), Answer::Recorded);
+    assert_eq!(feed.put("a", append("run", 0, 5, message("one"))), Answer::Closed);
+    assert_eq!(feed.put("a", append("run", 0, 2, message("two"))), Answer::Closed);
+}
+
 /// A cluster into which mover 1 has started moving a journal.
 fn arriving() -> Feed {
     let mut feed = Feed::default();
@@ -608,7 +670,15 @@ impl Random {
         let some = if self.below(2) == 0 { Decision::Commit } else { Decision::Abort };
         let held = replica.lock_table().status(None);
         let held = held.into_iter().filter(|it| it.lock_id.is_some()).nth(self.pick(3));
-        match (self.below(18), held) {
+        let seen = replica.coordination(&id(&text)).map_or(0, |it| it.message_count());
+        match (self.below(22), held) {
+            (18, _) => append(&text, epoch, at, begin_run(owner, &text)),
+            (19, _) => append(&text, 0, at, message(&format!("m{at}"))),
+            (20, _) => {
+                let wake_at = [None, Some(Timestamp(at + 300))][self.pick(2)];
+                append(&text, current, at, Record::Suspended { seen, epoch: current + 1, wake_at })
+            }
+            (21, _) => append(&text, epoch, at, Record::Sealed { seen, outcome: some }),
             (13, _) => {
                 let streams: Vec<String> = (0..=self.below(3)).map(|_| self.stream()).collect();
                 let expected = [None, Some(i64::try_from(self.below(9)).unwrap())][self.pick(2)];

@@ -8,6 +8,7 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, OutcomeKind, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
+use crate::model::run::MessageBody;
 use crate::model::step::StepState;
 
 use super::log::Leader;
@@ -47,7 +48,16 @@ impl Facts {
         for (_, record) in &found.records {
             match record {
                 Record::Decision { decision, .. } => facts.decision = Some(*decision),
+                Record::Sealed { outcome, .. } => {
+                    facts.decision = facts.decision.or(Some(*outcome));
+                }
+                Record::Message { message, .. } => {
+                    let is_abort = matches!(message.body, MessageBody::Abort { .. });
+                    facts.decision = facts.decision.or(is_abort.then_some(Decision::Abort));
+                }
                 Record::End { outcome, .. } => {
+                    // The end has the result of a run's only operation.
+                    facts.done.extend(found.request.is_workflow_run().then_some(0));
                     facts.end = Some(outcome.state);
                     facts.has_needed_operator |= outcome.kind == OutcomeKind::Heuristic;
                 }

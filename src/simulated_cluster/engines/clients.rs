@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::engine::{Coordinator, EngineError, Found};
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Decision};
 
 use super::checks::{Facts, Moment, Verdict};
-use super::work::{STORES, Work};
+use super::work::Work;
 use super::world::World;
 
 type EngineReply<T> = Reply<Result<T, EngineError>>;
@@ -152,27 +152,5 @@ impl World {
                 moment.redrive(*is_redriven)
             },
         )
-    }
-
-    /// Suspends a run until it is woken, as its driver would.
-    pub(super) fn put_to_sleep(&self, process: usize, id: &CoordinationId) -> Told<Option<u32>> {
-        let network = Arc::clone(&self.network);
-        let call = move |engine: &Coordinator, id: CoordinationId, reply: Reply<_>| {
-            let (same_engine, same_id) = (engine.clone(), id.clone());
-            let rested = reply.from_answer(move |epoch: Result<Option<u32>, EngineError>| {
-                if let Ok(Some(epoch)) = epoch {
-                    network.count("sleeps");
-                    let store = StoreName::new(STORES[0]).unwrap();
-                    same_engine.sleep_until(&same_id, &store, epoch, None);
-                }
-                epoch
-            });
-            engine.rest(id, None, rested);
-        };
-        self.call((process, "rest", id), call, |_, _| Ok(()))
-    }
-
-    pub(super) fn wake(&self, process: usize, id: &CoordinationId) -> Told<()> {
-        self.call((process, "wake", id), Coordinator::wake, |_, ()| Ok(()))
     }
 }

@@ -192,6 +192,9 @@ impl Cluster {
                     _ => "other refused records",
                 };
                 network.count(word);
+                if let (Record::Suspended { .. }, Answer::Recorded) = (record, answer) {
+                    network.count("suspensions");
+                }
                 network.note(|| format!("journal: {who} {id} {}: {word}", record.kind()));
                 if let (Record::Begin { owner, .. }, Answer::Recorded) = (record, answer)
                     && !leader.owners.contains_key(id)

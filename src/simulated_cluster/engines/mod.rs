@@ -4,7 +4,8 @@
 //! manager, over real memory stores. Only the communication between them is simulated: `log`
 //! replaces Raft, and `store` and `network` delay, drop and reorder calls. `clients` repeats
 //! requests, runs queries and issues commands, and `checks` compares every response with the
-//! journal at that moment. `protocols` has runs with generated requests of one protocol each.
+//! journal at that moment. `protocols` has runs with generated requests of one protocol each, and
+//! `workflows` has generated workflows.
 //!
 //! Read `world` first. Invariant: the same seed produces a byte-identical trace.
 
@@ -21,4 +22,5 @@ mod seeds_test;
 mod store;
 mod timeouts_test;
 mod work;
+mod workflows;
 mod world;

@@ -164,6 +164,10 @@ impl Network {
         *lock(&self.state).report.counts.entry(event).or_default() += 1;
     }
 
+    pub(super) fn times(&self, event: &str) -> u64 {
+        lock(&self.state).report.counts.get(event).copied().unwrap_or(0)
+    }
+
     /// Adds a line to the trace. The text is only built if tracing is enabled.
     pub(super) fn note(&self, text: impl FnOnce() -> String) {
         if self.is_traced {

@@ -138,8 +138,8 @@ impl Schedule {
             self.plan(network.after(0, spread), move |world| {
                 let id = &work.id;
                 match choice {
-                    0..25 if work.kind == Kind::Run => drop(world.put_to_sleep(process, id)),
-                    25..30 if work.kind == Kind::Run => drop(world.wake(process, id)),
+                    0..15 if work.kind == Kind::Run => drop(world.send(process, id, "news")),
+                    15..20 if work.kind == Kind::Run => drop(world.cancel(process, id)),
                     0..35 => drop(world.submit(process, &work)),
                     35..50 => drop(world.submit(process, &work.other())),
                     50..62 => drop(world.status(process, id)),

@@ -187,36 +187,6 @@ fn a_replaced_process_acknowledges_no_command_and_lets_go() {
 }
 
 #[test]
-fn a_run_that_was_taken_over_does_not_fall_asleep() {
-    script(2, |world| {
-        let work = Work::new("long", Kind::Run);
-        world.servers[0].is_down.set(true);
-        world.submit(0, &work);
-        world.run_for(MOMENT * 5);
-        world.stall(0, true);
-        let epoch = world.put_to_sleep(0, &work.id);
-        world.run_until("the takeover", |world| world.owner_of(&work.id) == Some(1));
-        world.stall(0, false);
-        assert_eq!(world.answer(&epoch), Ok(None));
-    });
-}
-
-#[test]
-fn a_run_that_finishes_while_it_falls_asleep_is_not_reported_as_committed() {
-    script(1, |world| {
-        let work = Work::new("long", Kind::Run);
-        let result = world.submit(0, &work);
-        world.run_for(MOMENT);
-        world.stall(0, true);
-        world.put_to_sleep(0, &work.id);
-        world.run_until("its step", |world| world.servers[0].variant(&work.id).is_some());
-        world.run_for(MOMENT);
-        world.stall(0, false);
-        assert_eq!(world.kind_of(&result), OutcomeKind::Unknown);
-    });
-}
-
-#[test]
 fn a_replaced_process_leaves_the_markers_that_its_successor_needs() {
     script(2, |world| {
         let work = Work::new("one", Kind::Transaction);
@@ -241,17 +211,21 @@ fn a_replaced_process_leaves_the_markers_that_its_successor_needs() {
 
 #[test]
 fn an_abort_is_acknowledged_when_its_decision_is_recorded() {
-    script(1, |world| {
-        let work = Work::new("long", Kind::Run);
-        world.submit(0, &work);
-        world.run_for(MOMENT);
-        world.stall(0, true);
-        let is_aborted = world.abort(0, &work.id);
-        world.run_for(MOMENT);
-        assert_eq!(is_aborted.get(), None);
-        world.stall(0, false);
-        assert_eq!(world.answer(&is_aborted), Ok(true));
-    });
+    for kind in [Kind::Saga, Kind::Run] {
+        script(1, move |world| {
+            let work = Work::new("long", kind);
+            world.servers[0].is_slow.set(true);
+            world.submit(0, &work);
+            world.run_for(MOMENT);
+            world.servers[0].is_slow.set(false);
+            world.stall(0, true);
+            let is_aborted = world.abort(0, &work.id);
+            world.run_for(MOMENT);
+            assert_eq!(is_aborted.get(), None);
+            world.stall(0, false);
+            assert_eq!(world.answer(&is_aborted), Ok(true));
+        });
+    }
 }
 
 #[test]

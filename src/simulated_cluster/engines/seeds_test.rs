@@ -30,8 +30,8 @@ const HAPPENS: &[&str] = &[
     "outage",
     "pause",
     "records of replaced owners",
-    "sleeps",
     "stall",
+    "suspensions",
 ];
 /// Each bug, the invariant that it violates, and a seed to try first to avoid a search.
 const BUGS: [(Bug, &str, u64); 6] = [

@@ -235,8 +235,7 @@ impl Participant for Connection {
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
         let (message, cause) = ("it is down".to_owned(), TransientCause::Unreachable);
-        let takes_long = call.request.is_workflow_run() && call.work == Work::Execute;
-        let what = (format!("{} {}", call.work.as_str(), call.operation().id), takes_long);
+        let what = (format!("{} {}", call.work.as_str(), call.operation().id), false);
         let if_down = StepAnswer::Transient { message, cause };
         self.send(what, (reply, if_down), move |it, _| it.execute(call));
     }

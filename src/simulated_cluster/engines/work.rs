@@ -3,8 +3,9 @@
 //! Each request writes its variant under its id to both stores. The final contents therefore show
 //! which of two requests with the same id was executed, and whether it reached both stores.
 
+use super::log::EPOCH;
+use super::workflows;
 use crate::model::ids::CoordinationId;
-use crate::model::notes::WORKFLOW_KEY;
 use crate::model::request::{CoordinationRequest, RequestParts};
 use crate::model::value::Value;
 
@@ -15,9 +16,9 @@ pub(super) const STORES: [&str; 2] = ["shared", "tied"];
 pub(super) enum Kind {
     Transaction,
     Saga,
-    /// Eventual consistency, which also covers messages to workflows.
+    /// Eventual consistency.
     Delivery,
-    /// A workflow run: a saga with a single long-running step, which may be suspended.
+    /// A workflow run with a slow step and a wait, during which it is suspended. It uses no store.
     Run,
 }
 
@@ -65,9 +66,14 @@ impl Work {
     }
 
     pub(super) fn parts(&self) -> RequestParts {
-        let stores = if self.kind == Kind::Run { &STORES[..1] } else { &STORES[..] };
+        let kind = match self.kind {
+            Kind::Transaction => "two_phase_commit",
+            Kind::Saga => "saga_orchestration",
+            Kind::Delivery => "eventual_consistency",
+            Kind::Run => return workflows::request(&self.id, (self.variant, EPOCH), None),
+        };
         let put = |store: &&str| self.operation(store, "put", ("value", self.variant.into()));
-        let mut operations: Vec<Value> = stores.iter().map(put).collect();
+        let mut operations: Vec<Value> = STORES.iter().map(put).collect();
         let is_refused = match self.kind {
             Kind::Transaction => self.fate == Fate::IsRefused,
             Kind::Saga => self.fate != Fate::Succeeds,
@@ -78,16 +84,10 @@ impl Work {
         }
         let mut metadata = vec![("variant", self.variant.into())];
         metadata.extend((self.fate == Fate::Parks).then_some(("parks", Value::Bool(true))));
-        metadata.extend((self.kind == Kind::Run).then_some((WORKFLOW_KEY, 0.into())));
-        let kind = match self.kind {
-            Kind::Transaction => "two_phase_commit",
-            Kind::Saga | Kind::Run => "saga_orchestration",
-            Kind::Delivery => "eventual_consistency",
-        };
         RequestParts {
             id: self.id.as_str().into(),
             kind: kind.into(),
-            stores: stores.iter().map(|store| (*store).into()).collect(),
+            stores: STORES.iter().map(|store| (*store).into()).collect(),
             operations,
             timeout_seconds: self.timeout_seconds,
             consistency: self.consistency.into(),
@@ -100,7 +100,7 @@ impl Work {
         let resource = ("resource", self.resource.as_str().into());
         let mut entries =
             vec![("store", store.into()), ("type", kind.into()), key(), resource, argument];
-        if matches!(self.kind, Kind::Saga | Kind::Run) {
+        if self.kind == Kind::Saga {
             let delete = map(vec![("type", "delete".into()), key()]);
             entries.push(("compensation", if kind == "put" { delete } else { Value::Null }));
         }

@@ -18,6 +18,7 @@ use super::process::{Adapters, Process};
 use super::protocols::Model;
 use super::store::{ByHand, Server};
 use super::work::STORES;
+use super::workflows::Workflows;
 
 /// The length of a turn.
 pub(super) const TICK: Duration = Duration::from_millis(5);
@@ -36,6 +37,7 @@ pub(super) struct World {
     pub(super) options: Options,
     /// Replaces the memory stores in the runs of `protocols`.
     pub(super) model: Option<Arc<Model>>,
+    pub(super) workflows: Arc<Workflows>,
     /// The index of a process that has a journal of its own, and that journal.
     pub(super) separate: Option<(usize, Arc<Cluster>)>,
     /// The nodes of crashed processes, whose proposals are still in flight.
@@ -84,6 +86,7 @@ impl World {
             dead_nodes: Vec::new(),
             starts: 0,
             model: None,
+            workflows: Workflows::new(Arc::clone(&network), Arc::clone(&cluster)),
             separate: None,
             network,
             cluster,
@@ -104,9 +107,10 @@ impl World {
         let separate = self.separate.as_ref().filter(|(own, _)| *own == index).map(|(_, it)| it);
         let connect = |host: &Arc<Host>| match &self.model {
             Some(model) => model.adapters(host, &self.servers, separate.is_some()),
-            None => Adapters::of(host, &self.servers),
+            None => self.workflows.connect(host, Adapters::of(host, &self.servers)),
         };
         let process = Process::start(&name, separate.unwrap_or(&self.cluster), connect, setting);
+        process.coordinator.change_run_settings(Workflows::configure);
         self.processes[index] = Some(process);
     }
 
@@ -178,6 +182,7 @@ impl World {
         if let Some(model) = &self.model {
             model.tick(self);
         }
+        self.workflows.tick(self);
         self.network.in_flight.run_due(now);
         for process in self.processes.iter().flatten().filter(|process| !process.is_paused) {
             process.run(now, TICK);
@@ -192,8 +197,8 @@ impl World {
         }
     }
 
-    /// Ends all faults and has an operator redrive or wake all waiting work. Everything must then
-    /// finish, and the stores must match the journal.
+    /// Ends all faults and has an operator redrive all parked work. Everything must then finish,
+    /// and the stores must match the journal.
     fn settle(&mut self) {
         self.end_faults();
         let until = self.network.now() + SETTLE_MAX;
@@ -211,6 +216,7 @@ impl World {
         self.network.note(|| "the faults end".to_owned());
         self.network.set_weather(Weather::default());
         self.model.iter().for_each(|model| model.is_calm.set(true));
+        self.workflows.end_faults();
         self.servers.iter().for_each(|server| server.is_down.set(false));
         for index in 0..self.processes.len() {
             if self.processes[index].as_ref().is_none_or(|it| it.host.is_closing.is_on()) {
@@ -228,13 +234,9 @@ impl World {
         lock(&self.by_hand).repaired.clone_from(&self.ids);
         for id in &self.ids {
             let Some(facts) = self.facts(id).filter(|facts| facts.end.is_none()) else { continue };
-            match self.owner_of(id) {
-                Some(owner) => {
-                    for step in facts.parked {
-                        self.redrive(owner, (id, step), true);
-                    }
-                }
-                None => drop(self.wake(0, id)),
+            let Some(owner) = self.owner_of(id) else { continue };
+            for step in facts.parked {
+                self.redrive(owner, (id, step), true);
             }
         }
     }
@@ -242,6 +244,9 @@ impl World {
     /// Describes something that is still open or locked.
     fn unfinished(&self) -> Option<String> {
         if let Some(left) = self.model.as_ref().and_then(|model| model.unfinished()) {
+            return Some(left);
+        }
+        if let Some(left) = self.workflows.unfinished() {
             return Some(left);
         }
         let is_open = |id: &&CoordinationId| self.facts(id).is_some_and(|it| it.end.is_none());
@@ -272,6 +277,7 @@ impl World {
         if let Some(model) = &self.model {
             return model.check_final_state();
         }
+        self.workflows.check_final_state();
         let resolved = lock(&self.by_hand).resolved.clone();
         for id in self.ids.difference(&resolved) {
             let request =
@@ -293,6 +299,7 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         self.processes.clear();
+        self.workflows.drop_engine_calls();
         // Calls in flight refer to the network that holds them.
         self.network.in_flight.drop_all();
     }

@@ -11,7 +11,6 @@ macro_rules! claims {
             a_decision_on_a_finished_coordination_is_told_the_standing_one,
             a_record_without_a_begin_is_refused,
             a_deposed_owner_is_told_so,
-            a_deferred_record_is_answered_without_company_and_in_its_order,
             several_coordinations_are_found_at_once_open_or_not,
             everything_comes_back_from_the_tables_as_it_was_in_memory,
             history_filters_and_lists_the_latest_first,
@@ -31,6 +30,13 @@ macro_rules! claims {
             questions_to_a_closed_journal_are_answered_so,
             the_data_of_events_is_removed_and_the_events_stay
         }
+        claims! { $backend => run_claims:
+            batches_and_messages_are_numbered_without_gaps_and_read_back,
+            a_run_is_suspended_or_sealed_only_when_it_has_read_its_messages,
+            only_an_open_run_accepts_a_message,
+            runs_are_listed_by_workflow_state_label_and_text_in_pages,
+            a_removed_run_leaves_no_records_and_an_open_one_is_kept
+        }
     };
     (all $backend:expr) => {
         claims!(alone $backend);
@@ -48,6 +54,12 @@ macro_rules! claims {
             two_processes_count_as_one_whoever_brings_the_tables_up,
             a_projection_has_one_living_owner_and_its_place_outlives_it,
             a_follower_misses_no_event_whoever_commits_late
+        }
+        claims! { $backend => run_claims:
+            a_suspended_run_is_adopted_when_it_is_due_or_has_a_message,
+            a_run_that_an_earlier_release_has_suspended_still_wakes,
+            concurrent_senders_share_one_inbox_and_its_owner_is_told,
+            the_next_process_reads_the_run_and_its_former_owner_cannot_write
         }
     };
     ($backend:expr => $module:ident: $($claim:ident),+) => {

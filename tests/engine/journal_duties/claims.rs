@@ -179,18 +179,6 @@ pub(super) fn only_the_owner_of_a_run_begins_its_calls(backend: &Backend) {
     assert!(matches!(call((&first, 3), "run//2", step), Answer::Recorded));
 }
 
-pub(super) fn a_deferred_record_is_answered_without_company_and_in_its_order(backend: &Backend) {
-    let client = backend.client();
-    let deferred = |name| append(name, 2, decide(Decision::Commit), Durability::Deferred);
-    client.put(forced("a", 1, begin(&*client.journal, "a")));
-    client.put(forced("b", 1, begin(&*client.journal, "b")));
-    assert!(matches!(client.put(deferred("a")), Answer::Recorded));
-    let mut batch = vec![deferred("b"), forced("c", 3, begin(&*client.journal, "c"))];
-    let tokens: Vec<u64> = batch.iter().map(|append| append.token).collect();
-    client.journal.append(&mut batch);
-    assert_eq!(vec![client.answer().0, client.answer().0], tokens);
-}
-
 pub(super) fn several_coordinations_are_found_at_once_open_or_not(backend: &Backend) {
     let client = backend.client();
     client.whole("old", 1, Decision::Commit);

@@ -13,7 +13,7 @@ mod claims;
 mod postgres;
 mod postgres_lost;
 mod postgres_owners;
-mod sleepers;
+mod run_claims;
 mod sqlite;
 mod stream_claims;
 mod stream_load;

@@ -1,18 +1,15 @@
 //! The duties of the port, for the file and in-memory journals.
 
-use super::{Backend, claims, sleepers, stream_claims, stream_load};
+use super::{Backend, claims, run_claims, stream_claims, stream_load};
 
 mod file {
-    use super::{Backend, claims, sleepers, stream_claims};
+    use super::{Backend, claims, run_claims, stream_claims};
 
     claims!(all Backend::file());
-    claims! { Backend::file() => sleepers:
-        what_sleeps_is_taken_over_when_its_time_has_come_and_not_before
-    }
 }
 
 mod memory {
-    use super::{Backend, claims, stream_claims};
+    use super::{Backend, claims, run_claims, stream_claims};
 
     claims!(alone Backend::memory());
 }

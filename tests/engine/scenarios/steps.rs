@@ -444,6 +444,7 @@ impl StepsRunner {
             Effect::Release => "release".to_owned(),
             Effect::Propose { decision } => format!("propose {}", decision.as_str()),
             Effect::ReadDecision => "read decision".to_owned(),
+            Effect::Run(_) => unreachable!("only a workflow run has this effect"),
             Effect::Call { .. } => unreachable!("sagas and eventual coordinations have no prepare"),
             Effect::Execute { step, work, attempt, context, timeout } => {
                 let mut line = format!("{} {}, attempt {attempt}", work.as_str(), self.name(*step));

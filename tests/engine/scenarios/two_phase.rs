@@ -328,6 +328,7 @@ impl TwoPhaseRunner {
             | Effect::SendSlip { .. }
             | Effect::EnterTurns { .. }
             | Effect::LeaveTurn { .. }
+            | Effect::Run(_)
             | Effect::AwaitProjections => unreachable!("two-phase commit has no steps"),
             Effect::Answer(outcome) => format!("answer {}", shown_outcome(outcome)),
             Effect::Finish(outcome) => format!("finish {}", shown_outcome(outcome)),

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::super::log::Cluster;
 use super::super::network::Flag;
-use super::model::{Flaw, Model};
+use super::model::Flaw;
 use super::rows;
+use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
 use crate::journal::{
     Answer, AnswerSink, Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus,
     OpenCoordination, Removable, ReplicatedJournal, StoredCoordination,
@@ -13,11 +15,26 @@ use crate::journal::{
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
+use crate::model::run::RunLog;
 
-pub(super) struct WrappedJournal {
+pub(in super::super) struct WrappedJournal {
     pub(super) inner: ReplicatedJournal,
-    pub(super) model: Arc<Model>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) flaw: Option<Flaw>,
+    pub(super) is_alone: bool,
     pub(super) has_recovered: Flag,
+}
+
+impl WrappedJournal {
+    /// A shared journal with the durability of a file. Unless it `syncs`, that is a planted flaw.
+    pub(in super::super) fn on_disk(
+        inner: ReplicatedJournal,
+        cluster: Arc<Cluster>,
+        syncs: bool,
+    ) -> Self {
+        let flaw = (!syncs).then_some(Flaw::NoSync);
+        Self { inner, cluster, flaw, is_alone: false, has_recovered: Flag::default() }
+    }
 }
 
 struct Sink {
@@ -37,6 +54,10 @@ impl AnswerSink for Sink {
 
     fn owner_died(&self) {
         self.inner.owner_died();
+    }
+
+    fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
+        self.inner.message_arrived(run, messages, is_suspended);
     }
 
     fn health_changed(&self, error: Option<JournalError>) {
@@ -71,13 +92,14 @@ impl Journal for WrappedJournal {
     }
 
     fn attach(&self, sink: Arc<dyn AnswerSink>) {
-        self.inner.attach(Arc::new(Sink { inner: sink, flaw: self.model.flaw }));
+        self.inner.attach(Arc::new(Sink { inner: sink, flaw: self.flaw }));
     }
 
     fn append(&self, batch: &mut Vec<Append>) {
-        let is_forced = |it: &&Append| it.durability.is_on_disk() && !self.model.has(Flaw::NoSync);
+        let is_forced =
+            |it: &&Append| it.durability.is_on_disk() && self.flaw != Some(Flaw::NoSync);
         for append in batch.iter().filter(is_forced) {
-            self.model.journals[0].leader().disk.force(&append.id, append.at, &append.record);
+            self.cluster.leader().disk.force(&append.id, append.at, &append.record);
         }
         self.inner.append(batch);
     }
@@ -95,11 +117,11 @@ impl Journal for WrappedJournal {
     }
 
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
-        if self.model.has(Flaw::RecoveryComesLate) && !self.has_recovered.is_on() {
+        if self.flaw == Some(Flaw::RecoveryComesLate) && !self.has_recovered.is_on() {
             self.has_recovered.set(true);
             return reply.send(Ok(Vec::new()));
         }
-        let flaw = self.model.flaw;
+        let flaw = self.flaw;
         let distort =
             move |open: Result<_, JournalError>| open.map(|open| distort_recovery(flaw, open));
         self.inner.adopt(stores, reply.from_answer(distort));
@@ -110,7 +132,15 @@ impl Journal for WrappedJournal {
     }
 
     fn is_alone(&self) -> bool {
-        self.model.processes == 1
+        self.is_alone
+    }
+
+    fn keeps_sleepers(&self) -> bool {
+        self.inner.keeps_sleepers()
+    }
+
+    fn runs(&self) -> Option<&dyn Runs> {
+        Some(self)
     }
 
     fn status(&self, reply: JournalReply<JournalStatus>) {
@@ -127,5 +157,27 @@ impl Journal for WrappedJournal {
 
     fn close(&self) {
         self.inner.close();
+    }
+}
+
+impl Runs for WrappedJournal {
+    fn is_enabled(&self) -> bool {
+        self.inner.is_enabled()
+    }
+
+    fn enable(&self, reply: JournalReply<RunSupport>) {
+        self.inner.enable(reply);
+    }
+
+    fn accepts_before_sync(&self) -> bool {
+        true
+    }
+
+    fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
+        self.inner.read_run(id, query, reply);
+    }
+
+    fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
+        self.inner.list_runs(filter, reply);
     }
 }

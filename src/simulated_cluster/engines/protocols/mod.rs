@@ -23,4 +23,5 @@ mod seeds_test;
 mod steps;
 mod transactions;
 
+pub(super) use journal::WrappedJournal;
 pub(super) use model::Model;

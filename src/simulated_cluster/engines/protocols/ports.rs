@@ -59,9 +59,16 @@ impl Model {
         let store =
             |it: &Arc<Server>| -> NamedStore { (StoreName::new(it.name).unwrap(), port(it), true) };
         let (common, separate) = servers.split_at(servers.len() + 1 - self.journals.len());
-        let model = Arc::clone(self);
+        let (cluster, flaw, is_alone) =
+            (Arc::clone(&self.journals[0]), self.flaw, self.processes == 1);
         let wrap: JournalWrapper = Box::new(move |inner| {
-            Arc::new(WrappedJournal { inner, model, has_recovered: Flag::default() })
+            Arc::new(WrappedJournal {
+                inner,
+                cluster,
+                flaw,
+                is_alone,
+                has_recovered: Flag::default(),
+            })
         });
         let is_wrapped = matches!(self.protocol, Protocol::Transaction | Protocol::Eventual);
         Adapters {

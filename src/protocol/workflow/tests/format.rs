@@ -1,0 +1,82 @@
+//! A fixed sample of version 1 of the stored format, with every kind of entry and message.
+//!
+//! Journals contain this format, so the sample must never change. A new version gets a new file.
+
+use std::collections::BTreeSet;
+
+use super::super::History;
+use crate::model::history::{Completion, Entry, HISTORY_VERSION};
+use crate::model::record::Record;
+use crate::model::run::{MessageBody, RunLog};
+use crate::model::value::{Typed, Value};
+
+const SAMPLE: &str = include_str!("history-1.jsonl");
+
+fn sample() -> RunLog {
+    let mut log = RunLog::default();
+    for line in SAMPLE.lines() {
+        match serde_json::from_str(line).unwrap() {
+            Record::History { entries, .. } => log.batches.push(entries),
+            Record::Message { message, .. } => log.messages.push(message),
+            _ => {}
+        }
+    }
+    log
+}
+
+#[test]
+fn the_sample_is_written_as_it_is_read() {
+    for line in SAMPLE.lines() {
+        let record: Record = serde_json::from_str(line).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), line);
+    }
+}
+
+#[test]
+fn the_sample_has_every_kind_of_entry_and_message() {
+    // A new kind does not compile here until it has a number, and then needs a sample.
+    let entry_kind = |entry: &Entry| match entry {
+        Entry::Started { .. } => 0,
+        Entry::Value(_) => 1,
+        Entry::Scheduled(_) => 2,
+        Entry::AttemptStarted { .. } => 3,
+        Entry::AttemptFailed { .. } => 4,
+        Entry::Parked { .. } => 5,
+        Entry::Redriven { .. } => 6,
+        Entry::ChildStarted { .. } => 7,
+        Entry::Completed { .. } => 8,
+        Entry::Delivered { .. } => 9,
+        Entry::Patched { .. } => 10,
+        Entry::Handled { .. } => 11,
+        Entry::Imported(_) => 12,
+        Entry::Aborted { .. } => 13,
+    };
+    let message_kind = |body: &MessageBody| match body {
+        MessageBody::Value { .. } => 14,
+        MessageBody::Cancel { .. } => 15,
+        MessageBody::Abort { .. } => 16,
+        MessageBody::Retry { .. } => 17,
+        MessageBody::Resolve { .. } => 18,
+        MessageBody::ChildEnded { .. } => 19,
+    };
+    let log = sample();
+    let entries = log.batches.iter().flat_map(|batch| batch.iter()).map(entry_kind);
+    let kinds = entries.chain(log.messages.iter().map(|message| message_kind(&message.body)));
+    assert_eq!(kinds.collect::<BTreeSet<_>>(), (0..20).collect());
+}
+
+#[test]
+fn the_sample_keeps_its_meaning() {
+    let history = History::of(&sample());
+    assert_eq!((history.version, history.events.len()), (Some(HISTORY_VERSION), 4));
+    let charge = &history.calls[&history.call_at("0").unwrap()];
+    let items = Value::List(vec![1.into(), "a longer text".into(), 3.into()]);
+    let arguments = Value::Typed(Box::new(Typed { tag: "tuple".into(), value: items }));
+    assert_eq!(history.values.get(&charge.scheduled.arguments), Some(arguments));
+    assert_eq!(history.completion_of(charge), Some(Completion::Returned("a longer text".into())));
+    assert_eq!((charge.attempts.count, charge.attempts.errors.len()), (6, 4));
+    assert_eq!((charge.undone_by, history.calls[&3].has_child), (Some(5), true));
+    let messages = history.messages().map(|(message, is_delivered)| (&*message.id, is_delivered));
+    assert_eq!(messages.collect::<Vec<_>>(), [("old", true), ("m1", false), ("cancel", false)]);
+    assert_eq!(history.abort_reason.as_deref(), Some("aborted on request"));
+}

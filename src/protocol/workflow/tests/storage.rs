@@ -1,0 +1,112 @@
+//! Tests that values are stored once per run, and come back exactly.
+
+use super::super::values::{ValueIndex, Values};
+use crate::model::history::{Entry, Stored};
+use crate::model::value::{Typed, Value};
+
+/// The values of one run, which go through JSON like those in a journal.
+#[derive(Default)]
+struct Store {
+    index: ValueIndex,
+    values: Values,
+    bytes: usize,
+}
+
+impl Store {
+    fn put(&mut self, value: &Value) -> Stored {
+        let mut entries = Vec::new();
+        let stored = self.index.store(value, &mut entries);
+        for entry in entries {
+            let json = serde_json::to_string(&entry).unwrap();
+            assert!(json.len() <= entry.json_size_bound());
+            self.bytes += json.len();
+            let Ok(Entry::Value(definition)) = serde_json::from_str(&json) else {
+                panic!("{json}")
+            };
+            self.values.define(&definition);
+        }
+        self.bytes += serde_json::to_string(&stored).unwrap().len();
+        assert_same(&self.values.get(&stored).unwrap(), value);
+        stored
+    }
+
+    /// Rebuilds the index from the history, as a new owner does.
+    fn reopen(&mut self) {
+        self.index = ValueIndex::of(&self.values);
+    }
+}
+
+/// Also compares the order of keys, and the types of numbers.
+fn assert_same(one: &Value, other: &Value) {
+    assert_eq!(format!("{one:?}"), format!("{other:?}"));
+}
+
+fn text(number: usize, bytes: usize) -> Value {
+    format!("{number:07}\u{e9}").repeat(bytes / 9).as_str().into()
+}
+
+fn map(entries: Vec<(&str, Value)>) -> Value {
+    Value::Map(entries.into_iter().map(|(key, value)| (key.into(), value)).collect())
+}
+
+#[test]
+fn a_value_is_stored_once_however_it_is_passed() {
+    let (mut store, large) = (Store::default(), text(0, 20_000));
+    for number in 0..30 {
+        store.put(&large);
+        store.put(&Value::List(vec![number.into(), map(vec![("document", large.clone())])]));
+        store.reopen();
+    }
+    assert!(store.bytes < 25_000, "{}", store.bytes);
+}
+
+#[test]
+fn a_growing_list_or_string_takes_linear_space() {
+    const TURNS: usize = 60;
+    const TURN_BYTES: usize = 1_000;
+    let (mut lists, mut strings) = (Store::default(), Store::default());
+    let (mut turns, mut transcript) = (Vec::new(), String::new());
+    for number in 0..TURNS {
+        let turn = text(number, TURN_BYTES);
+        transcript.push_str(turn.as_text().unwrap());
+        turns.push(map(vec![("role", "user".into()), ("content", turn)]));
+        lists.put(&map(vec![("messages", Value::List(turns.clone())), ("model", "m".into())]));
+        strings.put(&transcript.as_str().into());
+        if number % 7 == 0 {
+            lists.reopen();
+            strings.reopen();
+        }
+    }
+    for store in [lists, strings] {
+        assert!(store.bytes < TURNS * TURN_BYTES * 3 / 2, "{}", store.bytes);
+    }
+}
+
+#[test]
+fn similar_values_are_not_confused() {
+    let large = || text(1, 600);
+    let typed = |tag: &str, value| Value::Typed(Box::new(Typed { tag: tag.into(), value }));
+    let with = |item| Value::List(vec![large(), item]);
+    let bytes = Value::Bytes(large().as_text().unwrap().as_bytes().to_vec());
+    let values = [
+        large(),
+        bytes,
+        Value::List(vec![large()]),
+        map(vec![("", large())]),
+        map(vec![("a", large()), ("b", 1.into())]),
+        map(vec![("b", 1.into()), ("a", large())]),
+        typed("tuple", Value::List(vec![large()])),
+        typed("set", Value::List(vec![large()])),
+        with(Value::Null),
+        with(0.into()),
+        with(Value::Bool(false)),
+        with(Value::Float(0.0)),
+        with(Value::Float(-0.0)),
+        with(Value::List(Vec::new())),
+        with(map(Vec::new())),
+    ];
+    let mut store = Store::default();
+    let stored = values.each_ref().map(|value| store.put(value));
+    store.reopen();
+    assert_eq!(values.each_ref().map(|value| store.put(value)), stored);
+}

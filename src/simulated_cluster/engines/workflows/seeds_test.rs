@@ -1,0 +1,89 @@
+//! Runs generated workflows over many seeds, and checks that planted flaws are detected.
+//!
+//! `SEED=7` prints the trace of one run, and `SEEDS=2000` runs that many. The long suite uses fresh
+//! seeds.
+
+use super::super::network::Report;
+use super::super::seeds_test::check;
+use super::super::world::simulate;
+use super::Flaw;
+use super::play::play;
+use crate::base::seed::{first_seed, from_environment, sized};
+
+/// The number of seeds for the gate and for the long suite.
+const SEEDS: (u64, u64) = (16, 500);
+/// Events that must occur in at least one run for the runs to have the intended coverage.
+const HAPPENS: &[&str] = &[
+    "aborted runs",
+    "adoptions",
+    "children",
+    "compensations",
+    "completed runs",
+    "crashes",
+    "dropped functions",
+    "errors",
+    "failed runs",
+    "interruptions",
+    "outages of services",
+    "parked functions",
+    "power failures",
+    "redriven runs",
+    "requested retries",
+    "stopped children",
+    "suspensions",
+    "unread messages",
+];
+
+fn run(seed: u64, flaw: Option<Flaw>, is_traced: bool) -> Report {
+    simulate(seed, (None, is_traced), move |world| play(world, flaw))
+}
+
+#[test]
+fn every_run_is_completed_or_compensated() {
+    let (first, count) = (first_seed(), from_environment("SEEDS"));
+    let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));
+    let happened = check(seeds, |seed, is_traced| run(seed, None, is_traced));
+    if from_environment("SEED").or(count).is_none() {
+        let never: Vec<_> = HAPPENS.iter().filter(|it| !happened.contains_key(**it)).collect();
+        assert!(never.is_empty(), "in no run: {never:?}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    /// Each flaw must be detected within this many seeds.
+    const SEEDS_FOR_A_FLAW: u64 = 40;
+    /// Each flaw, and the invariant that it violates.
+    const FLAWS: [(Flaw, &str); 7] = [
+        (Flaw::Unwritten("history"), "before its call is recorded"),
+        (Flaw::Unwritten("message"), "does not end without faults"),
+        (Flaw::NoSync, "before it is on disk"),
+        (Flaw::DeliveryNotReported, "a replay differs"),
+        (Flaw::ExtraRetries, "exceeds max_retries"),
+        (Flaw::CompensationSkipped, "is not compensated"),
+        (Flaw::UnreadNotReported, "neither received nor reported"),
+    ];
+
+    #[test]
+    fn a_seed_always_gives_the_same_run() {
+        let [one, two] = [(); 2].map(|()| run(1, None, true).trace);
+        assert_eq!(one.iter().zip(&two).find(|(one, two)| one != two), None);
+        assert!(one.len() == two.len() && one.len() > 100);
+    }
+
+    #[test]
+    fn every_planted_flaw_is_caught_by_the_expected_check() {
+        let is_missed = |(flaw, invariant): &&(Flaw, &str)| {
+            let is_broken = |seed, flaw| {
+                run(seed, flaw, false).failure.is_some_and(|it| it.contains(invariant))
+            };
+            let mut seeds = 0..SEEDS_FOR_A_FLAW;
+            let seed = seeds.find(|seed| is_broken(*seed, Some(*flaw)) && !is_broken(*seed, None));
+            println!("{flaw:?}: seed {seed:?}");
+            seed.is_none()
+        };
+        let missed: Vec<_> = FLAWS.iter().filter(is_missed).collect();
+        assert!(missed.is_empty(), "not caught in {SEEDS_FOR_A_FLAW} seeds: {missed:?}");
+    }
+}
