@@ -65,9 +65,8 @@ async def begin(folder: Path) -> None:
     async with make_service(folder) as service:
         async with service.transaction("schema") as tx:
             tx.on("facts").execute("CREATE TABLE IF NOT EXISTS facts (fact TEXT)")
-        await service.start_workflow(assistant, "What does Ann drink?", id="task-1")
-        # After its three steps, the run records that it is waiting.
-        while await service.describe("task-1//3") is None:
+        run = await service.start_workflow(assistant, "What does Ann drink?", id="task-1")
+        while (await run.describe()).state != "waiting":
             await asyncio.sleep(0.01)
         print("killed while it waits for a person", flush=True)
         os.kill(os.getpid(), signal.SIGKILL)

@@ -72,8 +72,8 @@ def _check_undone(run: Run, compensations: list[RecordedCall]) -> None:
         call = run.calls.get(started.path)
         if call is not None and call not in to_undo and (call.has_effect or not call.future.done()):
             raise ReplayMismatch(
-                f"recorded: {started.name}() was compensated; the current code still relies on "
-                "that call"
+                f"the run's history shows that {started.name}() was compensated, but the current "
+                "code continues as if that call were still in effect"
             )
 
 

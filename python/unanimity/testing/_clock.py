@@ -51,7 +51,7 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
     workflows = cast("Workflows | None", Internals(service).workflows)
     if workflows is None:
         raise InvalidUse("the service has no workflows; register them with workflows=[...]")
-    await workflows.service._ready()
+    await service.start()
     runs = workflows.runs
     end = runs.time() + round(seconds * 1e6)
     while True:
