@@ -8,9 +8,10 @@ contains. Ids are therefore percent-encoded once before the form's own encoding.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from urllib.parse import quote
 
+from .._base.formatting import plain
 from .._history.records import CoordinationRecord
 from .._types import CoordinationType, TransactionState
 from .markup import Markup, tag, visit
@@ -25,11 +26,13 @@ def action(
     kind: str = "",
     *,
     instance_key: str = "",
+    inputs: Sequence[Markup] = (),
     **fields: str,
 ) -> Markup:
     """Create a button that opens a form; `explanation` explains the action.
 
-    `instance_key` distinguishes buttons on one page that perform the same action.
+    `instance_key` distinguishes buttons on one page that perform the same action. `inputs` are
+    fields that the user fills in, in addition to the reason and the name.
     """
     hidden = [
         tag("input", type="hidden", name=name, value=quote(value, safe=""))
@@ -42,6 +45,7 @@ def action(
         "form",
         tag("p", explanation),
         hidden,
+        inputs,
         tag("label", "Reason", reason, class_="wide"),
         tag("label", "Your name", name),
         tag("button", words),
@@ -49,7 +53,9 @@ def action(
         action=f"/act/{path}",
     )
     known = " ".join((instance_key, path, *fields.values()))
-    summary = tag("summary", tag("span", words), tag("span", "Cancel", class_="cancel"))
+    # In a form that cancels something, "Cancel" would be ambiguous.
+    close = "Close" if words.startswith("Cancel") else "Cancel"
+    summary = tag("summary", tag("span", words), tag("span", close, class_="cancel"))
     return tag("details", summary, form, class_=kind or None, data_id=known)
 
 
@@ -103,6 +109,65 @@ def release(holder: str, lock: str = "") -> Markup:
     return action(
         "Release its locks", explanation, "release", "risky", instance_key=lock, holder=holder
     )
+
+
+def retry_run(run_id: str) -> Markup:
+    """Create the button that retries everything that is parked in a run."""
+    explanation = "Retries everything that is parked in this run. Fix the cause first."
+    return action("Retry run", explanation, "retry-run", "first", id=run_id)
+
+
+def cancel_run(run_id: str) -> Markup:
+    """Create the button that cancels a run."""
+    explanation = (
+        "Interrupts the workflow function, lets it clean up, and then compensates its steps. This "
+        "has no effect on a run that is past its pivot."
+    )
+    return action("Cancel run", explanation, "cancel-run", "risky", id=run_id)
+
+
+def abort_run(run_id: str) -> Markup:
+    """Create the button that ends a run without its function."""
+    explanation = (
+        "Ends the run without calling the workflow function, so its cleanup code does not run. The "
+        "steps are compensated, unless the run is past its pivot."
+    )
+    return action("Abort", explanation, "abort", "risky", id=run_id)
+
+
+def send_message(run_id: str, topics: Sequence[str]) -> Markup:
+    """Create the button that sends a message. `topics` are those that the run is waiting for."""
+    # A topic that the page would alter cannot be suggested.
+    known = [topic for topic in topics if plain(topic) == topic]
+    topic = tag(
+        "input",
+        name="topic",
+        value=known[0] if len(topics) == len(known) == 1 else None,
+        list="topics",
+        required=True,
+        autocomplete="off",
+    )
+    value = tag("textarea", name="value", rows="3", spellcheck="false")
+    inputs = (
+        tag("label", "Topic", topic, class_="wide"),
+        tag("datalist", [tag("option", value=it) for it in known], id="topics"),
+        tag("label", "Value (JSON)", value, class_="line"),
+    )
+    explanation = (
+        'The run receives the value on this topic. Write it as JSON, such as 90, "yes" or '
+        '{"approved": true}. An empty value is sent as null.'
+    )
+    return action("Send a message", explanation, "send", inputs=inputs, id=run_id)
+
+
+def resolve_step(step_id: str) -> list[Markup]:
+    """Create the buttons that end a parked step of a run without calling it again."""
+    done = "Records that you did this work manually. The step's result is None."
+    abandoned = "The step is abandoned, and is not called again."
+    return [
+        action("Done manually", done, "resolve", id=step_id, outcome="commit"),
+        action("Give up", abandoned, "resolve", "risky", id=step_id, outcome="abort"),
+    ]
 
 
 def for_record(record: CoordinationRecord) -> list[Markup]:

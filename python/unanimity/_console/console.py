@@ -1,14 +1,15 @@
 """Routes console requests to a page, or to the action of a button.
 
-The pages are in `overview`, `coordinations`, `stores` and `locks`. Invariants: a GET changes
-nothing; every change has a reason, and the next page shows its result.
+The pages are in `overview`, `coordinations`, `workflows`, `run_page`, `stores` and `locks`.
+Invariants: a GET changes nothing; every change has a reason, and the next page shows its result.
 """
 
 from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -20,9 +21,10 @@ from .._exceptions import UnanimityError
 from .._history.disk_space import full_disk
 from .._history.operators import signed
 from .._runtime.http_server import Request, Response
-from . import coordinations, download, locks, operators, overview, stores
+from . import coordinations, download, locks, operators, overview, run_page, stores, workflows
 from .frame import Frame, asset, notice, page
 from .markup import Visit, here, tag, url_of, visit
+from .message_form import FormError, message_in
 from .open_work import OpenWorkView
 from .page_cache import PageCache
 from .refused import RecentRejections
@@ -33,10 +35,11 @@ if TYPE_CHECKING:
 
 _REASON_CHARACTERS_MAX = 1_000
 # The fields that are filled in by the user or the script, and so are not encoded twice.
-_TYPED_FIELDS = ("reason", "by", "key")
+_TYPED_FIELDS = ("reason", "by", "key", "topic", "value")
 _PAGES_OF_OPEN_WORK = ("/", "/stuck")
 _COUNT_SECONDS = 10.0
 _CONFIRMATIONS_MAX = 100
+_CHANGED_MAX = 100
 # For these actions, the service records the operator's name separately from the reason.
 _SIGNED_BY_SERVICE = ("/act/pause", "/act/resume")
 
@@ -46,13 +49,24 @@ Query = Mapping[str, str]
 class PageContext:
     """The data for one page, loaded lazily."""
 
-    def __init__(self, source: Source, query: Query, status: dict[str, Any]) -> None:
-        """`status` is the journal's status, which may be slightly stale. Nothing is read yet."""
+    def __init__(
+        self, source: Source, query: Query, status: dict[str, Any], changed: Sequence[str] = ()
+    ) -> None:
+        """`status` is the journal's status, which may be slightly stale. Nothing is read yet.
+
+        `changed` has the ids that this console's buttons have recently acted on.
+        """
         # Cache the services, because finding them connects to each one.
         self.source = replace(source, services=cache(source.services))
         self.reader = source.reader
         self.query = query
         self.status = status
+        self.changed = changed
+
+    @cached_property
+    def alive(self) -> frozenset[str]:
+        """The processes that can own a run, which excludes one that only reads the journal."""
+        return frozenset(self.status["instances_alive"]) - {self.reader.instance()}
 
     @cached_property
     def open_work(self) -> OpenWorkView:
@@ -75,6 +89,7 @@ class Console:
         self._pages = PageCache()
         self._confirmations: dict[str, str] = {}
         """Confirmation messages of recent actions, for the pages that they redirect to."""
+        self._changed: deque[str] = deque(maxlen=_CHANGED_MAX)
         self._stuck = "", 0.0
         """The number of stuck coordinations (empty if none), and when that value expires."""
 
@@ -100,7 +115,7 @@ class Console:
     def _page(self, request: Request, make: Callable[[PageContext, Frame], Response]) -> Response:
         query = {name: given[-1] for name, given in parse_qs(request.query).items()}
         try:
-            context = PageContext(self._source, query, self._status.read())
+            context = PageContext(self._source, query, self._status.read(), tuple(self._changed))
             location = str(context.status["location"])
             count = self._count_stuck(context, is_exact=request.path in _PAGES_OF_OPEN_WORK)
             done = self._confirmations.get(query.get("done", ""))
@@ -139,7 +154,8 @@ class Console:
                 400, "A reason is required", "Nothing was changed. Go back and enter a reason."
             )
         values = {
-            name: unquote(value) for name, value in fields.items() if name not in _TYPED_FIELDS
+            name: value if name in _TYPED_FIELDS else unquote(value)
+            for name, value in fields.items()
         }
         values["by"] = by
         try:
@@ -149,8 +165,13 @@ class Console:
             return self._message_page(
                 400, "The form is incomplete", f"The field {missing} is missing."
             )
+        except FormError as error:
+            words = f"{error} Nothing was sent. Go back and correct it."
+            return self._message_page(400, "The message is not valid", words)
         except UnanimityError as error:
             return self._message_page(409, "The action failed", str(error))
+        if "id" in values:
+            self._changed.append(values["id"])
         return Response(
             303, "", headers=(("Location", here(self._with_confirmation(location, done))),)
         )
@@ -193,6 +214,21 @@ def _abort(source: Source, values: Mapping[str, str], reason: str) -> tuple[str,
     return url_of("/coordination", id=values["id"]), f"{values['id']} was aborted"
 
 
+def _cancel_run(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+    source.cancel_run(values["id"], reason)
+    return url_of("/run", id=values["id"]), "The cancellation was requested"
+
+
+def _retry_run(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+    source.retry_run(values["id"], reason)
+    return url_of("/run", id=values["id"]), "The retry was requested"
+
+
+def _send(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+    source.send(values["id"], *message_in(values), reason)
+    return url_of("/run", id=values["id"]), "The message was sent"
+
+
 def _pause(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.pause(values["store"], reason, values["by"])
     return "/stores", f"{values['store']} is paused"
@@ -213,6 +249,9 @@ _ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]]
     "/act/redrive-all": _redrive_all,
     "/act/resolve": _resolve,
     "/act/abort": _abort,
+    "/act/cancel-run": _cancel_run,
+    "/act/retry-run": _retry_run,
+    "/act/send": _send,
     "/act/pause": _pause,
     "/act/resume": _resume,
     "/act/release": _release,
@@ -223,6 +262,8 @@ _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/speed": overview.speed,
     "/coordinations": coordinations.listing,
     "/coordination": coordinations.one,
+    "/workflows": workflows.listing,
+    "/run": run_page.one,
     "/history.csv": download.as_csv,
     "/history.jsonl": download.as_json_lines,
     "/operators": operators.operators,

@@ -11,25 +11,36 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from html import escape
 from typing import TYPE_CHECKING, Any
 
-from .._base.formatting import count_of, plain
+from .._base.formatting import count_of
 from .._base.times import utc_time_or_none
+from .._base.workflow_names import RUN_KEY
 from .._exceptions import InvalidRequest, UnanimityError
 from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
 from .._types import CoordinationType, TransactionState
 from .._views.data import as_json
 from .._views.model import Facts, Section, Table
-from .._workflows.description import WorkflowDescription, read_run
 from .actions import actions, for_record, redrive
 from .failures import BAD
 from .frame import Frame, notice, page, pager, section
-from .markup import Markup, drawing, facts, pill, sentence, table, tag, time_ago, url_of
-from .open_work import link_to
+from .markup import (
+    Markup,
+    drawing,
+    facts,
+    json_block,
+    link_to_run,
+    pill,
+    sentence,
+    table,
+    tag,
+    time_ago,
+    url_of,
+)
 from .overview import coordination_table
 from .refused import REFUSED, Rejection
+from .run_page import page_of_call, page_of_run
 from .words import in_words
 
 if TYPE_CHECKING:
@@ -43,7 +54,6 @@ _RETRY_BUTTONS_MAX = 50
 _CELLS_MAX = 200
 _BOXES_MAX = 150
 _INPUTS_MAX = 50
-_INPUT_CHARACTERS_MAX = 20_000
 # The table of operations already shows these fields.
 _OPERATION_FACTS = ("operation_id", "store", "type")
 _TEXT_SECTIONS = (Facts, Table)
@@ -108,6 +118,8 @@ def listing(context: PageContext, frame: Frame) -> Response:
     query, text = search.fields(), search.text
     if text and context.reader.describe(text) is not None:
         return one(context, frame, text)
+    if (of_call := page_of_call(context, frame, text)) is not None:
+        return of_call
     stores = sorted(_known_stores(context))
     form = tag("section", _form(query, stores))
     try:
@@ -143,7 +155,7 @@ def listing(context: PageContext, frame: Frame) -> Response:
         tag(
             "section",
             tag("p", words, class_="note") if is_chosen and count else None,
-            coordination_table(found, empty, refusals),
+            coordination_table(found, context.alive, empty, refusals),
             link,
             files if found else None,
         ),
@@ -259,7 +271,9 @@ def matching(row: dict[str, Any], text: str) -> bool:
 
 def _searchable_text(row: dict[str, Any]) -> str:
     parts = (row["coordination_id"], row["error_message"], row["operations"], row["metadata"])
-    return as_json(parts).casefold()
+    # The error of an open run is only in the run's own row.
+    of_run = [row["run"]["message"]] if row.get("run", {}).get("message") else []
+    return as_json([*parts, *of_run]).casefold()
 
 
 def _parse_cursor(given: str) -> tuple[int | None, int]:
@@ -285,6 +299,8 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
     row = context.source.describe(wanted)
     if row is None and (refusal := context.refused.find(wanted)) is not None:
         return _rejection_page(frame, refusal)
+    if row is None and (of_call := page_of_call(context, frame, wanted)) is not None:
+        return of_call
     if row is None:
         words = (
             f"The journal has no coordination {wanted}. Old coordinations are removed after the "
@@ -293,7 +309,8 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
         return page(frame, "", "Coordination not found", notice(words), status=404, is_live=False)
     record = CoordinationRecord.from_engine(row)
     if record._run is not None:
-        return _run_page(frame, record, read_run(context.reader, record))
+        return page_of_run(context, frame, record)
+    run_id = record.metadata.get(RUN_KEY)
     parts: list[object] = [
         tag(
             "p",
@@ -301,6 +318,7 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
             " started ",
             time_ago(record.created_at),
             f", {record.coordination_type.value.replace('_', ' ')}",
+            (", in the run ", link_to_run(run_id)) if isinstance(run_id, str) else None,
         ),
         _error_notice(record),
         actions([*_steps_to_redrive(record), *for_record(record)]),
@@ -318,25 +336,6 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
         )
     is_open = record.completed_at is None
     return page(frame, "/coordinations", record.coordination_id, parts, is_live=is_open)
-
-
-def _run_page(frame: Frame, record: CoordinationRecord, run: WorkflowDescription) -> Response:
-    """Show a workflow run and its steps, rather than the saga that implements it."""
-    steps = run._table()
-    rows = [[*cells[:-1], link_to(str(cells[-1]))] for cells in steps.rows[-_CELLS_MAX:]]
-    is_bad = run.state in ("parked", "failed")
-    parked = [step for step in run.steps if step.state == "parked"][:_RETRY_BUTTONS_MAX]
-    retries = [
-        redrive(step.coordination_id, f"{step.coordination_id}:0", step.name) for step in parked
-    ]
-    parts: list[object] = [
-        tag("p", pill(run.state), " started ", time_ago(run.started_at), f", {run.workflow}()"),
-        notice(run.message, is_bad=is_bad) if run.message else None,
-        actions([*retries, *_steps_to_redrive(record), *for_record(record)]),
-        section("Steps", table(steps.columns, rows, steps.empty)),
-        _input(record),
-    ]
-    return page(frame, "/coordinations", run.id, parts, is_live=record.completed_at is None)
 
 
 def _rejection_page(frame: Frame, refusal: Rejection) -> Response:
@@ -363,15 +362,8 @@ def _input(record: CoordinationRecord) -> Markup | None:
     for operation in record.operations[:_INPUTS_MAX]:
         given = {name: value for name, value in operation.items() if name not in _OPERATION_FACTS}
         if given:
-            text = as_json(given, indent=2)
-            more = len(text) - _INPUT_CHARACTERS_MAX
-            lines = [plain(line) for line in text[:_INPUT_CHARACTERS_MAX].splitlines()]
-            if more > 0:
-                lines.append(
-                    f"… and {more} more characters; use `unanimity show` to see everything"
-                )
             name = tag("h3", operation.get("operation_id", operation["store"]))
-            shown.append((name, tag("pre", Markup("\n".join(map(escape, lines))))))
+            shown.append((name, json_block(given)))
     return tag("div", section("Input", shown), class_="input") if shown else None
 
 

@@ -75,6 +75,8 @@ class StoreFailures:
         them = url_of(
             "/coordinations", store=self.store, state=BAD, since=f"{since:%Y-%m-%dT%H:%M}"
         )
+        if (run := self.last._run) is not None and self.store is not None:
+            them = url_of("/workflows", workflow=run["workflow"], state="failed")
         count = f"{'at least ' if self.is_truncated else ''}{count_of(self.count, 'failure')}"
         buttons = [pause(self.store)] if self.is_alarming and is_running and self.store else []
         return tag(
@@ -143,6 +145,8 @@ def recent_failures(
 def failing_store(record: CoordinationRecord) -> tuple[str | None, str]:
     """Return the store that caused a coordination to fail, and its error message."""
     message = record.error_message or "no error message"
+    if record._run is not None:
+        return record.participating_stores[0], message
     for one in record.stores:
         if one.vote == "ABORT":
             return one.store, one.note or message

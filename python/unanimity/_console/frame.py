@@ -42,6 +42,7 @@ class Frame:
 PAGES = (
     ("/", "Overview"),
     ("/coordinations", "Coordinations"),
+    ("/workflows", "Workflows"),
     ("/stuck", "Stuck"),
     ("/waits", "Locks"),
     ("/stores", "Stores"),
@@ -250,7 +251,7 @@ img { max-width: 100%; height: auto; display: block; }
 .case .title { display: flex; gap: .6rem; align-items: baseline; flex-wrap: wrap; }
 .case .title time { color: var(--soft); font-size: .87rem; }
 .actions { display: flex; flex-wrap: wrap; gap: .5rem; margin-top: .6rem; align-items: flex-start; }
-main > .actions { margin: 0 0 1.1rem; }
+main > .actions, .part > .actions { margin: 0 0 1.1rem; }
 code { font: .92em ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace;
   background: var(--quiet-tint); border-radius: 4px; padding: .1em .35em; }
 .button, button, .actions summary { display: inline-block; font: inherit; font-weight: 550;
@@ -274,9 +275,18 @@ form { display: flex; flex-wrap: wrap; gap: .6rem; align-items: flex-end; }
 form p { flex-basis: 100%; margin: 0; }
 label { display: grid; gap: .15rem; font-size: .84rem; color: var(--soft); }
 label.wide { flex: 1 1 16rem; }
-input, select { font: inherit; color: var(--text); background: var(--card); width: 100%;
+label.line { flex-basis: 100%; }
+input, select, textarea { font: inherit; color: var(--text); background: var(--card); width: 100%;
   border: 1px solid var(--line); border-radius: 7px; padding: .38rem .6rem; min-width: 0;
   height: 2.4rem; }
+textarea { height: auto; resize: vertical; font-family: ui-monospace, Menlo, Consolas, monospace; }
+.labels { display: flex; flex-wrap: wrap; gap: .25rem; }
+.labels > * { background: var(--quiet-tint); color: var(--text); border-radius: 4px;
+  padding: .08em .45em; font-size: .84em; text-decoration: none; }
+.labels a:hover { text-decoration: underline; }
+.errors { margin: .3rem 0 0; padding: 0; list-style: none; font-size: .9em; }
+.errors time { color: var(--soft); }
+td summary { cursor: pointer; }
 form button { padding: .42rem 1rem; height: 2.4rem; }
 .pager { display: flex; gap: .6rem; margin-top: .9rem; }
 section > p:first-child { margin-top: 0; }

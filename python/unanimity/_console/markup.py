@@ -14,6 +14,7 @@ from html import escape
 from urllib.parse import urlencode
 
 from .._base.formatting import begin_of, duration, moment, plain
+from .._views.data import as_json
 from .._views.html import image
 from .._views.model import State
 
@@ -44,6 +45,7 @@ class Markup(str):
 _VOID = frozenset(("input", "img", "meta", "link", "br"))
 # Longer text in a table cell is collapsed.
 _SHOWN_CHARACTERS = 160
+_JSON_CHARACTERS_MAX = 20_000
 
 
 def tag(element: str, /, *children: object, **attributes: object) -> Markup:
@@ -149,6 +151,20 @@ def shown(value: object) -> Markup:
         return join([text])
     begin = tag("span", f"{begin_of(text, _SHOWN_CHARACTERS // 2)}…")
     return tag("details", tag("summary", begin), tag("div", text, class_="whole"), class_="fold")
+
+
+def json_block(value: object) -> Markup:
+    """Render a value as indented JSON, truncating a very long one."""
+    text = as_json(value, indent=2)
+    lines = [plain(line) for line in text[:_JSON_CHARACTERS_MAX].splitlines()]
+    if (more := len(text) - _JSON_CHARACTERS_MAX) > 0:
+        lines.append(f"… and {more} more characters; use `unanimity show` to see everything")
+    return tag("pre", Markup("\n".join(map(escape, lines))))
+
+
+def link_to_run(run_id: str) -> Markup:
+    """Link to the page of a workflow run."""
+    return tag("a", run_id, href=url_of("/run", id=run_id))
 
 
 def drawing(svg: str, what: str) -> Markup:

@@ -13,11 +13,22 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.shell import command, journal_options
 from .._base.times import utc_time
+from .._base.workflow_names import call_in, workflows_in
 from .._control.causes import Cause, causes_of
 from .._control.stuck import AFTER_SECONDS, OpenWork, Stuck, find_open_work
-from .actions import actions, for_record, redrive, redrive_store, resume
+from .._workflows.listing import summary_of
+from .actions import (
+    actions,
+    cancel_run,
+    for_record,
+    redrive,
+    redrive_store,
+    resolve_step,
+    resume,
+    retry_run,
+)
 from .frame import section
-from .markup import Markup, sentence, tag, time_ago, url_of
+from .markup import Markup, link_to_run, sentence, tag, time_ago, url_of
 from .refused import REFUSED
 from .words import in_words
 
@@ -55,9 +66,25 @@ class OpenWorkView:
         self.causes = causes_of(found.groups)
         self.stores = found.stores
         self.records = {record.coordination_id: record for record in found.open}
-        stuck_ids = {one.coordination_id for one in found.stuck}
+        stuck_ids = {self.run_of(one) or one.coordination_id for one in found.stuck}
         self.running = [one for one in found.open if one.coordination_id not in stuck_ids]
         self.is_complete = found.is_complete
+
+    def run_of(self, one: Stuck) -> str | None:
+        """Return the id of the run, if a run or one of its steps is what is stuck."""
+        record = self.records.get(one.coordination_id)
+        if record is not None and record._run is not None:
+            return one.coordination_id
+        call = call_in(one.coordination_id)
+        is_step = one.kind == "parked" and workflows_in([one.store or ""])
+        return call[0] if call is not None and is_step else None
+
+    def kind_of(self, one: Stuck) -> str:
+        """Return the kind of an item. For a run, this is its state on the Workflows page."""
+        record = self.records.get(one.coordination_id)
+        if record is None or record._run is None or one.kind != "waiting":
+            return one.kind
+        return summary_of(record._run).state
 
     def shown(self, count: int) -> str:
         """Return a count of open coordinations, with a "+" if there may be more."""
@@ -88,14 +115,16 @@ class OpenWorkView:
         if not found:
             return None
         cases = [
-            self.case(group[0]) if len(group) == 1 else self._cause_case(cause)
+            self.case(group[0])
+            if len(group) == 1
+            else self._cause_case(cause, self.kind_of(group[0]))
             for cause, group in found[:_CAUSES]
         ]
         count = len(self.stuck)
         to_all = tag("a", f"All {self.shown(count)}", href="/stuck") if count > 1 else None
         return section("Stuck", self.limit_note(), cases, note=to_all)
 
-    def _cause_case(self, cause: Cause) -> Markup:
+    def _cause_case(self, cause: Cause, kind: str) -> Markup:
         """Render a cause that several coordinations share."""
         them = url_of("/stuck", kind=cause.kind, cause=cause.cause)
         buttons = self.buttons_for_all(cause)
@@ -104,7 +133,7 @@ class OpenWorkView:
             tag(
                 "div",
                 tag("h3", tag("a", sentence(str(cause)), href=them)),
-                tag("span", cause.kind, class_=f"pill {_TONES.get(cause.kind, 'open')}"),
+                tag("span", kind, class_=f"pill {_TONES.get(kind, 'open')}"),
                 time_ago(cause.since),
                 class_="title",
             ),
@@ -167,17 +196,25 @@ class OpenWorkView:
             buttons.append(redrive(one.coordination_id, one.operation_id, one.operation_id))
         if record is not None and one.kind in ("parked", "operator"):
             buttons += for_record(record)
+        run_id, kind = self.run_of(one), self.kind_of(one)
+        advice = _next_step(one, bool(buttons))
+        if run_id is not None and record is None:
+            buttons += resolve_step(one.coordination_id)
+        elif record is not None and record._run is not None and kind == "parked":
+            buttons = [retry_run(one.coordination_id)]
+            buttons += [] if record._run["is_stuck"] else [cancel_run(one.coordination_id)]
+        link = link_to(one.coordination_id) if run_id is None else ("Run ", link_to_run(run_id))
         return tag(
             "div",
             tag(
                 "div",
-                tag("h3", link_to(one.coordination_id)),
-                tag("span", one.kind, class_=f"pill {_TONES.get(one.kind, 'open')}"),
+                tag("h3", link),
+                tag("span", kind, class_=f"pill {_TONES.get(kind, 'open')}"),
                 time_ago(one.since),
                 class_="title",
             ),
             tag("p", sentence(in_words(one.why))),
-            _next_step(one, bool(buttons)),
+            advice,
             actions(buttons),
             class_="case",
             data_id=f"{one.coordination_id} {one.operation_id}",

@@ -1,7 +1,7 @@
 """The page of operator actions: what was done, when, by whom and why.
 
-The journal records actions on coordinations. Running services remember the pauses, resumes and lock
-releases since they started. Invariant: it reads a bounded number of coordinations.
+The journal records actions on coordinations and runs. Running services remember the pauses, resumes
+and lock releases since they started. Invariant: it reads a bounded number of coordinations.
 """
 
 from __future__ import annotations
@@ -9,22 +9,27 @@ from __future__ import annotations
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING
 
+from .._base.workflow_names import call_in
 from .._history.operators import Intervention, intervention_of, interventions_in
 from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
 from .frame import Frame, page
-from .markup import table, tag, time_ago
+from .markup import link_to_run, table, tag, time_ago
 from .open_work import link_to
+from .run_audit import interventions_in_run
 
 if TYPE_CHECKING:
     from .console import PageContext
     from .markup import Markup
 
 _READ = 1_000
+# Actions on a run are in its inbox, which takes a read for each run.
+_RUNS_READ = 100
 _ROWS = 200
 _ABOUT = (
-    f"This page covers the latest {_READ:,} coordinations. Actions on stores and locks are "
-    "listed only since the service last started. The service's log has the full record."
+    f"This page covers the latest {_READ:,} coordinations, including up to {_RUNS_READ} workflow "
+    "runs. The page of a run lists all actions on it. Actions on stores and locks are listed only "
+    "since the service last started. The service's log has the full record."
 )
 _NEVER = datetime.min.replace(tzinfo=timezone.utc)
 
@@ -35,9 +40,13 @@ def operators(context: PageContext, frame: Frame) -> Response:
     for service in context.source.services().values():
         found += [(intervention_of(row), "") for row in service.interventions()]
     chosen = history_filter(None, None, None, None, _READ, outline=True)
-    for row in context.reader.history(chosen):
-        record = CoordinationRecord.from_engine(row)
-        found += [(one, link_to(record.coordination_id)) for one in interventions_in(record)]
+    records = [CoordinationRecord.from_engine(row) for row in context.reader.history(chosen)]
+    for record in records:
+        if record._run is None:
+            found += [(one, link_to(record.coordination_id)) for one in interventions_in(record)]
+    for run in _runs(context, records):
+        of_run = interventions_in_run(run, context.reader.read_run(run.coordination_id))
+        found += [(one, link_to_run(run.coordination_id)) for one in of_run]
     found.sort(key=lambda pair: pair[0].at or _NEVER, reverse=True)
     rows = [(time_ago(one.at), one.who, one.did, one.why, link) for one, link in found[:_ROWS]]
     headers = ("time", "operator", "action", "reason", "coordination")
@@ -45,3 +54,12 @@ def operators(context: PageContext, frame: Frame) -> Response:
     return page(
         frame, "/operators", "Operators", tag("section", content), tag("p", _ABOUT, class_="note")
     )
+
+
+def _runs(context: PageContext, latest: list[CoordinationRecord]) -> list[CoordinationRecord]:
+    """Return the latest runs, and any older ones that this console has recently acted on."""
+    runs = [record for record in latest if record._run is not None][:_RUNS_READ]
+    of_steps = (call[0] for call in map(call_in, context.changed) if call is not None)
+    others = {*context.changed, *of_steps} - {run.coordination_id for run in runs}
+    rows = map(context.reader.describe, others)
+    return runs + [CoordinationRecord.from_engine(row) for row in rows if row and "run" in row]

@@ -5,7 +5,7 @@ Invariant: a page reads a bounded number of coordinations, regardless of the jou
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
@@ -14,16 +14,18 @@ from .._history.latency import Latency
 from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
 from .._views.model import Table
+from .._workflows.listing import summary_of
 from .actions import actions
 from .failures import StoreFailures, failures_section, recent_failures
 from .frame import Frame, page, pager, section
 from .lock_waits import blocking_holders, describe_blocking, lock_section
-from .markup import Markup, pill, sentence, shown, table, tag, time_ago, url_of
+from .markup import Markup, link_to_run, pill, sentence, shown, table, tag, time_ago, url_of
 from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
 from .words import in_words
 
 if TYPE_CHECKING:
+    from .._control.stuck import Stuck
     from .console import PageContext
     from .lock_waits import BlockingHolder
     from .open_work import OpenWorkView
@@ -40,14 +42,19 @@ _NAMES_MAX = 3
 
 
 def coordination_table(
-    records: Sequence[CoordinationRecord], empty: str, refusals: Sequence[Rejection] = ()
+    records: Sequence[CoordinationRecord],
+    alive: Collection[str],
+    empty: str,
+    refusals: Sequence[Rejection] = (),
 ) -> Markup:
-    """Build a table of coordinations, with rejected requests merged in by time."""
+    """Build a table of coordinations, with rejected requests merged in by time.
+
+    `alive` has the live processes.
+    """
     rows = [
         (
             record.created_at,
-            link_to(record.coordination_id),
-            pill(record.state.value),
+            *_link_and_state(record, alive),
             ", ".join(record.participating_stores),
             time_ago(record.created_at),
             "-" if record.duration is None else duration(record.duration),
@@ -71,6 +78,12 @@ def coordination_table(
         rows.sort(key=lambda row: row[0], reverse=True)
     headers = ("coordination", "state", "stores", "started", "duration", "message")
     return table(headers, [row[1:] for row in rows], empty)
+
+
+def _link_and_state(record: CoordinationRecord, alive: Collection[str]) -> tuple[Markup, Markup]:
+    if record._run is None:
+        return link_to(record.coordination_id), pill(record.state.value)
+    return link_to_run(record.coordination_id), pill(summary_of(record._run, alive).state)
 
 
 def _recent(
@@ -112,10 +125,13 @@ def overview(context: PageContext, frame: Frame) -> Response:
         figures,
     ]
     if open_work.running:
-        parts.append(section("Running", coordination_table(open_work.running[:_ROWS], "")))
+        running = coordination_table(open_work.running[:_ROWS], context.alive, "")
+        parts.append(section("Running", running))
     others = [one for one in failures if one not in alarming]
     parts += [context.refused.section(reported), failures_section(others, is_running=False)]
-    latest = coordination_table(_recent(context, _ROWS, None), "No coordinations have started yet.")
+    latest = coordination_table(
+        _recent(context, _ROWS, None), context.alive, "No coordinations have started yet."
+    )
     parts.append(section("Latest", latest, note=tag("a", "All", href="/coordinations")))
     return page(frame, "/", _title(alarming, locks, context), parts)
 
@@ -135,16 +151,21 @@ def _title(
         parts.append(f"{names} {'is' if len(failing) == 1 else 'are'} failing")
     parts += describe_blocking(locks)
     parts += [f"{one.store} {state_of(one)}" for one in open_work.stores[:_NAMES_MAX]]
-    needs = {one.coordination_id for one in open_work.stuck if one.kind in ("parked", "operator")}
+    needs = [one for one in open_work.stuck if open_work.kind_of(one) in ("parked", "operator")]
     if needs:
-        words = "1 coordination needs", f"{open_work.shown(len(needs))} coordinations need"
-        parts.append(f"{words[len(needs) > 1]} an operator")
-    elif still := len(open_work.unexplained):
-        words = "1 coordination is", f"{open_work.shown(still)} coordinations are"
-        parts.append(f"{words[still > 1]} stuck")
+        parts.append(f"{_subject(open_work, needs, 'needs', 'need')} an operator")
+    elif still := open_work.unexplained:
+        parts.append(f"{_subject(open_work, still, 'is', 'are')} stuck")
     if not parts and locks:
         parts.append(f"{locks[0].holder} has held a lock for a long time")
     return ", ".join(parts) or "Everything is running normally"
+
+
+def _subject(open_work: OpenWorkView, stuck: Sequence[Stuck], singular: str, plural: str) -> str:
+    """Count the stuck runs or coordinations, and add the verb."""
+    count = len({open_work.run_of(one) or one.coordination_id for one in stuck})
+    noun = "run" if all(open_work.run_of(one) for one in stuck) else "coordination"
+    return f"1 {noun} {singular}" if count == 1 else f"{open_work.shown(count)} {noun}s {plural}"
 
 
 def _figure(number: object, words: str, *, is_alarm: bool = False) -> Markup:
@@ -163,8 +184,13 @@ def _rate(sample: Sequence[CoordinationRecord]) -> str:
     return f"{len(recent) / span:.3g}"
 
 
+def _without_runs(sample: Sequence[CoordinationRecord]) -> list[CoordinationRecord]:
+    """Omit workflow runs, whose duration is mostly waiting and says nothing about latency."""
+    return [one for one in sample if one._run is None]
+
+
 def _median(sample: Sequence[CoordinationRecord]) -> tuple[str, str]:
-    lengths = sorted(one.duration for one in sample if one.duration is not None)
+    lengths = sorted(one.duration for one in _without_runs(sample) if one.duration is not None)
     if not lengths:
         return "-", "median"
     slow = duration(lengths[-(-len(lengths) * 99 // 100) - 1])
@@ -206,12 +232,14 @@ def _causes(open_work: OpenWorkView, kind: str, cause: str) -> Markup | None:
 def speed(context: PageContext, frame: Frame) -> Response:
     """Show throughput and latency."""
     sample = _recent(context, _SAMPLE, _FINISHED)
-    latency = Latency(sample)
+    latency = Latency(_without_runs(sample))
     (found,) = latency._view().sections
     assert isinstance(found, Table)
     rows = [[shown(cell) for cell in row] for row in found.rows]
     lengths = table(found.columns, rows, "No coordinations have finished yet.")
     about = f"The last {count_of(latency.coordinations, 'coordination')} that finished."
+    if latency.coordinations < len(sample):
+        about += " Workflow runs are not included."
     return page(
         frame,
         "/speed",

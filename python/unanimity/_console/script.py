@@ -32,12 +32,13 @@ addEventListener("submit", event => {
   if (name && name.value.trim()) memory.set("name", name.value.trim());
   if (event.target.matches("[action$='/leave']")) memory.set(`key ${base}`, "");
 });
-// When a button opens its form, scroll to the form and focus the reason.
+// When a button opens its form, scroll to the form and focus its first empty field.
 addEventListener("toggle", event => {
   const form = event.target.open && event.target.querySelector("form[method=post]");
   if (!form) return;
   form.scrollIntoView({block: "nearest"});
-  form.elements.reason.focus({preventScroll: true});
+  const fields = [...form.querySelectorAll("input:not([type=hidden]), textarea")];
+  (fields.find(one => !one.value) || form.elements.reason).focus({preventScroll: true});
 }, true);
 // Show the confirmation of an action only once.
 const address = new URL(location.href);
@@ -53,7 +54,7 @@ addEventListener("pageshow", prepare);
 // ---- refreshing the page --------------------------------------------------------------------
 
 const typed = node => node.nodeType === 1 &&
-  [...node.querySelectorAll("input:not([type=hidden], [name=by]), select")].some(one =>
+  [...node.querySelectorAll("input:not([type=hidden], [name=by]), select, textarea")].some(one =>
     one.matches("select") ? !one.selectedOptions[0]?.defaultSelected && one.selectedIndex > 0
       : one.value !== one.defaultValue);
 const inUse = node => node.contains(document.activeElement) || typed(node) || selected(node);

@@ -13,9 +13,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from .._base.contexts import contextmanager
+from .._base.ids import mint
+from .._base.workflow_names import call_in
+from .._engine import CANCEL_TOPIC, RETRY_TOPIC
 from .._exceptions import InvalidRequest
 from .._history.steps import cause_of
-from .._workflows.step_records import describe_or_step
+from .._workflows.listing import summary_of
+from .._workflows.values import plain
 from .redriving import Choice, plan_of
 
 if TYPE_CHECKING:
@@ -25,6 +29,9 @@ if TYPE_CHECKING:
 
     Reader: TypeAlias = JournalReader | ServiceClient | ServiceReader
     Service: TypeAlias = ServiceClient | ServiceReader
+
+SENT_BY_OPERATOR = ", sent by an operator: "
+"""Precedes the reason in the id of an operator's message, which is how the journal records it."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +53,7 @@ class Source:
 
         While a coordination is open, only the service that drives it knows its votes.
         """
-        row = describe_or_step(self.reader, coordination_id)
+        row = self.reader.describe(coordination_id)
         if row is None or row["completed_at"] is not None:
             return row
         service = self.services().get(row["owner"])
@@ -55,7 +62,7 @@ class Source:
     @contextmanager
     def _driver_of(self, coordination_id: str) -> Iterator[tuple[Reader, Service | None]]:
         """Yield the reader that can change a coordination, and its service if one is running."""
-        row = describe_or_step(self.reader, coordination_id)
+        row = self.reader.describe(coordination_id)
         if row is None:
             raise InvalidRequest(f"the journal has no coordination {coordination_id}")
         service = self.services().get(row["owner"])
@@ -67,9 +74,14 @@ class Source:
 
     def redrive(self, coordination_id: str, operation_id: str, reason: str) -> None:
         """Retry a parked step or a parked projection."""
-        if operation_id.startswith("projection:") and self.reader.describe(coordination_id) is None:
+        is_projection = operation_id.startswith("projection:")
+        if is_projection and self.reader.describe(coordination_id) is None:
             with self.open_for_writing() as reader:
                 redriven = reader.redrive(operation_id, None, reason)
+        elif self._call_of(coordination_id) is not None:
+            # This retry is a message to the run, which any process can send.
+            with self.open_for_writing() as reader:
+                redriven = reader.redrive(operation_id, coordination_id, reason)
         else:
             with self._driver_of(coordination_id) as (driver, _):
                 redriven = driver.redrive(operation_id, coordination_id, reason)
@@ -94,9 +106,57 @@ class Source:
         return count
 
     def resolve(self, coordination_id: str, outcome: str, reason: str) -> None:
-        """Record an operator's decision."""
-        with self._driver_of(coordination_id) as (driver, _):
-            driver.resolve(coordination_id, outcome, reason)
+        """Record an operator's decision about a coordination, or about a step of a run."""
+        call = self._call_of(coordination_id)
+        if call is None:
+            with self._driver_of(coordination_id) as (driver, _):
+                driver.resolve(coordination_id, outcome, reason)
+            return
+        if not self.reader.dead_letters(None, coordination_id):
+            raise InvalidRequest(f"the step {coordination_id} is no longer parked")
+        with self._driver_of(call[0]) as (driver, _):
+            if not driver.resolve_call(*call, outcome, reason):
+                raise _finished(call[0])
+
+    def _call_of(self, id: str) -> tuple[str, int] | None:
+        """Return the run and the number of a call that is not a coordination of its own."""
+        call = call_in(id)
+        return call if call is not None and self.reader.describe(id) is None else None
+
+    def cancel_run(self, run_id: str, reason: str) -> None:
+        """Ask a run to cancel itself. Only the first request has an effect."""
+        if self._open_run(run_id)["is_stuck"]:
+            raise InvalidRequest(
+                f"the run {run_id} is parked after its pivot, so it cannot be cancelled; fix the "
+                "code and retry the run, or abort it"
+            )
+        self._send(run_id, CANCEL_TOPIC, reason, CANCEL_TOPIC)
+
+    def retry_run(self, run_id: str, reason: str) -> None:
+        """Retry everything that is parked in a run."""
+        if summary_of(self._open_run(run_id)).state != "parked":
+            raise InvalidRequest(f"the run {run_id} is no longer parked")
+        self._send(run_id, RETRY_TOPIC, reason, mint())
+
+    def send(self, run_id: str, topic: str, value: Any, reason: str) -> None:
+        """Send a message to a run."""
+        self._open_run(run_id)
+        self._send(run_id, topic, plain(value, "the message"), mint() + SENT_BY_OPERATOR + reason)
+
+    def _open_run(self, run_id: str) -> dict[str, Any]:
+        """Return the engine's row of a run. Raises InvalidRequest unless the run is open."""
+        row = self.reader.describe(run_id)
+        if row is None or "run" not in row:
+            raise InvalidRequest(f"the journal has no run {run_id}", code="request.not_found")
+        if row["completed_at"] is not None:
+            raise _finished(run_id)
+        run: dict[str, Any] = row["run"]
+        return run
+
+    def _send(self, run_id: str, topic: str, value: Any, id: str) -> None:
+        with self._driver_of(run_id) as (driver, _):
+            if not driver.send(run_id, topic, value, id):
+                raise _finished(run_id)
 
     def abort(self, coordination_id: str, reason: str) -> None:
         """Abort an undecided coordination."""
@@ -142,3 +202,7 @@ class Source:
         if not found:
             raise InvalidRequest(f"no running service on this machine has a store named {store}")
         return found
+
+
+def _finished(run_id: str) -> InvalidRequest:
+    return InvalidRequest(f"the run {run_id} has finished; nothing was changed")

@@ -15,6 +15,7 @@ from urllib.parse import quote
 import pytest
 import trustme
 
+import console_runs as runs
 from browser import open_browser
 from console_service import TOKEN, RunningService, TlsProxy, running_service
 from control_requests import get
@@ -28,6 +29,7 @@ from unanimity import (
     Participant,
     Permanent,
     Saga,
+    durable,
 )
 from waiting import eventually
 
@@ -447,3 +449,60 @@ def test_old_coordinations_can_be_searched_and_exported(page: Page, tmp_path: Pa
         page.get_by_text("'From' must not be later than 'Until'").wait_for()
         page.get_by_role("link", name="Clear").click()
         assert page.get_by_label("From (UTC)").input_value() == ""
+
+
+# ---- workflow runs -------------------------------------------------------------------------------
+
+
+def test_a_run_is_found_by_its_label_and_gets_a_message(page: Page, tmp_path: Path) -> None:
+    with running_service(tmp_path / "journal.db", {}, workflows=runs.WORKFLOWS) as running:
+        for name in ("ann", "bob"):
+            workflow = runs.approval.options(labels={"user": name})
+            runs.start(running, workflow, id=f"for {name}", until="waiting")
+        log_in(page, running.url)
+        page.get_by_role("link", name="Workflows").click()
+        page.get_by_label("Label").fill("user=ann")
+        page.get_by_label("State").select_option("open")
+        page.get_by_role("button", name="Search").click()
+        page.wait_for_url(re.compile("label=user"))
+        assert page.locator("tbody tr").count() == 1
+        page.get_by_role("link", name="for ann").click()
+
+        def send(value: str) -> None:
+            page.locator("summary", has_text="Send a message").click()
+            assert page.get_by_label("Topic").input_value() == "answer"
+            page.get_by_label("Value (JSON)").fill(value)
+            # A refresh adds the table of messages, and keeps what was typed.
+            running.run(running.service.send("for ann", "other", f"noise {len(value)}"))
+            page.get_by_text(f"noise {len(value)}").wait_for()
+            form = page.locator("details[open]")
+            form.get_by_label("Reason").fill("she called")
+            form.get_by_label("Your name").fill("Ada")
+            form.get_by_role("button", name="Send a message").click()
+
+        send("yes")
+        page.get_by_text("The value is not valid JSON").wait_for()
+        page.goto(f"{running.url}/run?id=for+ann")
+        send('{"approved": true,\n "note": "100%25 é"}')
+        page.get_by_text("The message was sent").wait_for()
+        page.get_by_text("she called").wait_for()
+        assert runs.result_of(running, "for ann") == {"approved": True, "note": "100%25 é"}
+
+
+def test_runs_are_retried_and_cancelled(page: Page, tmp_path: Path) -> None:
+    with running_service(tmp_path / "journal.db", {}, workflows=runs.WORKFLOWS) as running:
+        runs.suspend_waiting_runs(running)
+        runs.start(running, runs.order, id="order-7", until="parked")
+        runs.start(running, runs.approval, id="idle", until="asleep")
+        log_in(page, running.url)
+        page.get_by_role("link", name="order-7").first.click()
+        page.get_by_text(runs.SHIPPING_ERROR).first.wait_for()
+        runs.repaired.add("order-7")
+        press(page, "Retry run")
+        page.locator("main p .pill", has_text="completed").wait_for()
+        assert runs.result_of(running, "order-7") == "shipped"
+        page.goto(f"{running.url}/run?id=idle")
+        press(page, "Cancel run", "the customer left")
+        page.locator("main p .pill", has_text="failed").wait_for()
+        with pytest.raises(durable.WorkflowCancelled, match="the customer left"):
+            runs.result_of(running, "idle")

@@ -12,13 +12,18 @@ from unanimity._console.console import Console
 from unanimity._control.source import Source
 from unanimity._runtime.http_server import Request, Response
 from unanimity.cli.journal import open_reader
+from unanimity.cli.services import services_of
 
 
 @contextmanager
 def console(journal: Path):
-    """Return a function that requests console pages of a journal that no service has open."""
+    """Return a function that requests console pages of a journal, like `unanimity console`."""
     with open_reader(str(journal)) as reader:
-        pages = Console(Source(reader, dict, lambda: open_reader(str(journal))))
+
+        def services():
+            return {one.owner: one for one in services_of(reader, str(journal))}
+
+        pages = Console(Source(reader, services, lambda: open_reader(str(journal))))
 
         def ask(path: str, form: dict[str, str] | None = None, **query: str) -> Response:
             if form is None:

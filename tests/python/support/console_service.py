@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import ssl
 import threading
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,7 +40,11 @@ class RunningService:
 
 @contextmanager
 def running_service(
-    journal: Path | str, stores: Mapping[str, Any], lock_manager: Any = None, **control: Any
+    journal: Path | str,
+    stores: Mapping[str, Any],
+    lock_manager: Any = None,
+    workflows: Sequence[Any] | None = None,
+    **control: Any,
 ) -> Iterator[RunningService]:
     """Start a service with its console, and close it at the end; `control` are its settings."""
     loop = asyncio.new_event_loop()
@@ -51,7 +55,11 @@ def running_service(
 
     async def begin() -> CoordinationService:
         service = CoordinationService(
-            dict(stores), journal=journal, lock_manager=lock_manager, config=settings
+            dict(stores),
+            journal=journal,
+            lock_manager=lock_manager,
+            config=settings,
+            workflows=workflows,
         )
         await service.start()
         return service

@@ -1,0 +1,148 @@
+"""The list of workflow runs.
+
+Invariant: it reads one page of the journal's index of runs, and never a run's history.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from .._base.formatting import duration
+from .._base.workflow_names import workflows_in
+from .._exceptions import InvalidRequest, UnanimityError
+from .._runtime.http_server import Response
+from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
+from .frame import Frame, notice, page, pager
+from .markup import Markup, age, link_to_run, pill, sentence, table, tag, time_ago, url_of
+from .run_page import labels_of, link_to_workflow, one
+
+if TYPE_CHECKING:
+    from .console import PageContext
+
+_ROWS = 50
+_FIELDS = ("id", "workflow", "state", "label")
+_OPEN = "open"
+_SEARCH_SECONDS = 4.0
+_HEADERS = ("run", "state", "workflow", "labels", "started", "duration", "message")
+# A time in microseconds with more digits does not fit the journal's integers.
+_TIME_DIGITS_MAX = 18
+
+
+def listing(context: PageContext, frame: Frame) -> Response:
+    """List the runs that match the query, newest first."""
+    query = {name: context.query.get(name, "") for name in _FIELDS}
+    if query["id"]:
+        return one(context, frame)
+    try:
+        runs, following = _read_page(context, _filter(query, context.query.get("from", "")))
+    except InvalidRequest as error:
+        content = _form(context, query, ()), notice(sentence(str(error)), is_bad=True)
+        return page(frame, "/workflows", "Workflows", content, status=400, is_live=False)
+    empty = "No runs match." if any(query.values()) else "No workflow runs have started yet."
+    if following is not None:
+        empty = "No runs match so far. Earlier runs have not been searched yet."
+    links = pager("/workflows", {**query, "from": context.query.get("from")}, following)
+    rows = tag("section", table(_HEADERS, map(_row, runs), empty), links)
+    return page(frame, "/workflows", "Workflows", _form(context, query, runs), rows)
+
+
+def _filter(query: Mapping[str, str], cursor: str) -> dict[str, Any]:
+    """Build the filter for the engine. Raises InvalidRequest if a field is invalid."""
+    name, has_value, value = query["label"].partition("=")
+    if query["label"] and not (name and has_value):
+        raise InvalidRequest(
+            f"write the label as name=value, such as customer=ann, got {query['label']!r}"
+        )
+    states = OPEN_STATES if query["state"] == _OPEN else query["state"] or None
+    chosen = run_filter(query["workflow"].strip() or None, states, {name: value} if name else None)
+    at, _, run_id = cursor.partition("-")
+    if at.isdecimal() and len(at) <= _TIME_DIGITS_MAX and run_id:
+        chosen.update(before_time=int(at), before_id=run_id)
+    # The extra row tells whether there is another page.
+    return {**chosen, "limit": _ROWS + 1}
+
+
+def _read_page(
+    context: PageContext, chosen: dict[str, Any]
+) -> tuple[list[WorkflowSummary], str | None]:
+    """Return the runs of one page, and the cursor of the next.
+
+    The index does not know which runs are orphaned, so such a filter may need several reads.
+    """
+    found: list[WorkflowSummary] = []
+    end, cursor = time.monotonic() + _SEARCH_SECONDS, None
+    while True:
+        rows = context.reader.list_runs(chosen)
+        for row in rows:
+            run = summary_of(row, context.alive)
+            if not chosen["wanted"] or run.state in chosen["wanted"]:
+                if len(found) == _ROWS:
+                    return found, cursor
+                found.append(run)
+            cursor = f"{row['started_at']}-{row['id']}"
+        if len(rows) < chosen["limit"]:
+            return found, None
+        if time.monotonic() > end:
+            return found, cursor
+        chosen = {**chosen, "before_time": rows[-1]["started_at"], "before_id": rows[-1]["id"]}
+
+
+def _row(run: WorkflowSummary) -> tuple[object, ...]:
+    so_far = tag("span", age(run.started_at), " so far", class_="number note")
+    return (
+        link_to_run(run.id),
+        pill(run.state),
+        link_to_workflow(run.workflow),
+        labels_of(run.labels) or "",
+        time_ago(run.started_at),
+        so_far if run.duration is None else tag("span", duration(run.duration), class_="number"),
+        _message(run),
+    )
+
+
+def _message(run: WorkflowSummary) -> str:
+    if run.state == "retrying" and run.waits_for not in (None, run.message):
+        return f"{run.waits_for}: {run.message}"
+    if run.state == "orphaned" and run.waits_for:
+        return f"{run.message}; it {run.waits_for}"
+    return run.message or ""
+
+
+def _form(
+    context: PageContext, query: Mapping[str, str], runs: Sequence[WorkflowSummary]
+) -> Markup:
+    def field(name: str, **attributes: object) -> Markup:
+        return tag("input", name=name, value=query[name], autocomplete="off", **attributes)
+
+    states = [tag("option", "any", value="")]
+    states += [
+        tag("option", state, value=state, selected=query["state"] == state)
+        for state in (_OPEN, *RUN_STATES)
+    ]
+    names = sorted({*_registered_workflows(context), *(run.workflow for run in runs)})
+    form = tag(
+        "form",
+        tag("label", "Run ID", field("id", type="search"), class_="wide"),
+        tag("label", "Workflow", field("workflow", list="workflows")),
+        tag("datalist", [tag("option", value=name) for name in names], id="workflows"),
+        tag("label", "State", tag("select", states, name="state")),
+        tag("label", "Label", field("label", placeholder="name=value")),
+        tag("button", "Search"),
+        tag("a", "Clear", href=url_of("/workflows")) if any(query.values()) else None,
+        method="get",
+        action="/workflows",
+        role="search",
+    )
+    return tag("section", form)
+
+
+def _registered_workflows(context: PageContext) -> list[str]:
+    names = []
+    for service in context.source.services().values():
+        # The names are only suggestions, so a service that does not respond can be skipped.
+        with suppress(UnanimityError):
+            names += workflows_in([row["store"] for row in service.stores()])
+    return names
