@@ -66,7 +66,9 @@ class PageContext:
     @cached_property
     def alive(self) -> frozenset[str]:
         """The processes that can own a run, which excludes one that only reads the journal."""
-        return frozenset(self.status["instances_alive"]) - {self.reader.instance()}
+        # A service that has just started may be missing from the cached status.
+        known = frozenset((*self.status["instances_alive"], *self.source.services()))
+        return known - {self.reader.instance()}
 
     @cached_property
     def open_work(self) -> OpenWorkView:

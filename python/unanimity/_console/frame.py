@@ -286,6 +286,7 @@ textarea { height: auto; resize: vertical; font-family: ui-monospace, Menlo, Con
 .labels a:hover { text-decoration: underline; }
 .errors { margin: .3rem 0 0; padding: 0; list-style: none; font-size: .9em; }
 .errors time { color: var(--soft); }
+td .name { display: inline-block; width: max-content; max-width: 14rem; }
 td summary { cursor: pointer; }
 form button { padding: .42rem 1rem; height: 2.4rem; }
 .pager { display: flex; gap: .6rem; margin-top: .9rem; }
@@ -330,6 +331,7 @@ section > p:first-child { margin-top: 0; }
   td:empty { display: none !important; }
   td { border: 0; padding: .12rem 0; display: grid; grid-template-columns: 7rem 1fr; gap: .6rem; }
   td::before { content: attr(data-name); color: var(--soft); font-size: .87rem; }
+  td .name { width: auto; }
   td > * { justify-self: start; min-width: 0; }
   dl { grid-template-columns: 1fr; gap: 0; }
   dd { margin-bottom: .5rem; }

@@ -99,7 +99,9 @@ def url_of(path: str, /, **query: object) -> str:
 def sentence(text: str) -> Markup:
     """Render a message as a sentence, with text between backticks as code."""
     parts = text.split("`")
-    parts[0] = parts[0][:1].upper() + parts[0][1:]
+    # The name of a function keeps its case.
+    if not parts[0].partition(" ")[0].endswith("()"):
+        parts[0] = parts[0][:1].upper() + parts[0][1:]
     if len(parts) % 2 == 0:
         return join([text])
     return join(tag("code", part) if at % 2 else part for at, part in enumerate(parts))
@@ -164,7 +166,7 @@ def json_block(value: object) -> Markup:
 
 def link_to_run(run_id: str) -> Markup:
     """Link to the page of a workflow run."""
-    return tag("a", run_id, href=url_of("/run", id=run_id))
+    return tag("a", run_id, href=url_of("/run", id=run_id), class_="name")
 
 
 def drawing(svg: str, what: str) -> Markup:

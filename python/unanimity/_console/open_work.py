@@ -86,6 +86,11 @@ class OpenWorkView:
             return one.kind
         return summary_of(record._run).state
 
+    def title_of(self, cause: Cause) -> Markup:
+        """Describe a cause, with the number of coordinations or runs that it affects."""
+        are_runs = all(self.run_of(one) for one in self.of_cause(cause.kind, cause.cause))
+        return sentence(cause.counted_as("run" if are_runs else "coordination"))
+
     def shown(self, count: int) -> str:
         """Return a count of open coordinations, with a "+" if there may be more."""
         return f"{count}{'' if self.is_complete else '+'}"
@@ -132,7 +137,7 @@ class OpenWorkView:
             "div",
             tag(
                 "div",
-                tag("h3", tag("a", sentence(str(cause)), href=them)),
+                tag("h3", tag("a", self.title_of(cause), href=them)),
                 tag("span", kind, class_=f"pill {_TONES.get(kind, 'open')}"),
                 time_ago(cause.since),
                 class_="title",

@@ -19,7 +19,7 @@ from .actions import actions
 from .failures import StoreFailures, failures_section, recent_failures
 from .frame import Frame, page, pager, section
 from .lock_waits import blocking_holders, describe_blocking, lock_section
-from .markup import Markup, link_to_run, pill, sentence, shown, table, tag, time_ago, url_of
+from .markup import Markup, link_to_run, pill, shown, table, tag, time_ago, url_of
 from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
 from .words import in_words
@@ -223,7 +223,7 @@ def _causes(open_work: OpenWorkView, kind: str, cause: str) -> Markup | None:
     for one in open_work.causes:
         if not cause or (one.kind, one.cause) == (kind, cause):
             to = url_of("/stuck", kind=one.kind, cause=one.cause)
-            link = tag("p", tag("a", sentence(str(one)), href=to))
+            link = tag("p", tag("a", open_work.title_of(one), href=to))
             buttons = actions(open_work.buttons_for_all(one) if one.count > 1 else [])
             lines.append(tag("div", link, buttons, class_="case", data_id=to))
     return section("Causes", lines, note=tag("a", "All causes", href="/stuck") if cause else None)

@@ -75,7 +75,7 @@ def page_of_run(context: PageContext, frame: Frame, record: CoordinationRecord) 
 
 def link_to_workflow(name: str) -> Markup:
     """Link to the list of a workflow's runs."""
-    return tag("a", name, href=url_of("/workflows", workflow=name))
+    return tag("a", name, href=url_of("/workflows", workflow=name), class_="name")
 
 
 def labels_of(labels: Mapping[str, str]) -> Markup | None:
@@ -180,14 +180,14 @@ def _steps(run: WorkflowDescription, cursor: str) -> Markup:
 
 def _step_row(step: WorkflowStep) -> tuple[object, ...]:
     id = step.coordination_id
-    link: object = id
+    link = tag("span", id, class_="name")
     if step.kind == "child":
         link = link_to_run(id)
     elif step.kind == "transaction":
-        link = tag("a", id, href=url_of("/coordination", id=id))
+        link = tag("a", id, href=url_of("/coordination", id=id), class_="name")
     kind = _note(f" {step.kind}", step.kind in ("child", "transaction") and step.name != step.kind)
     took = "-" if step.duration is None else step.duration
-    name = tag("span", step.name, kind)
+    name = tag("span", step.name, kind, class_="name")
     return name, pill(step.state), step.attempts, step.started_at, took, _errors(step), link
 
 

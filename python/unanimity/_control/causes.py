@@ -38,7 +38,11 @@ class Cause:
     next_step: str
 
     def __str__(self) -> str:
-        noun = "step" if self.kind == "parked" else "coordination"
+        return self.counted_as("coordination")
+
+    def counted_as(self, noun: str) -> str:
+        """Describe the cause and count its items. Parked items are always called steps."""
+        noun = "step" if self.kind == "parked" else noun
         one, many = _CONSEQUENCES[self.kind]
         consequence = f"{count_of(self.count, noun)} {one if self.count == 1 else many}"
         return f"{plain(self.cause)}: {consequence}"

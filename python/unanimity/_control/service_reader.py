@@ -144,7 +144,8 @@ class ServiceReader:
 
     def send(self, run_id: str, topic: str, value: Any, id: str) -> bool:
         """Send a message to a workflow run. Returns False if the run has finished."""
-        _log(f"send the message '{topic}' to {run_id}", None)
+        why = value if topic in (_engine.CANCEL_TOPIC, _engine.RETRY_TOPIC) else None
+        _log(f"send the message '{topic}' to {run_id} with the id {id}", why)
         return self._call_coordinator(
             lambda coordinator, future: coordinator.runs().send(run_id, id, topic, value, future)
         )

@@ -8,7 +8,7 @@ appropriately; nothing here is escaped yet.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -83,13 +83,14 @@ class Lane:
 
 @dataclass(frozen=True)
 class Lanes:
-    """A timeline with one lane for each participant."""
+    """A timeline with one lane for each participant. `legend` renames phases in the legend."""
 
     title: str
     note: str
     begin: datetime
     end: datetime
     lanes: Sequence[Lane]
+    legend: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)

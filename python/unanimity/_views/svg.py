@@ -25,6 +25,7 @@ _GAP = 10.0
 _SPAN_MIN = 3.0
 _LEGEND = 40.0
 _WIDTH_MIN = 420.0
+_TICK_MINUTES = (1, 2, 5, 10, 30, 60, 120, 360, 720)
 _NAME_CHARACTERS_MAX = 28
 _WORDS_CHARACTERS_MAX = 60
 # The character width of a monospaced font at 15 (bold), 13, 12 and 11 pixels.
@@ -184,7 +185,7 @@ class _LanesDrawing:
     def _legend(self) -> Iterable[str]:
         used = {span.phase for lane in self._lanes.lanes for span in lane.spans}
         x, y = _MARGIN, self._bottom + 26
-        for phase, label in _PHASES.items():
+        for phase, label in {**_PHASES, **self._lanes.legend}.items():
             if phase in used:
                 yield (
                     f'<rect class="{phase}" x="{x:.0f}" y="{y - 9:.0f}" width="12" height="10" '
@@ -215,8 +216,13 @@ def _ticks(length: timedelta) -> list[timedelta]:
     """Return at most six round tick values from 0 to `length`."""
     micros = length / timedelta(microseconds=1)
     step = 1.0
+    if length > timedelta(minutes=2):
+        # Minutes, hours and days are not powers of ten.
+        steps = (minutes * 60e6 for minutes in _TICK_MINUTES)
+        step = next((it for it in steps if micros / it <= 5), 86_400e6)
+    unit = step
     while micros / step > 5:
         # 1, 2, 5, 10 and so on.
-        step *= 2.5 if f"{step:e}".startswith("2") else 2
+        step *= 2.5 if f"{step / unit:e}".startswith("2") else 2
     count = int(micros / step) + 1
     return [timedelta(microseconds=step * index) for index in range(count)]

@@ -33,8 +33,9 @@ __all__ = [
     "read_run",
 ]
 
-_COLUMNS = ("step", "state", "attempts", "started", "duration", "error", "coordination")
+_COLUMNS = ("step", "state", "attempts", "started", "duration", "error", "id")
 _LANES_MAX = 40
+_LEGEND = {"wait": "run", "decide": "message", "fail": "failure"}
 # Keeps the display of `service.describe` short for a run of any length.
 _DISPLAYED_STEPS_MAX = 100
 
@@ -156,7 +157,10 @@ class WorkflowDescription(Drawn):
         return Table(title, _COLUMNS, rows, "No step has started yet.")
 
     def _messages_table(self) -> Table:
-        rows = [(it.topic, it.sent_at, it.is_delivered, it.id) for it in self.messages]
+        rows = [
+            (it.topic, it.sent_at, "yes" if it.is_delivered else "no", it.id)
+            for it in self.messages
+        ]
         return Table("messages", ("topic", "sent", "delivered", "id"), rows)
 
     def _lanes(self) -> Lanes:
@@ -173,7 +177,7 @@ class WorkflowDescription(Drawn):
         end = max(ended or datetime.now(timezone.utc), *times)
         is_cut = len(self.steps) > _LANES_MAX
         note = f"{self.state}, the last {_LANES_MAX} steps" if is_cut else self.state
-        return Lanes(self.id, note, min(times), end, lanes)
+        return Lanes(self.id, note, min(times), end, lanes, _LEGEND)
 
     def _sections(self, table: Table) -> Sequence[Section]:
         return Facts(self._facts()), self._lanes(), table, self._messages_table()
@@ -191,7 +195,7 @@ class WorkflowDescription(Drawn):
 def _lane_of(step: WorkflowStep) -> Lane:
     end = None if step.duration is None else step.started_at + step.duration
     phase = "compensate" if step.kind == "compensation" else "execute"
-    phase = "fail" if step.state in ("failed", "parked", "aborted") else phase
+    phase = "fail" if step.state in ("failed", "parked", "aborted", "retrying") else phase
     spans = [Span(phase, step.started_at, end, step.state)]
     spans += [Span("fail", at, at, error) for at, error in step.errors]
     took = "" if step.duration is None else f" in {duration(step.duration)}"

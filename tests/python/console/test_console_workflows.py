@@ -9,6 +9,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
@@ -23,7 +24,10 @@ from unanimity._console import run_page, workflows
 from unanimity._console.frame import PAGES
 from unanimity._control.service_reader import ServiceReader
 from unanimity._runtime.http_server import Response
+from unanimity._views.model import Lanes
+from unanimity._views.svg import svg_of_picture
 from unanimity.stores import MemoryStore
+from waiting import eventually
 
 Ask = Callable[..., Response]
 READ_TOKEN = "a token that can only read the console"
@@ -208,6 +212,22 @@ def test_the_steps_of_a_long_run_are_paged(
     assert (len(pages), ids) == (3, [f"long//{number}" for number in range(10)])
 
 
+def test_runs_with_one_cause_are_counted_as_runs(running: RunningService) -> None:
+    for id in "ab":
+        start(running, runs.misspelled, False, id=id, until="parked")
+    for path in ("/", "/stuck"):
+        assert "misspelled: 2 runs are waiting" in Outline(served_by(running)(path)).text
+
+
+@pytest.mark.parametrize("minutes", [3, 47, 200, 1_500, 5_000, 20_000, 600_000])
+def test_the_axis_of_a_long_timeline_has_round_labels(minutes: int) -> None:
+    begin = datetime(2030, 1, 1, tzinfo=timezone.utc)
+    svg = svg_of_picture(Lanes("", "", begin, begin + timedelta(minutes=minutes), []))
+    labels = re.findall(r'text-anchor="middle"[^>]*>([^<]*)<', svg)
+    assert 2 <= len(labels) <= 6, labels
+    assert not [it for it in labels if re.search(r"\.|[1-9]\d* s", it)], labels
+
+
 def test_user_text_stays_text(running: RunningService) -> None:
     text = """<script>alert(1)</script>"' onload=x %41 &amp;"""
     ask = served_by(running)
@@ -270,6 +290,14 @@ def test_parked_runs_are_retried_or_resolved(running: RunningService, ask: Ask) 
         runs.repaired.add(id)
     press(ask, ask("/"), "Retry all 2")
     assert [result_of(running, id) for id in "ef"] == ["shipped"] * 2
+
+
+def test_a_parked_step_is_given_up(running: RunningService, ask: Ask) -> None:
+    start(running, runs.order, id="a", until="parked")
+    press(ask, ask("/run", id="a"), "Give up")
+    run = running.service.get_workflow("a")
+    eventually(lambda: running.run(run.describe()).steps[2].state == "aborted")
+    assert_audited(ask, "a", "abandoned: a//2")
 
 
 def test_a_run_that_is_parked_after_its_pivot_can_only_be_retried(running: RunningService) -> None:
