@@ -163,7 +163,10 @@ def send_message(run_id: str, topics: Sequence[str]) -> Markup:
 def resolve_step(step_id: str) -> list[Markup]:
     """Create the buttons that end a parked step of a run without calling it again."""
     done = "Records that you did this work manually. The step's result is None."
-    abandoned = "The step is abandoned, and is not called again."
+    abandoned = (
+        "The step is not called again. Unless it is a compensation, the workflow function receives "
+        "StepFailed, and the run stays parked if the function does not handle that error."
+    )
     return [
         action("Done manually", done, "resolve", id=step_id, outcome="commit"),
         action("Give up", abandoned, "resolve", "risky", id=step_id, outcome="abort"),

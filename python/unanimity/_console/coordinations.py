@@ -155,7 +155,7 @@ def listing(context: PageContext, frame: Frame) -> Response:
         tag(
             "section",
             tag("p", words, class_="note") if is_chosen and count else None,
-            coordination_table(found, context.alive, empty, refusals),
+            coordination_table(context, found, empty, refusals),
             link,
             files if found else None,
         ),

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, duration
+from .._base.workflow_names import is_run_of_workflow
 from .._history.latency import Latency
 from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
@@ -20,7 +21,7 @@ from .failures import StoreFailures, failures_section, recent_failures
 from .frame import Frame, page, pager, section
 from .lock_waits import blocking_holders, describe_blocking, lock_section
 from .markup import Markup, link_to_run, pill, shown, table, tag, time_ago, url_of
-from .open_work import link_to, resumed_stores, state_of
+from .open_work import link_to, resumed_stores, state_of, with_run
 from .refused import REFUSED
 from .words import in_words
 
@@ -42,19 +43,17 @@ _NAMES_MAX = 3
 
 
 def coordination_table(
+    context: PageContext,
     records: Sequence[CoordinationRecord],
-    alive: Collection[str],
     empty: str,
     refusals: Sequence[Rejection] = (),
 ) -> Markup:
-    """Build a table of coordinations, with rejected requests merged in by time.
-
-    `alive` has the live processes.
-    """
+    """Build a table of coordinations, with rejected requests merged in by time."""
+    records = [with_run(context.reader, record) for record in records]
     rows = [
         (
             record.created_at,
-            *_link_and_state(record, alive),
+            *_link_and_state(record, context.alive),
             ", ".join(record.participating_stores),
             time_ago(record.created_at),
             "-" if record.duration is None else duration(record.duration),
@@ -125,12 +124,12 @@ def overview(context: PageContext, frame: Frame) -> Response:
         figures,
     ]
     if open_work.running:
-        running = coordination_table(open_work.running[:_ROWS], context.alive, "")
+        running = coordination_table(context, open_work.running[:_ROWS], "")
         parts.append(section("Running", running))
     others = [one for one in failures if one not in alarming]
     parts += [context.refused.section(reported), failures_section(others, is_running=False)]
     latest = coordination_table(
-        _recent(context, _ROWS, None), context.alive, "No coordinations have started yet."
+        context, _recent(context, _ROWS, None), "No coordinations have started yet."
     )
     parts.append(section("Latest", latest, note=tag("a", "All", href="/coordinations")))
     return page(frame, "/", _title(alarming, locks, context), parts)
@@ -186,7 +185,7 @@ def _rate(sample: Sequence[CoordinationRecord]) -> str:
 
 def _without_runs(sample: Sequence[CoordinationRecord]) -> list[CoordinationRecord]:
     """Omit workflow runs, whose duration is mostly waiting and says nothing about latency."""
-    return [one for one in sample if one._run is None]
+    return [it for it in sample if not is_run_of_workflow(it.participating_stores, it.operations)]
 
 
 def _median(sample: Sequence[CoordinationRecord]) -> tuple[str, str]:

@@ -470,7 +470,7 @@ def test_a_run_is_found_by_its_label_and_gets_a_message(page: Page, tmp_path: Pa
 
         def send(value: str) -> None:
             page.locator("summary", has_text="Send a message").click()
-            assert page.get_by_label("Topic").input_value() == "answer"
+            assert page.get_by_label("Topic").input_value() == "review"
             page.get_by_label("Value (JSON)").fill(value)
             # A refresh adds the table of messages, and keeps what was typed.
             running.run(running.service.send("for ann", "other", f"noise {len(value)}"))

@@ -22,10 +22,13 @@ from console_service import TOKEN, RunningService, running_service
 from unanimity import durable
 from unanimity._console import run_page, workflows
 from unanimity._console.frame import PAGES
+from unanimity._console.open_work import with_run
 from unanimity._control.service_reader import ServiceReader
+from unanimity._history.records import CoordinationRecord, history_filter
 from unanimity._runtime.http_server import Response
 from unanimity._views.model import Lanes
 from unanimity._views.svg import svg_of_picture
+from unanimity.cli.journal import open_reader
 from unanimity.stores import MemoryStore
 from waiting import eventually
 
@@ -49,11 +52,11 @@ def served_by(running: RunningService, token: str = TOKEN) -> Ask:
             {"Authorization": f"Bearer {token}"},
         )
         try:
-            answer = opener.open(urllib.request.Request(url, body, headers), timeout=60)
+            response = opener.open(urllib.request.Request(url, body, headers), timeout=60)
         except urllib.error.HTTPError as error:
-            answer = error
-        with answer:
-            return Response(answer.status, answer.read().decode())
+            response = error
+        with response:
+            return Response(response.status, response.read().decode())
 
     return ask
 
@@ -107,9 +110,9 @@ def forms(page: Response) -> dict[str, tuple[str, dict[str, str]]]:
 
 def press(ask: Ask, page: Response, words: str, status: int = 303, **typed: str) -> str:
     path, hidden = forms(page)[words]
-    answer = ask(path, {**hidden, "reason": "ticket 7", "by": "Ada", **typed})
-    assert answer.status == status, Outline(answer).text
-    return Outline(answer).text
+    response = ask(path, {**hidden, "reason": "ticket 7", "by": "Ada", **typed})
+    assert response.status == status, Outline(response).text
+    return Outline(response).text
 
 
 def assert_audited(ask: Ask, id: str, did: str) -> None:
@@ -151,10 +154,10 @@ def test_the_list_filters_and_pages_without_reading_histories(
         assert len(pages) == max(1, -(-len(wanted) // 3)), chosen
     page = ask("/workflows", state="open")
     assert listed(page) == [run["id"] for run in known if run["workflow"] == "approval"][:3]
-    assert "waits for a message 'answer'" in Outline(page).text
+    assert "waits for a message 'review'" in Outline(page).text
 
 
-def test_bad_queries_get_clear_answers(running: RunningService) -> None:
+def test_bad_queries_get_clear_errors(running: RunningService) -> None:
     ask = served_by(running)
     for query, words in (({"label": "team"}, "name=value"), ({"state": "x"}, "must be one of")):
         page = ask("/workflows", **query)
@@ -212,6 +215,17 @@ def test_the_steps_of_a_long_run_are_paged(
     assert (len(pages), ids) == (3, [f"long//{number}" for number in range(10)])
 
 
+def test_a_run_without_a_history_is_shown_as_a_run(journal: Path) -> None:
+    with running_service(journal, {}, workflows=WORKFLOWS) as running:
+        start(running, runs.approval, id="new", until="waiting")
+    with open_reader(str(journal)) as reader:
+        (outline,) = reader.history(history_filter(None, None, None, None, 1, outline=True))
+        # The engine omits this until the run's first batch is written.
+        del outline["run"]
+        record = with_run(reader, CoordinationRecord.from_engine(outline))
+    assert record._run is not None and record._run["workflow"] == "approval"
+
+
 def test_runs_with_one_cause_are_counted_as_runs(running: RunningService) -> None:
     for id in "ab":
         start(running, runs.misspelled, False, id=id, until="parked")
@@ -256,7 +270,7 @@ def test_a_waiting_run_gets_a_message_or_is_ended(
         start(running, runs.approval, id=id, until=state)
     value = {"ok": True, "text": "100%25 + é", "list": [1, 2.5, None], "$type": "x"}
     page = ask("/run", id="sent")
-    press(ask, page, "Send a message", topic="answer", value=json.dumps(value, indent=1))
+    press(ask, page, "Send a message", topic="review", value=json.dumps(value, indent=1))
     press(ask, ask("/run", id="cancelled"), "Cancel run")
     press(ask, ask("/run", id="aborted"), "Abort")
     assert result_of(running, "sent") == value
@@ -265,10 +279,10 @@ def test_a_waiting_run_gets_a_message_or_is_ended(
             result_of(running, id)
         assert_audited(ask, id, id)
     assert sorted(runs.released) == ["aborted", "cancelled"]
-    assert_audited(ask, "sent", "sent a message: answer")
+    assert_audited(ask, "sent", "sent a message: review")
     assert forms(ask("/run", id="sent")) == {}
     for words in ("Send a message", "Cancel run"):
-        assert "has finished" in press(ask, page, words, 409, topic="answer")
+        assert "has finished" in press(ask, page, words, 409, topic="review")
 
 
 def test_parked_runs_are_retried_or_resolved(running: RunningService, ask: Ask) -> None:
@@ -304,8 +318,8 @@ def test_a_run_that_is_parked_after_its_pivot_can_only_be_retried(running: Runni
     ask = served_by(running)
     start(running, runs.misspelled, True, id="typo", until="parked")
     assert "Cancel run" not in {*forms(ask("/run", id="typo")), *forms(ask("/stuck"))}
-    answer = ask("/act/cancel-run", {"id": "typo", "reason": "why"})
-    assert answer.status == 409 and "after its pivot" in Outline(answer).text
+    response = ask("/act/cancel-run", {"id": "typo", "reason": "why"})
+    assert response.status == 409 and "after its pivot" in Outline(response).text
     runs.repaired.add("typo")
     press(ask, ask("/stuck"), "Retry run")
     assert result_of(running, "typo") == "repaired"
@@ -319,7 +333,7 @@ def test_the_next_service_carries_out_what_was_done_without_one(journal: Path) -
             start(running, runs.order, id=id, until="parked")
             runs.repaired.add(id)
     with console(journal) as ask:
-        press(ask, ask("/run", id="sent"), "Send a message", topic="answer", value="")
+        press(ask, ask("/run", id="sent"), "Send a message", topic="review", value="")
         press(ask, ask("/run", id="cancelled"), "Cancel run")
         press(ask, ask("/run", id="run"), "Retry run")
         press(ask, ask("/run", id="step"), "Retry")
@@ -349,10 +363,10 @@ def test_a_rejected_request_sends_nothing(running: RunningService) -> None:
         ({"reason": " "}, 400, "A reason is required"),
         ({"id": quote("no such run")}, 409, "has no run no such run"),
     ):
-        assert words in press(ask, page, "Send a message", status, **{"topic": "answer", **typed})
-    answer = ask("/act/retry-run", {"id": "a", "reason": "why"})
-    assert answer.status == 409 and "no longer parked" in Outline(answer).text
+        assert words in press(ask, page, "Send a message", status, **{"topic": "review", **typed})
+    response = ask("/act/retry-run", {"id": "a", "reason": "why"})
+    assert response.status == 409 and "no longer parked" in Outline(response).text
     assert forms(reader("/run", id="a")) == {}
     for words in ("Send a message", "Cancel run"):
-        press(reader, page, words, 403, topic="answer")
+        press(reader, page, words, 403, topic="review")
     assert running.run(running.service.get_workflow("a").describe()).messages == ()

@@ -46,7 +46,7 @@ async def order() -> Any:
 async def approval(about: str = "") -> Any:
     """Waits for a message, and returns it."""
     await reserve()
-    return await durable.receive("answer")
+    return await durable.receive("review")
 
 
 @durable.workflow
