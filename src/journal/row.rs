@@ -128,10 +128,15 @@ impl CoordinationRow<'_> {
         };
         let decision = self.decision.map(|text| parsed("decision", text, Decision::parse));
         let reason = self.reason_code.zip(self.reason_message);
-        let (steps, run) = decode_steps(self.steps_summary)?;
+        let owner = InstanceId::new(self.owner).map_err(|error| invalid("owner", &error))?;
+        let (steps, mut run) = decode_steps(self.steps_summary)?;
+        // PostgreSQL adopts a run without rewriting its summary.
+        if let Some(run) = run.as_mut().filter(|_| !owner.is_asleep()) {
+            run.wake_at = None;
+        }
         Ok(StoredCoordination {
             request: Arc::new(request),
-            owner: InstanceId::new(self.owner).map_err(|error| invalid("owner", &error))?,
+            owner,
             epoch: self.epoch,
             state: parsed("state", self.state, TransactionState::parse)?,
             decision: decision.transpose()?,
