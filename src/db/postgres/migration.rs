@@ -285,7 +285,8 @@ pub async fn create_run_tables(
     // An application may have a table with one of these names.
     let sql = "SELECT count(*) = 3 FROM pg_index i JOIN pg_class t ON t.oid = i.indrelid \
                JOIN pg_attribute a ON a.attrelid = t.oid AND a.attnum = 1 \
-               WHERE i.indisprimary AND a.attname = 'run_id' AND has_table_privilege(t.oid, 'INSERT') \
+               WHERE i.indisprimary AND a.attname = 'run_id' \
+               AND has_table_privilege(t.oid, 'INSERT') \
                AND t.oid IN (to_regclass('workflow_runs'), to_regclass('workflow_records'), \
                to_regclass('workflow_labels'))";
     let failed = |error: tokio_postgres::Error| open_error(label, &describe(&error));

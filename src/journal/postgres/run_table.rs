@@ -142,7 +142,8 @@ pub(super) async fn are_enabled(connection: &Connection) -> Result<bool> {
 /// Sets the schema version that goes with the contents, after a restore or a move.
 pub(super) fn version_sql() -> String {
     format!(
-        "UPDATE {} SET version = {JOURNAL_SCHEMA_WITH_RUNS} WHERE EXISTS (SELECT FROM workflow_records)",
+        "UPDATE {} SET version = {JOURNAL_SCHEMA_WITH_RUNS} \
+         WHERE EXISTS (SELECT FROM workflow_records)",
         JOURNAL.version_table
     )
 }
@@ -155,11 +156,13 @@ pub(super) fn enable_sql() -> String {
              RETURNING 1) \
          INSERT INTO workflow_runs SELECT coordination_id, participating_stores[1], \
              CASE WHEN state = 'committed' THEN 'completed' \
-                 WHEN completed_at IS NOT NULL THEN 'failed' WHEN decision = 'ABORT' THEN 'undoing' \
+                 WHEN completed_at IS NOT NULL THEN 'failed' \
+                 WHEN decision = 'ABORT' THEN 'undoing' \
                  WHEN owner LIKE 'asleep, %' THEN 'asleep' ELSE 'running' END, \
              created_at, \
              CASE WHEN completed_at IS NULL \
-                 THEN substring(owner FROM '^asleep, .* until ([0-9]{{4}}-[^ ]+)$')::timestamptz END \
+                 THEN substring(owner FROM '^asleep, .* until ([0-9]{{4}}-[^ ]+)$')::timestamptz \
+             END \
          FROM coordination_transactions WHERE EXISTS (SELECT FROM enabled) \
              AND coordination_type = 'saga_orchestration' \
              AND strpos(metadata::text, '\"unanimity.workflow\"') > 0 \
@@ -271,7 +274,8 @@ pub(super) async fn list(
     let order = "ORDER BY 1 DESC, 2 DESC LIMIT $1";
     let select = |state: &String| {
         format!(
-            "(SELECT {first}.created_at, {first}.run_id FROM {tables} WHERE {state}{conditions} {order})"
+            "(SELECT {first}.created_at, {first}.run_id FROM {tables} \
+             WHERE {state}{conditions} {order})"
         )
     };
     let selects = states.iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");

@@ -16,9 +16,9 @@ use crate::journal::{JournalReply, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::run::RunLog;
 
-const NO_TABLES: &str = "the journal's tables for workflows are missing, or the database user lacks \
-    privileges on them; have the owner of the journal's tables run the output of `unanimity migrate \
-    --print-sql`, and grant the privileges on the new tables";
+const NO_TABLES: &str = "the journal's tables for workflows are missing, or the database user \
+    lacks privileges on them; have the owner of the journal's tables run the output of \
+    `unanimity migrate --print-sql`, and grant the privileges on the new tables";
 
 impl Runs for PostgresJournal {
     fn is_enabled(&self) -> bool {

@@ -54,7 +54,8 @@ pub(super) fn index(connection: &Connection, stored: &StoredCoordination) -> Res
         return Ok(());
     }
     let (id, created_at) = (request.id.as_str(), stored.created_at.to_rfc3339());
-    let sql = "INSERT INTO workflow_runs VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (run_id) DO UPDATE \
+    let sql = "INSERT INTO workflow_runs VALUES (?1, ?2, ?3, ?4, ?5) \
+               ON CONFLICT (run_id) DO UPDATE \
                SET state = ?3, wake_at = ?5 WHERE state <> ?3 OR wake_at IS NOT ?5";
     let (workflow, state) = (request.stores[0].as_str(), stored.run_state().as_str());
     let row = params![id, workflow, state, created_at, stored.wake_time()];

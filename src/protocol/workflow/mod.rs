@@ -3,10 +3,10 @@
 //! A run is one coordination with an append-only history and an inbox. The machine decides what
 //! runs next, and a worker runs it; `boundary` defines their interface. `history` computes the
 //! run's state from its entries, and `values` stores large values once. `function` activates the
-//! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their results,
-//! and `attempts` has the rules for retries. `inbox` reads messages and handles commands, `ending`
-//! compensates, suspends and finishes the run, and `status` describes it. `admission` has the
-//! journal's rules for its records.
+//! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their
+//! results, and `attempts` has the rules for retries. `inbox` reads messages and handles commands,
+//! `ending` compensates, suspends and finishes the run, and `status` describes it. `admission` has
+//! the journal's rules for its records.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
 //! alone. A resumed run therefore takes the same path as a new one.
