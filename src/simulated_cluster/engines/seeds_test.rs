@@ -38,9 +38,9 @@ const BUGS: [(Bug, &str, u64); 6] = [
     (Bug::FindsUnrecorded, "described that the journal does not have", 1),
     (Bug::AcknowledgesUnrecorded, "a commit was reported and is not recorded", 1),
     (Bug::LosesRedrive, "a redrive was acknowledged", 20),
-    (Bug::KeepsPrepared, "does not end without faults", 11),
-    (Bug::AcknowledgesAbortEarly, "an abort was acknowledged", 0),
-    (Bug::RepeatReleasesLocks, "a repeated request has unlocked", 14),
+    (Bug::KeepsPrepared, "does not end without faults", 74),
+    (Bug::AcknowledgesAbortEarly, "an abort was acknowledged", 1),
+    (Bug::RepeatReleasesLocks, "a repeated request has unlocked", 0),
 ];
 
 fn number(name: &str) -> Option<u64> {

@@ -14,6 +14,7 @@ mod postgres;
 mod postgres_lost;
 mod postgres_owners;
 mod run_claims;
+mod run_copies;
 mod sqlite;
 mod stream_claims;
 mod stream_load;

@@ -11,7 +11,7 @@ use super::play::play;
 use crate::base::seed::{first_seed, from_environment, sized};
 
 /// The number of seeds for the gate and for the long suite.
-const SEEDS: (u64, u64) = (16, 500);
+const SEEDS: (u64, u64) = (24, 500);
 /// Events that must occur in at least one run for the runs to have the intended coverage.
 const HAPPENS: &[&str] = &[
     "aborted runs",
