@@ -262,7 +262,8 @@ def _classify(
             "it is waiting for a process with compatible code: "
             f"{last_error.removeprefix(NEEDS_CODE)}"
         )
-        step = "start a compatible version of your code, or resolve the coordination"
+        other = "resolve the coordination" if run is None else "retry, cancel or abort the run"
+        step = f"start a compatible version of your code, or {other}"
         return stuck("waiting", why, step, f"no running process has compatible code for {stores}")
     if driver is None:
         why = f"its process {record.owner} is dead"

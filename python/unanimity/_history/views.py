@@ -24,8 +24,8 @@ def history_view(records: Sequence[CoordinationRecord]) -> View:
     rows = [
         (
             record.coordination_id,
-            State(record.state.value),
-            record.coordination_type.value,
+            State(record._run["state"] if record._run else record.state.value),
+            "workflow" if record._run else record.coordination_type.value,
             ", ".join(record.participating_stores),
             len(record.operations),
             record.created_at,
