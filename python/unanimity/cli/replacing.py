@@ -26,7 +26,11 @@ def make_aside(place: Path) -> Path:
         except FileExistsError:
             continue
         return aside
-    raise FileExistsError(f"too many folders are named {place}-{stamp}; remove some")
+    raise FileExistsError(
+        f"cannot create a folder for the files that the restore would replace: {place}-{stamp} "
+        "and all of its numbered alternatives already exist. Nothing was replaced; run the "
+        "command again"
+    )
 
 
 def move_all(paths: Iterable[Path], into: Path) -> None:

@@ -14,7 +14,11 @@ pub enum LogError {
     #[error("the log is locked by another process")]
     Busy,
     /// The next records have been removed, because they are now stored elsewhere.
-    #[error("log records were removed before this process could read them")]
+    #[error(
+        "this transaction log no longer has the records that this process needs to read next. \
+         Usually another process has compacted the log, and no data is lost; try again. If the \
+         error persists, check whether files were deleted from the log's folder"
+    )]
     Gap,
     /// A segment belongs to another log.
     #[error("{0}")]
