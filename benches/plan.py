@@ -705,8 +705,8 @@ WORKLOADS = (
                 "unanimity, sustained",
                 "cases.w3n",
                 "each transaction changes two `MemoryStore`s. The CPU time includes updating the "
-                "journal's tables. The slowdown compares a short burst of transactions before the "
-                "million with another burst afterwards",
+                "journal's tables. A short burst of transactions is timed before and after the "
+                "run, and the slowdown is the ratio of the two times",
                 per_round=False,
             ),
         ),
@@ -746,7 +746,7 @@ WORKLOADS = (
                 "unanimity, whole log",
                 "cases.raft_restart",
                 "a killed follower is restarted, and `log_compaction_threshold` has its default "
-                "of 10,000. At this threshold, none of the log has been compacted yet",
+                "of 10,000 log entries. An entry holds many decisions, so the log is not compacted",
             ),
             Subject(
                 "unanimity, all nodes",

@@ -69,7 +69,8 @@ impl EngineState {
                 tracing::error!(
                     coordination = %open.id,
                     why,
-                    "the coordination cannot be resumed by this service"
+                    "this service cannot resume the coordination, which stays open until a service \
+                     with its stores recovers it"
                 );
                 return None;
             }
