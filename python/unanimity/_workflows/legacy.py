@@ -21,6 +21,7 @@ from .._coordination.attempts import ANSWER_KEY, attempt_id
 from .._engine import HISTORY_KEY, RETRY_TOPIC, Policy, RunHistory
 from .._types import CoordinationType, TransactionState
 from .definitions import known_step
+from .errors import WorkflowCancelled
 
 if TYPE_CHECKING:
     from .._history.records import CoordinationRecord
@@ -35,6 +36,7 @@ SUPERSEDED = {"superseded": True}
 _WINDOW = 32
 _READ_AHEAD_MAX = 250
 _NO_RECORDS = "[[], []]"
+_CANCELLED = "unanimity._workflows.errors:WorkflowCancelled"
 
 
 @dataclass
@@ -211,8 +213,15 @@ async def outcome_of(describe: Describe, record: CoordinationRecord) -> dict[str
     if WORKFLOW_KEY in record.metadata:
         noted = await describe(f"{record.coordination_id}//end")
         if noted is not None and _belongs_to(noted, record.coordination_id):
-            return {"error": noted.operations[0]["error"]}
+            return {"error": _with_attributes(noted.operations[0]["error"])}
     return {"stopped": record.error_message or f"{record.coordination_id} was aborted"}
+
+
+def _with_attributes(error: dict[str, Any]) -> dict[str, Any]:
+    """Complete the record of a cancellation, which release 3d7cb57c wrote without attributes."""
+    if error["type"] == _CANCELLED and "state" not in error:
+        return {**error, "state": vars(WorkflowCancelled())}
+    return error
 
 
 def committed_at(transaction: CoordinationRecord) -> int:

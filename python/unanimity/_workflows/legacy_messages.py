@@ -52,6 +52,9 @@ async def send_to_older_release(
         if result.code != "request.conflict":
             result.raise_for_state()
             break
+    if not await is_older_release_running(workflows):
+        # `forward` does the same, but the sender's next message could overtake it.
+        await workflows.call(workflows.runs.send, run_id, message_id, topic, value)
     return True
 
 

@@ -45,6 +45,9 @@ _TABLES = {
         "coordination_event_counter",
         "coordination_event_snapshots",
         "coordination_projections",
+        "workflow_records",
+        "workflow_runs",
+        "workflow_labels",
     ),
     "locks": _LOCK_TABLES,
     "bus": (

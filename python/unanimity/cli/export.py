@@ -6,20 +6,26 @@ coordination is printed once, even if others change while the pages are being re
 
 from __future__ import annotations
 
+import asyncio
 import csv
 import sys
 from argparse import Namespace
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from .._base.times import utc_time, utc_time_or_none
 from .._history.export import PAGE, csv_rows, pages
 from .._history.records import CoordinationRecord
-from .._views.data import as_json
-from .journal import filter_of, open_reader, whole_records
+from .._views.data import as_json, as_plain
+from .._views.shortened import shortened
+from .._workflows.description import describe_with
+from .._workflows.legacy import history_of
+from .journal import filter_of, open_reader, short_record, whole_records
 from .output import UsageError, print_json_list
 
 if TYPE_CHECKING:
-    pass
+    from .._control.source import Reader
+    from .._engine import RecordedCall
 
 
 __all__ = ["csv_rows", "export_verb", "pages"]
@@ -35,13 +41,49 @@ def export_verb(arguments: Namespace) -> int:
         if arguments.format == "csv":
             _print_csv(map(CoordinationRecord.from_engine, outlines))
             return 0
-        records = whole_records(reader, outlines, is_short=arguments.short)
+        records = (
+            _exported(reader, record, is_short=arguments.short)
+            for record in whole_records(reader, outlines, is_short=False)
+        )
         if arguments.json:
             print_json_list(records)
         else:
             for record in records:
                 print(as_json(record))
     return 0
+
+
+def _exported(reader: Reader, record: CoordinationRecord, *, is_short: bool) -> object:
+    """Return what is printed for a coordination. A workflow run includes its history."""
+    shown = short_record(record) if is_short else record
+    if record._run is None:
+        return shown
+    id = record.coordination_id
+    history = asyncio.run(history_of(describe_with(reader), id, reader.read_run(id)))
+    steps = [_step_of(call, id) for call in history.calls()]
+    found = (history.message(message_id) for message_id, *_ in history.messages())
+    messages = [
+        {"id": message_id, "topic": topic, "value": value, "sent_at": utc_time(at)}
+        for message_id, topic, value, at in filter(None, found)
+    ]
+    if is_short:
+        steps, messages = list(map(shortened, steps)), list(map(shortened, messages))
+    return {**as_plain(shown), "workflow": {"steps": steps, "messages": messages}}
+
+
+def _step_of(call: RecordedCall, run_id: str) -> dict[str, Any]:
+    return {
+        "coordination_id": call.id_in(run_id),
+        "name": call.name,
+        "kind": "compensation" if call.is_compensation else call.kind,
+        "state": call.state,
+        "attempts": call.attempts,
+        "started_at": utc_time(call.started_at),
+        "completed_at": utc_time_or_none(call.completed_at),
+        "arguments": call.arguments(),
+        "result": call.outcome(),
+        "errors": [error for _, _, error in call.errors()],
+    }
 
 
 def _print_csv(records: Iterator[CoordinationRecord]) -> None:

@@ -8,11 +8,12 @@ journal directly.
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from .._base import workflow_names
 from .._base.journal_address import is_postgres_journal
 from .._control.client import ServiceClient, running_services
 from .._control.local_sockets import NODE
@@ -22,6 +23,7 @@ from .output import UsageError
 
 if TYPE_CHECKING:
     from .._control.source import Reader, Service
+    from .._history.records import CoordinationRecord
 
 # Stands in for the path when the journal is in a cluster.
 CLUSTER = "cluster:"
@@ -30,6 +32,7 @@ node_folder: ContextVar[str | None] = ContextVar("node_folder", default=None)
 """The `data_dir` of the configuration."""
 
 __all__ = [
+    "activity_of",
     "all_in_cluster",
     "driver_of",
     "is_in_cluster",
@@ -107,6 +110,13 @@ def services_of(reader: Reader, journal: str) -> list[ServiceClient]:
 def services_by_owner(reader: Reader, journal: str) -> dict[str, Service]:
     """Return the running services keyed by instance id, which is the `owner` of a coordination."""
     return {service.owner: service for service in services_of(reader, journal)}
+
+
+def activity_of(services: Mapping[str, Service], run: CoordinationRecord) -> str | None:
+    """Return what a workflow run is doing; None unless one of the services owns it."""
+    if run.owner not in services or run._run is None:
+        return None
+    return workflow_names.activity_of(run._run)
 
 
 def driver_of(reader: Reader, journal: str, coordination_id: str) -> Reader:

@@ -24,6 +24,8 @@ from unanimity import (
     Event,
     Outcome,
     PostgresEventBus,
+    UnanimityError,
+    durable,
 )
 from unanimity.stores import PostgresStore
 
@@ -174,3 +176,54 @@ def test_a_service_works_with_tables_of_another_role_which_can_upgrade_them(
     )
     assert asyncio.run(append(dsn, "opened")).success
     asyncio.run(serve(dsn, "after"))
+
+
+@durable.workflow
+async def echo() -> str:
+    return await durable.receive("text", str)
+
+
+async def run_workflow(dsn: str, id: str) -> str:
+    async with CoordinationService({}, journal=dsn, workflows=[echo]) as service:
+        run = await service.start_workflow(echo, id=id)
+        await run.send("text", id)
+        return await run.result(60)
+
+
+def test_a_role_that_cannot_create_the_tables_of_workflows_is_told_what_to_do(
+    postgres: PostgresCluster, database: str
+) -> None:
+    role = f"app_{database}"
+    grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
+    postgres.query(
+        database,
+        f"CREATE ROLE {role} LOGIN; {grant}; "
+        f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role}",
+    )
+    dsn = postgres.dsn(database).replace("postgres@", f"{role}@")
+    with pytest.raises(UnanimityError, match="unanimity migrate --print-sql"):
+        asyncio.run(run_workflow(dsn, "without-tables"))
+    postgres.query(database, cli("migrate", "--print-sql")[1])
+    with pytest.raises(UnanimityError, match="grant the privileges on the new tables"):
+        asyncio.run(run_workflow(dsn, "without-privileges"))
+    postgres.query(database, f"{grant}; REVOKE INSERT ON workflow_labels FROM {role}")
+    code, out, _ = cli("doctor", "--before-upgrade", "--journal", dsn)
+    assert code == 1 and "lacks privileges" in out, out
+    postgres.query(database, grant)
+    assert asyncio.run(run_workflow(dsn, "granted")) == "granted"
+    assert postgres.query(database, "SELECT run_id FROM workflow_runs") == [("granted",)]
+
+
+def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(
+    postgres: PostgresCluster, database: str
+) -> None:
+    """An older release can open the journal until a service has used workflows."""
+    dsn, version = postgres.dsn(database), "SELECT version FROM unanimity_journal_schema"
+    assert tables(dsn)["workflow_runs"] == "changed"
+    assert postgres.query(database, version) == [(1,)]
+    assert asyncio.run(run_workflow(dsn, "first")) == "first"
+    postgres.query(database, cli("migrate", "--print-sql")[1])
+    assert set(tables(dsn).values()) == {"up to date"}
+    assert postgres.query(database, version) == [(2,)]
+    code, out, _ = cli("doctor", "--journal", dsn)
+    assert code == 0 and "schema version 2" in out, out

@@ -20,7 +20,6 @@ from cli_journals import run
 from move_places import InCluster, InPostgres, Place
 from move_worker import MOVED, service_on, words_in
 from postgres_cluster import PostgresCluster
-from run_owner import owner_of
 from suite import SUPPORT, sized
 from unanimity import (
     CoordinationRequest,
@@ -32,7 +31,7 @@ from unanimity import (
     Participant,
     durable,
 )
-from unanimity._workflows import driver
+from waiting import until
 
 _WORKER = SUPPORT / "move_worker.py"
 PATIENCE = 60.0
@@ -118,9 +117,11 @@ def moved(journal: Path, place: Place, *more: str) -> dict[str, Any]:
     return answer
 
 
-def test_open_work_continues_on_the_new_journal(
-    tmp_path: Path, place: Place, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def is_asleep(service: CoordinationService, run_id: str) -> bool:
+    return (await service.get_workflow(run_id).describe()).state == "asleep"
+
+
+def test_open_work_continues_on_the_new_journal(tmp_path: Path, place: Place) -> None:
     journal = tmp_path / "journal.db"
     bank, totals = Bank(), Totals()
 
@@ -138,12 +139,14 @@ def test_open_work_continues_on_the_new_journal(
                 assert result.success, result
                 await service.wait_for(f"event-{number}", PATIENCE)
             assert await service.save_snapshot("ann", 2, {"total": 2})
-            with monkeypatch.context() as soon:
-                soon.setattr(driver, "_SUSPEND_SECONDS", 0.01)
-                await service.start_workflow(order, "desk", id="asleep")
-                while not (await owner_of(service, "asleep")).endswith("until a message"):
-                    await asyncio.sleep(0.01)
-            await service.start_workflow(order, "lamp", id="order-1")
+            runs = service._workflows.runs
+            runs.change_setting("idle_before_suspension", 0.01)
+            await service.start_workflow(order, "desk", id="asleep")
+            await until(lambda: is_asleep(service, "asleep"), "the run is suspended")
+            runs.change_setting("idle_before_suspension", 3600)
+            labelled = order.options(labels={"shop": "north"})
+            await service.start_workflow(labelled, "lamp", id="order-1")
+            assert await service.send("order-1", "note", "fragile", id="note-1")
             async with JournalEventBus(journal) as bus:
                 heard: list[str] = []
                 handling = await bus.subscribe("paid", collect(heard), group="mail")
@@ -169,9 +172,13 @@ def test_open_work_continues_on_the_new_journal(
             bank.is_open = True
             assert await service.redrive("parked:0")
             assert (await service.wait_for("parked", PATIENCE)).success
+            found = service.list_workflows(labels={"shop": "north"})
+            assert [it.id async for it in found] == ["order-1"]
+            described = await service.get_workflow("order-1").describe()
+            assert [message.id for message in described.messages] == ["note-1"]
             assert await service.send("order-1", "payment", 90)
             assert await service.get_workflow("order-1").result() == "lamp for 90"
-            assert (await owner_of(service, "asleep")).startswith("asleep")
+            assert await is_asleep(service, "asleep")
             assert await service.send("asleep", "payment", 80)
             assert await service.get_workflow("asleep").result() == "desk for 80"
             snapshot = await service.load_snapshot("ann")
@@ -256,11 +263,11 @@ class Load:
 
     def wait_for_more(self, count: int = MORE) -> None:
         """Wait until each worker has finished `count` more transactions."""
-        until = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + PATIENCE
         wanted = {name: len(self.told(name)) + count for name in self._workers}
         while any(len(self.told(name)) < least for name, least in wanted.items()):
             self.follow()
-            assert time.monotonic() < until, self.log()
+            assert time.monotonic() < deadline, self.log()
             time.sleep(0.02)
 
     def move(self, **environment: str) -> int:
@@ -271,11 +278,11 @@ class Load:
                 program, env={**os.environ, **environment}, stdout=log, stderr=log
             )
         # On a busy machine, the workers have written much by the time the copy begins.
-        until = time.monotonic() + 5 * PATIENCE
+        deadline = time.monotonic() + 5 * PATIENCE
         try:
             while moving.poll() is None:
                 self.follow()
-                assert time.monotonic() < until, self.log()
+                assert time.monotonic() < deadline, self.log()
                 time.sleep(0.02)
         finally:
             moving.kill()

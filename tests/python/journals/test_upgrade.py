@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import subprocess
 import sys
@@ -28,6 +29,7 @@ from unanimity import CoordinationRequest, CoordinationService, CoordinationType
 from unanimity._engine import JournalReader, postgres_ddl
 from unanimity._history.records import history_filter
 from unanimity.stores import PostgresStore
+from upgrade_workflows import PARTS, ended, fails, sleeps
 
 pytestmark = pytest.mark.long("upgrade")
 
@@ -289,20 +291,25 @@ def test_a_lock_that_one_version_holds_excludes_the_other_one(
     assert cut_short <= ROUNDS
 
 
-def test_a_cluster_is_upgraded_node_after_node_while_it_works(
-    old: Path, server: PostgresCluster, tmp_path: Path
-) -> None:
-    shop = make_shop(server, tmp_path, "")
+def three_nodes(folder: Path) -> dict[str, dict[str, Any]]:
+    """Return the options of the nodes of a new cluster."""
     ports = dict(zip("xyz", free_ports(3), strict=True))
-    nodes = {
+    return {
         node: {
             "node_id": node,
             "cluster_nodes": [f"{id}=127.0.0.1:{port}" for id, port in ports.items()],
-            "data_dir": str(tmp_path / node),
+            "data_dir": str(folder / node),
             "secret": "the secret of a cluster in a test",
         }
         for node in ports
     }
+
+
+def test_a_cluster_is_upgraded_node_after_node_while_it_works(
+    old: Path, server: PostgresCluster, tmp_path: Path
+) -> None:
+    shop = make_shop(server, tmp_path, "")
+    nodes = three_nodes(tmp_path)
     with contextlib.ExitStack() as running:
 
         def begin(python: Path, **more: Any) -> dict[str, subprocess.Popen[str]]:
@@ -379,3 +386,106 @@ def test_outbox_rows_that_0_1_0_refused_without_their_fault_are_carried_out(
     )
     with shop.start(NEW, prefix="Zürich", outbox=True):
         shop.until(lambda: "late" in shop.rows(shop.b), "the row is carried out")
+
+
+# ---- workflows -----------------------------------------------------------------------------------
+
+WORKFLOW = {"kinds": ["workflow"]}
+
+
+def wait_for_runs(shop: Shop, prefix: str) -> None:
+    """Wait until runs that a process has started have ended, while it has started others."""
+
+    def have_ended() -> bool:
+        return sum(id.startswith(prefix) for id in ended(shop.lines("steps"))) >= 4
+
+    shop.until(have_ended, f"runs of {prefix} end")
+
+
+def stored_runs(shop: Shop) -> list[dict[str, Any]]:
+    reader = JournalReader(shop.journal, False)
+    try:
+        return reader.list_runs({"limit": 100_000})
+    finally:
+        reader.close()
+
+
+def check_runs(shop: Shop) -> None:
+    """Check that each run has ended as its code says, and has never gone back to a step."""
+    outcomes = json.loads((shop.folder / "outcomes").read_text(encoding="utf-8"))
+    steps: dict[str, list[str]] = {}
+    for id, name in map(str.split, shop.lines("steps")):
+        steps.setdefault(id, []).append(name)
+    started = shop.lines("started")
+    for id in started:
+        last = "release" if fails(id) else "ship"
+        assert outcomes[id] == (repr(ValueError(id)) if fails(id) else ["pack", *PARTS, "ship"])
+        # A kill repeats only the step that was running.
+        assert [name for name, _ in itertools.groupby(steps[id])] == ["reserve", "pack", last], id
+    for database in (shop.a, shop.b):
+        assert shop.rows(database) & set(started) == {id for id in started if not fails(id)}
+    assert "anual intervention" not in shop.log(), shop.log()
+
+
+def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
+    old = released_python(LAST)
+    with contextlib.ExitStack() as running:
+        last_old = running.enter_context(shop.start(old, prefix="Köln", **WORKFLOW))
+        running.enter_context(shop.start(NEW, prefix="Łódź", **WORKFLOW))
+        for number in range(ROUNDS):
+            prefix = f"Київ-{number}"
+            with shop.start(NEW if number % 2 else old, prefix=prefix, **WORKFLOW):
+                wait_for_runs(shop, prefix)
+
+        def is_one_suspended() -> bool:
+            return any(sleeps(it["id"]) and it["state"] == "asleep" for it in stored_runs(shop))
+
+        shop.until(is_one_suspended, "a run is suspended")
+        # A message from the new release wakes a run for the old one.
+        asleep = next(it["id"] for it in stored_runs(shop) if it["state"] == "asleep")
+        asyncio.run(send_parts(shop.journal, asleep))
+        shop.until(lambda: asleep in ended(shop.lines("steps")), "the suspended run ends")
+        shop.until(is_one_suspended, "another run is suspended")
+        assert not any(it["is_recorded"] for it in stored_runs(shop))
+        last_old.kill()
+        for number in range(2):
+            with shop.start(NEW, prefix=f"Gdańsk-{number}", **WORKFLOW):
+                wait_for_runs(shop, f"Gdańsk-{number}")
+    with shop.spawn(old, is_last=True, **WORKFLOW) as refused:
+        assert refused.wait(PATIENCE_SECONDS) != 0
+        assert refused.stdout is not None and "serves" not in refused.stdout.read()
+    (shop.folder / "wake").touch()
+    with shop.start(NEW, is_last=True, **WORKFLOW) as process:
+        shop.line(process, "finished")
+    check_runs(shop)
+    assert shop.lines("refused") == []
+
+
+async def send_parts(journal: str, run_id: str) -> None:
+    async with CoordinationService({}, journal=journal, workflows=[]) as service:
+        for part in PARTS:
+            assert await service.send(run_id, "part", part, id=part)
+
+
+def test_workflows_are_upgraded_node_after_node(server: PostgresCluster, tmp_path: Path) -> None:
+    shop, nodes = make_shop(server, tmp_path, ""), three_nodes(tmp_path)
+    with contextlib.ExitStack() as running:
+
+        def spawn(python: Path, node: str, **more: Any) -> subprocess.Popen[str]:
+            return running.enter_context(shop.spawn(python, node=nodes[node], **WORKFLOW, **more))
+
+        processes = {node: spawn(released_python(LAST), node, prefix=f"Köln-{node}") for node in nodes}
+        wait_for_runs(shop, "Köln")
+        for node in nodes:
+            processes[node].kill()
+            processes[node].wait()
+            processes[node] = spawn(NEW, node, prefix=f"Łódź-{node}")
+            wait_for_runs(shop, f"Łódź-{node}")
+        processes["x"].kill()
+        processes["x"].wait()
+        for other in ("y", "z"):
+            assert processes[other].poll() is None, shop.log()
+        (shop.folder / "wake").touch()
+        (shop.folder / "enough").touch()
+        shop.line(spawn(NEW, "x", is_last=True), "finished")
+    check_runs(shop)

@@ -1,242 +1,194 @@
-"""A journal and an engine for workflows in one thread, whose order of events a seed decides.
+"""Runs many workflows on the real engine, while a seed decides what happens to their process.
 
-It runs the real driver, run and replay code. Steps finish at random times, and the process is
-killed at random times, after which unfinished work is repeated.
+Steps wait until the simulation lets them act, and again until it lets them return. Time jumps, and
+the service is closed or killed at random points. A kill replaces the journal with a backup that was
+made while all steps were held, which is what the next process would find after a crash.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter
 from collections.abc import Callable
-from contextvars import copy_context
-from datetime import datetime, timezone
-from types import SimpleNamespace
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
-from unanimity import CoordinationType, Outcome, TransactionState
-from unanimity._workflows.driver import Driver, Scheduler
-from unanimity._workflows.endings import Ended, Ending, ReplayMismatch
-from unanimity._workflows.records import NOTE_KEY, child_id, one_by_one
-from unanimity._workflows.run import Call
-from unanimity._workflows.values import record_of_error
+from unanimity import CoordinationService, _engine, durable
+from unanimity.testing import skip_time
+from waiting import until
 
-RUN = "run"
-
-
-class Killed(Exception):
-    """The process is gone."""
+JUMP_SECONDS = 500
+"""How far the clock jumps."""
+_KILLS_MAX = 2
+"""More would park the steps that each kill has interrupted."""
+_PAUSE_SECONDS = 0.004
 
 
+@dataclass
 class World:
-    """What survives a kill: the journal, and what the steps have done."""
+    """What survives the process of one run: its code, and what its steps have done."""
 
-    def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
-        self.journal: dict[str, Any] = {}
-        self.done: Counter[str] = Counter()
-        self.begun: set[tuple[str, bool]] = set()
-        self.holds: set[str] = set()
-        self.seconds = 1_000_000.0
-
-
-class SimulatedWorkflows:
-    """One process, as a driver sees it."""
-
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.service = SimpleNamespace(
-            stores={},
-            _tracing=None,
-            _describe=self.describe,
-            _describe_calls=one_by_one(self.describe),
-            abort_coordination=self.abort,
-        )
-        self.scheduler = Scheduler(asyncio.get_running_loop())
-        self.poller = SimpleNamespace(watch=lambda *_: None, unwatch=lambda _: None)
-        self.outcomes: list[Any] = []
-        self._events: list[Callable[[], None]] = []
-        self._waiting: dict[str, asyncio.Event] = {}
-
-    def time(self) -> float:
-        return self.world.seconds
-
-    async def suspend(self, run_id: str, due: float | None) -> int | None:
-        return None
-
-    def report_unread(self, run: Any, next_message: int) -> None:
-        assert run.unread_topics() == []
-
-    async def describe(self, coordination_id: str) -> Any:
-        return self.world.journal.get(coordination_id)
-
-    # ---- the order of events -----------------------------------------------------------------
-
-    def soon(self, event: Callable[[], None]) -> None:
-        self._events.append(event)
-
-    async def live(self, driver: Driver, kill_after: int) -> Any:
-        """Let events happen until the run is over, or the process is killed."""
-        for _ in range(kill_after):
-            for _ in range(40):
-                await asyncio.sleep(0)
-                if self.outcomes:
-                    (outcome,) = self.outcomes
-                    if isinstance(outcome, Ending):
-                        raise outcome
-                    return outcome
-            self.world.seconds += self.world.chance.choice((0.0, 0.001, 0.5))
-            if self._events:
-                self._events.pop(self.world.chance.randrange(len(self._events)))()
-            else:
-                due = driver.run.next_timer() if driver.run is not None else None
-                if due is not None:
-                    self.world.seconds = max(self.world.seconds, due)
-                    driver.time_came()
-        driver.stop()
-        raise Killed
-
-    # ---- what a driver asks for ----------------------------------------------------------------
-
-    def _begin(self, driver: Driver, call: Call | None, number: int, **more: Any) -> Any:
-        child = child_id(RUN, number)
-        assert child not in self.world.journal, f"{child} was begun before"
-        metadata = driver.note_for(call, undoes=more.pop("undoes", False))
-        note = metadata[NOTE_KEY]
-        if call is not None:
-            # A kill may repeat a step within its record, but it never gets a second one.
-            what = note["place"], "undoes" in note
-            assert what not in self.world.begun, f"{what} was begun before"
-            self.world.begun.add(what)
-        now = datetime.now(timezone.utc)
-        record = SimpleNamespace(
-            coordination_id=child,
-            coordination_type=CoordinationType.SAGA_ORCHESTRATION,
-            metadata=metadata,
-            operations=[{"arguments": None if call is None else call.arguments, "module": ""}],
-            steps=[SimpleNamespace(result=None)],
-            state=TransactionState.PREPARING,
-            outcome=None,
-            decision=None,
-            completed_at=None,
-            error_message=None,
-            created_at=now,
-            call=call,
-            **more,
-        )
-        self.world.journal[child] = record
-        return record
-
-    def _end(self, record: Any, result: dict[str, Any] | None) -> None:
-        now = datetime.fromtimestamp(self.world.seconds, timezone.utc)
-        record.steps = [SimpleNamespace(result=result, completed_at=now)]
-        record.outcome = Outcome.ABORTED if result is None else Outcome.COMMITTED
-        record.error_message = "it was ended" if result is None else None
-        record.completed_at = now
-        self._waiting.setdefault(record.coordination_id, asyncio.Event()).set()
-
-    def start_step(self, driver: Driver, call: Call, number: int) -> None:
-        record = self._begin(driver, call, number)
-        self._attempt(driver, record, number)
-
-    def _attempt(self, driver: Driver | None, record: Any, number: int = 0) -> None:
-        """Do a step, and record that later: a kill in between repeats it."""
-
-        def run() -> None:
-            if record.completed_at is not None:
-                return
-            if driver is not None:
-                driver.noted(number, record.metadata[NOTE_KEY])
-            result = record.call.work.do(self.world, record.call.arguments)
-
-            def over() -> None:
-                if record.completed_at is None:
-                    self._end(record, result)
-                    if driver is not None:
-                        driver.answered(record.call, result)
-
-            self.soon(over)
-
-        self.soon(run)
-
-    async def transact(self, driver: Driver, call: Call, number: int, *, is_new: bool) -> None:
-        raise AssertionError("steps only")
-
-    async def note(self, driver: Driver, number: int) -> None:
-        record = self._begin(driver, None, number)
-        self._end(record, {"value": None})
-        driver.noted(number, record.metadata[NOTE_KEY])
-
-    async def undo_step(self, driver: Driver, call: Call, number: int) -> None:
-        record = self._begin(driver, call, number, undoes=True)
-        driver.noted(number, record.metadata[NOTE_KEY])
-        self._undo(record)
-        await self.end_of(record.coordination_id)
-
-    def _undo(self, record: Any) -> None:
-        def run() -> None:
-            self.world.holds.discard(record.call.arguments["item"])
-            self._end(record, {"value": None})
-
-        self.soon(run)
-
-    async def abort(self, child: str, reason: str) -> bool:
-        record = self.world.journal[child]
-        if record.completed_at is None:
-            self._end(record, None)
-        return True
-
-    async def end_of(self, child: str) -> dict[str, Any]:
-        record = self.world.journal[child]
-        if record.completed_at is None:
-            await self._waiting.setdefault(child, asyncio.Event()).wait()
-        result = record.steps[0].result
-        return result or {"error": record_of_error(RuntimeError("it was ended"))}
-
-    def recover(self) -> None:
-        """Repeat the work that a killed process had begun."""
-        for record in self.world.journal.values():
-            if record.completed_at is None:
-                if record.metadata[NOTE_KEY].get("undoes"):
-                    self._undo(record)
-                else:
-                    self._attempt(None, record)
+    code: Any
+    """The version that has written the history."""
+    deployed: Any = None
+    """The version in the current process."""
+    holds: set[str] = field(default_factory=set)
+    ended: set[tuple[str, bool]] = field(default_factory=set)
+    """The calls whose outcomes are recorded: each key, and whether it is a compensation."""
+    repeated: list[tuple[str, bool]] = field(default_factory=list)
+    """The calls that were executed although their outcomes were recorded."""
+    progress: tuple[int, ...] = (0, 0, 0)
+    """The numbers of calls, of events and of abandoned calls in the history."""
+    is_finished: bool = False
+    was_parked: bool = False
+    """A run stays parked in the journal until a later process has replayed it."""
 
 
-async def run_with_kills(
-    world: World, original: Any, edited: Callable[[Any], Any], kills: int
-) -> tuple[bool, Any, Any, int]:
-    """Run a workflow to its end, through kills and deployments of other code.
+class Simulation:
+    """The runs of one workflow. Its function finds its `World` by the id of the run."""
 
-    Returns whether the workflow returned, its result or error, the code that finished it, and the
-    number of replay mismatches with other code.
-    """
-    current, misfits = original, 0
-    for life in range(1000):
-        deployed = edited(current) if life < kills and world.chance.random() < 0.3 else current
-        before = len(world.journal)
-        process = SimulatedWorkflows(world)
-        driver = Driver(process, deployed, RUN, copy_context(), process.outcomes.append)  # type: ignore[arg-type]
-        process.recover()
-        if world.journal:
-            await driver.resume({}, 0)
-        else:
-            driver.start({}, 0)
+    def __init__(self, seed: int, folder: Path, workflow: Any, worlds: dict[str, World]) -> None:
+        self.chance, self.worlds = random.Random(seed), worlds
+        self.misfits = 0
+        """How often a run was parked because the deployed code did not match its history."""
+        self._folder, self._workflow = folder, workflow
+        self._held: list[asyncio.Future[None]] | None = []
+        self._skipped = self._kills = 0
+
+    # ---- what a step calls ---------------------------------------------------------------------
+
+    async def act(self, effect: Callable[[World], None], *, is_compensation: bool = False) -> None:
+        """Apply the effect of a step at a random time, and return at a later one."""
+        world, call = self.worlds[durable.run_id()], (durable.idempotency_key(), is_compensation)
+        if call in world.ended:
+            world.repeated.append(call)
+        await self._turn()
+        effect(world)
+        await self._turn()
+
+    async def _turn(self) -> None:
+        if self._held is not None:
+            self._held.append(asyncio.get_running_loop().create_future())
+            await self._held[-1]
+
+    # ---- processes -----------------------------------------------------------------------------
+
+    async def run(self, lives: int, edited: Callable[[Any], Any]) -> dict[str, Any]:
+        """Run all workflows through restarts and deployments. Returns each result or error."""
+        for life in range(lives):
+            for world in self.worlds.values():
+                is_edited = life and not world.is_finished and self.chance.random() < 0.3
+                world.deployed = edited(world.code) if is_edited else world.code
+            await self._live(is_first=not life)
+            self._inspect()
+        self._held = None
+        for world in self.worlds.values():
+            world.deployed = world.code
+        async with self._service() as service:
+            await skip_time(service, self._skipped)
+
+            async def are_finished() -> bool:
+                await skip_time(service, JUMP_SECONDS)
+                runs = [run async for run in service.list_workflows()]
+                return all(run.duration is not None for run in runs)
+
+            await until(are_finished, "all runs finish")
+            results = (service.get_workflow(id).result() for id in self.worlds)
+            outcomes = await asyncio.gather(*results, return_exceptions=True)
+        self._inspect()
+        return dict(zip(self.worlds, outcomes, strict=True))
+
+    @property
+    def _journal(self) -> Path:
+        return self._folder / str(self._kills) / "journal.db"
+
+    def _service(self) -> CoordinationService:
+        self._journal.parent.mkdir(exist_ok=True)
+        return CoordinationService({}, journal=self._journal, workflows=[self._workflow])
+
+    async def _live(self, *, is_first: bool) -> None:
+        """Let random events happen in a new service, and then close or kill it."""
+        service, self._held = self._service(), []
+        await service.start()
+        # `skip_time` would wait for the steps, but a timeout must be able to overtake them.
+        runs = service._workflows.runs
+        runs.skip_time(self._skipped * 10**6)
         try:
-            result = await process.live(
-                driver, world.chance.randrange(60) if life < kills else 5000
-            )
-        except Killed:
-            pass
-        except ReplayMismatch as mismatch:
-            assert deployed is not current, f"unchanged code does not fit: {mismatch}"
-            assert len(world.journal) == before, "code that does not fit has started something"
-            misfits += 1
-        except Ended as ended:
-            return False, ended.record, deployed, misfits
-        else:
-            return True, result, deployed, misfits
-        if len(world.journal) > before:
-            current = deployed
-    raise AssertionError("it never ends")
+            if is_first:
+                await asyncio.gather(
+                    *(service.start_workflow(self._workflow, id=id) for id in self.worlds)
+                )
+            else:
+                await until(lambda: self._held or _is_idle(service), "the runs resume")
+            for _ in range(self.chance.randrange(1, 12)):
+                await asyncio.sleep(_PAUSE_SECONDS)
+                self._release_some()
+                if self.chance.random() < 0.2:
+                    self._skipped += JUMP_SECONDS
+                    runs.skip_time(JUMP_SECONDS * 10**6)
+            if self._kills < _KILLS_MAX and self.chance.random() < 0.4:
+                # The steps that were released act before the kill.
+                await asyncio.sleep(self.chance.choice((0, _PAUSE_SECONDS)))
+                self._kill()
+        finally:
+            await service.close(timeout=0)
+
+    def _release_some(self) -> None:
+        assert self._held is not None
+        held, self._held = self._held, []
+        self.chance.shuffle(held)
+        for turn in held:
+            if self.chance.random() < 0.4:
+                self._held.append(turn)
+            elif not turn.done():
+                turn.set_result(None)
+
+    def _kill(self) -> None:
+        """Continue with the journal as it is now. This blocks the loop, so no step acts."""
+        reader = _engine.JournalReader(str(self._journal), False)
+        self._kills += 1
+        self._journal.parent.mkdir()
+        try:
+            reader.backup(str(self._journal))
+        finally:
+            reader.close()
+        _engine.revive_journal(str(self._journal))
+
+    # ---- checks --------------------------------------------------------------------------------
+
+    def _inspect(self) -> None:
+        """Check each history after a process has ended, and note which code it belongs to."""
+        reader = _engine.JournalReader(str(self._journal), False)
+        try:
+            for run in reader.list_runs({"limit": len(self.worlds)}):
+                world = self.worlds[run["id"]]
+                if not world.is_finished:
+                    self._inspect_run(run, world, _engine.RunHistory(reader.read_run(run["id"])))
+        finally:
+            reader.close()
+
+    def _inspect_run(self, run: dict[str, Any], world: World, history: _engine.RunHistory) -> None:
+        id, calls = run["id"], history.calls()
+        keys = [(f"{id}/{call.path}", call.is_compensation) for call in calls]
+        assert len(set(keys)) == len(keys), f"{id}: a call was started twice"
+        assert world.repeated == [], f"{id}: a recorded call was executed again"
+        outcomes = [call.outcome() for call in calls]
+        world.ended = {key for key, it in zip(keys, outcomes, strict=True) if it is not None}
+        abandoned = sum("stopped" in (outcome or ()) for outcome in outcomes)
+        progress = len(calls), len(history.events()), abandoned
+        is_parked, world.is_finished = run["state"] == "parked", run["completed_at"] is not None
+        if is_parked and not world.was_parked:
+            assert world.deployed is not world.code, f"{id}: unchanged code: {run['message']}"
+            self.misfits += 1
+        if is_parked:
+            assert progress == world.progress, f"{id}: code that does not match has made a call"
+        elif progress != world.progress or world.is_finished:
+            world.code = world.deployed
+        world.progress, world.was_parked = progress, is_parked
+
+
+async def _is_idle(service: CoordinationService) -> bool:
+    workflows = service._workflows
+    is_idle, _ = await workflows.call(workflows.runs.at_rest)
+    return bool(is_idle)

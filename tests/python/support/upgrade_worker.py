@@ -173,12 +173,23 @@ async def main(settings: dict[str, Any]) -> None:
         "a": PostgresStore(settings["a"], "a", serves_outbox=settings.get("outbox", False)),
         "b": PostgresStore(settings["b"], "b"),
     }
+    more = {}
+    if has_workflows := settings["kinds"] == ["workflow"]:
+        # Version 0.1.0 cannot import this.
+        import upgrade_workflows
+
+        more["workflows"] = upgrade_workflows.WORKFLOWS
     if "node" in settings:
-        made = CoordinationService(stores, RaftConsensusService(**settings["node"]))
+        made = CoordinationService(stores, RaftConsensusService(**settings["node"]), **more)
     else:
-        made = CoordinationService(stores, journal=settings["journal"])
+        made = CoordinationService(stores, journal=settings["journal"], **more)
     async with made as service:
         print("serves", flush=True)
+        if has_workflows and settings.get("is_last"):
+            await upgrade_workflows.finish(service)
+            return print("finished", flush=True)
+        if has_workflows:
+            return await upgrade_workflows.load(service, settings["prefix"])
         if settings.get("is_last"):
             # A start does not wait for the sagas that it resumes.
             while (

@@ -11,51 +11,44 @@ import logging
 import random
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from pathlib import Path
 
 import pytest
 
 import suite
-from simulated_workflows import World, run_with_kills
+from simulated_workflows import JUMP_SECONDS, Simulation, World
 from unanimity import durable, sync
-from unanimity._workflows.definitions import StepOptions
-from unanimity._workflows.run import current_run
-from unanimity._workflows.turns import awaited
-from unanimity._workflows.values import record_of_error
 
-# The count for each of the four kinds; the long suite tries 10,000 in total.
-FUNCTIONS = suite.sized(gate=50, long=2_500)
+# A simulation has this many runs. The long suite tries 10,000 in total, for the four kinds.
+FUNCTIONS = 50
+SIMULATIONS = suite.sized(gate=1, long=50)
+LIVES = 8
+SLEEP_SECONDS, LIMIT_SECONDS = 0.6 * JUMP_SECONDS, 0.8 * JUMP_SECONDS
+
+_running: list[Simulation] = []
 
 
 class NothingFree(Exception):
     pass
 
 
-class Reserve:
-    """A step that takes an item, or fails for some items."""
-
-    options = StepOptions(compensation=lambda item: None)
-
-    @staticmethod
-    def do(world: World, arguments: dict[str, Any]) -> dict[str, Any]:
-        item = arguments["item"]
-        world.done[item] += 1
-        if random.Random(item).random() < 0.15:
-            return {"error": record_of_error(NothingFree(item))}
-        world.holds.add(item)
-        return {"value": item}
-
-    @staticmethod
-    def accepts(recorded: Any, called: Any) -> bool:
-        return bool(recorded == called)
-
-    @staticmethod
-    def result(recorded: Any) -> Any:
-        return recorded
+async def release(item: str) -> None:
+    await _running[0].act(lambda world: world.holds.discard(item), is_compensation=True)
 
 
-def reserve(item: str, name: str) -> Any:
-    return current_run("a test").call(name, {"item": item}, Reserve.options, Reserve)
+async def take(item: str) -> str:
+    """Take an item, or fail for some items."""
+    is_free = random.Random(item).random() >= 0.15
+    await _running[0].act(lambda world: world.holds.update([item] * is_free))
+    if not is_free:
+        raise NothingFree(item)
+    return item
+
+
+STEPS = {
+    name: durable.step(name=name, compensation=release, permanent=(NothingFree,))(take)
+    for name in ("reserve", "renamed")
+}
 
 
 @dataclass(frozen=True)
@@ -95,14 +88,14 @@ def changed(node: Node, chance: random.Random) -> Node:
 async def perform(node: Node) -> set[str]:
     """Run a program, and return the items that it holds at the end."""
     if node.kind in ("reserve", "renamed"):
-        return {await reserve(node.name, node.kind)}
+        return {await STEPS[node.kind](node.name)}
     if node.kind == "sleep":
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(SLEEP_SECONDS)
         return set()
     if node.kind == "side":
         # A step needs no task of its own.
         parts = [
-            reserve(part.name, part.kind) if part.kind == "reserve" else perform(part)
+            STEPS[part.kind](part.name) if part.kind == "reserve" else perform(part)
             for part in node.parts
         ]
         held = await asyncio.gather(*parts)
@@ -112,7 +105,7 @@ async def perform(node: Node) -> set[str]:
     try:
         with durable.saga():
             if node.kind == "limit":
-                return await asyncio.wait_for(in_a_row(node), 0.4)
+                return await asyncio.wait_for(in_a_row(node), LIMIT_SECONDS)
             held = await in_a_row(node)
             if len(held) > 1:
                 raise NothingFree("two are too many")
@@ -131,13 +124,13 @@ async def in_a_row(node: Node) -> set[str]:
 def perform_plainly(node: Node) -> set[str]:
     """Run a program as a plain function."""
     if node.kind in ("reserve", "renamed"):
-        return {awaited(partial(reserve, node.name, node.kind))}
+        return {STEPS[node.kind](node.name)}
     if node.kind == "sleep":
-        sync.durable.sleep(0.3)
+        sync.durable.sleep(SLEEP_SECONDS)
         return set()
     if node.kind == "side":
         names = [part.name for part in node.parts]
-        return set(sync.durable.map(partial(reserve, name="reserve"), names))
+        return set(sync.durable.map(STEPS["reserve"], names))
     if node.kind == "row":
         return set().union(*map(perform_plainly, node.parts))
     try:
@@ -150,57 +143,33 @@ def perform_plainly(node: Node) -> set[str]:
         return set()
 
 
-class Version:
-    """A version of the code."""
+@durable.workflow
+async def async_function() -> list[str]:
+    return sorted(await perform(_running[0].worlds[durable.run_id()].deployed))
 
-    name, module = "random", "test"
 
-    def __init__(self, root: Node, is_async: bool) -> None:
-        self.root, self.is_async = root, is_async
-        self.shape = self
-        self.function = self.perform if is_async else self.perform_plainly
-
-    def arguments(self, recorded: Any, **_: Any) -> tuple[list[Any], dict[str, Any]]:
-        return [], {}
-
-    def record_result(self, value: Any, name: str) -> Any:
-        return value
-
-    async def perform(self) -> list[str]:
-        return sorted(await perform(self.root))
-
-    def perform_plainly(self) -> list[str]:
-        return sorted(perform_plainly(self.root))
+@sync.durable.workflow
+def plain_function() -> list[str]:
+    return sorted(perform_plainly(_running[0].worlds[durable.run_id()].deployed))
 
 
 @pytest.mark.parametrize("edits", [False, True])
-@pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
+@pytest.mark.parametrize("workflow", [async_function, plain_function], ids=["async", "plain"])
 def test_random_functions_end_as_their_code_says(
-    is_async: bool, edits: bool, caplog: pytest.LogCaptureFixture
+    workflow: object, edits: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL)
-    first = suite.seed()
-
-    async def all_functions() -> int:
-        misfits = 0
-        for seed in range(first, first + FUNCTIONS):
-            world = World(seed)
-
-            def edited(version: Version, world: World = world) -> Version:
-                if not edits:
-                    return version
-                return Version(changed(version.root, world.chance), is_async)
-
-            original = Version(program(world.chance), is_async)
-            try:
-                returned, result, _, missed = await run_with_kills(world, original, edited, 8)
-                misfits += missed
-                assert sorted(world.holds) == (result if returned else [])
-                assert returned or "NothingFree" in result["type"], "it has ended by mistake"
-            except BaseException:
-                print("seed", seed)
-                raise
-        return misfits
-
-    misfits = asyncio.run(all_functions())
+    first, misfits = suite.seed(), 0
+    for seed in range(first, first + SIMULATIONS):
+        print("seed", seed)
+        chance, folder = random.Random(seed), tmp_path / str(seed)
+        folder.mkdir()
+        worlds = {f"run-{number}": World(program(chance)) for number in range(FUNCTIONS)}
+        _running[:] = [Simulation(seed, folder, workflow, worlds)]
+        edited = partial(changed, chance=chance) if edits else lambda code: code
+        for id, outcome in asyncio.run(_running[0].run(LIVES, edited)).items():
+            assert isinstance(outcome, (list, NothingFree)), f"{id} has ended by mistake"
+            held = outcome if isinstance(outcome, list) else []
+            assert sorted(worlds[id].holds) == held, (id, worlds[id].code)
+        misfits += _running[0].misfits
     assert (misfits > 0) == edits

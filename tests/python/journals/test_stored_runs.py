@@ -1,0 +1,224 @@
+"""Stored workflow runs continue on every journal, also after a move or a restore.
+
+Each sample has the runs of `stored_runs.py`: one in the format of release 3d7cb57c, which is
+converted, and one for each version of the history. No recorded step may be executed again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import sqlite3
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import stored_runs
+from cli_journals import run
+from move_places import InCluster
+from move_worker import service_on
+from postgres_cluster import PostgresCluster
+from stored_runs import CALLS, KEEP, WORKFLOWS
+from suite import SUPPORT, python_path
+from unanimity import CoordinationService
+from waiting import until
+
+PATIENCE = 30.0
+OLD, NEW = "runs-3d7cb57c.sql", "runs-1.sql"
+RELEASE = "release lamp 2.50"
+# For each run: the message that it waits for, its result or error, and the calls that remain.
+RUNS: dict[str, tuple[str | None, Any, list[str]]] = {
+    "done": (None, "ship for 2.50", []),
+    "failed": (None, "ValueError: refused", []),
+    "cancelled": (None, "WorkflowCancelled: the customer left", []),
+    "waits": ("yes", "ship for 2.50", ["ship for 2.50"]),
+    "waits-to-fail": ("no", "ValueError: refused", [RELEASE]),
+    "undoing": (None, "ValueError: refused", ["release jammed 2.50"]),
+    "aborted": (None, "WorkflowCancelled: aborted on request: a mistake", ["release jammed 2.50"]),
+    "branches": (None, ["left", "branches/1.2/1", "right"], ["hang"]),
+    "timers": ("yes", "yes", []),
+    "paid": ("no", "ValueError: refused", []),
+    "caught": ("yes", ["no funds", "out of stock"], []),
+    "parent//0": (None, "Declined: the child failed", []),
+    "parent//1": ("yes", "yes", []),
+    "parent": (None, ["the child failed", "yes"], []),
+    "past_pivot": (None, "delivered", ["deliver"]),
+    "buggy": (None, "fixed", ["fixed"]),
+    "drawn": ("yes", True, []),
+    "growing": ("yes", 736, ["a long text a long t"]),
+    "mailbox": ("yes", [1, 2, 3], []),
+}
+FINISHED = {"done", "failed", "cancelled", "parent//0"}
+
+
+def command(*arguments: str | Path, **more: str) -> str:
+    done = run(*map(str, arguments), **more)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def restored(sample: str, folder: Path) -> Path:
+    """Return a journal file with the contents of a sample."""
+    backup, journal = folder / "sample.db", folder / "journal.db"
+    with closing(sqlite3.connect(backup)) as file:
+        file.execute("PRAGMA synchronous = OFF")
+        file.executescript((SUPPORT / "samples" / sample).read_text(encoding="utf-8"))
+    command("restore", backup, "--journal", journal)
+    return journal
+
+
+@pytest.fixture(params=[OLD, NEW])
+def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    CALLS.clear()
+    return restored(request.param, tmp_path)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[InCluster]:
+    place = InCluster(tmp_path / "cluster")
+    with place.nodes:
+        yield place
+
+
+def opened(journal: Path | str) -> AbstractAsyncContextManager[CoordinationService]:
+    return service_on(str(journal), stored_runs.stores(), workflows=WORKFLOWS, config=KEEP)
+
+
+async def outcome_of(service: CoordinationService, id: str) -> Any:
+    try:
+        return await service.get_workflow(id).result(PATIENCE)
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+
+
+async def resume(journal: Path | str) -> None:
+    """Let the runs that need nothing finish, and wake the mailbox, which converts them."""
+    async with opened(journal) as service:
+        assert await service.send("mailbox", "number", 2, id="number-2")
+        for id in ("branches", "buggy", "undoing", "aborted"):
+            await outcome_of(service, id)
+        await until(lambda: is_parked(service), "the step is parked again")
+
+
+async def is_parked(service: CoordinationService) -> bool:
+    letters = [letter.operation_id for letter in await service.dead_letters()]
+    state = (await service.get_workflow("past_pivot").describe()).state
+    return (letters, state) == (["past_pivot//2:0"], "parked")
+
+
+async def finish(journal: Path | str) -> None:
+    """Finish every run, and check its outcome and the calls that it has made."""
+    async with opened(journal) as service:
+        assert {it.id async for it in service.list_workflows()} == set(RUNS)
+        for number in (2, 3):
+            assert await service.send("mailbox", "number", number, id=f"number-{number}")
+        for id, (answer, *_) in RUNS.items():
+            assert answer is None or await service.send(id, "go", answer)
+        await until(lambda: is_parked(service), "the step is parked")
+        assert "past_pivot" not in CALLS
+        assert await service.redrive("past_pivot//2:0")
+        found = {id: (await outcome_of(service, id), CALLS.get(id, [])) for id in RUNS}
+        assert found == {id: (result, calls) for id, (_, result, calls) in RUNS.items()}
+        cache = service.stores["cache"]
+        assert [await cache.get("paid"), await cache.get("refunded")] == [None, 1]
+
+        async def is_all_finished() -> bool:
+            return all(it.completed_at for it in await service.history(limit=1000))
+
+        await until(is_all_finished, "no record is left open")
+        states = {it.state async for it in service.list_workflows()}
+        assert states == {"completed", "failed"}
+
+
+def test_runs_continue_in_a_file(journal: Path, caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(finish(journal))
+    alerts = [it.getMessage() for it in caplog.records if it.levelno >= logging.ERROR]
+    assert [it for it in alerts if "past_pivot" not in it] == []
+
+
+def test_runs_continue_from_a_backup_of_a_file(journal: Path, tmp_path: Path) -> None:
+    asyncio.run(resume(journal))
+    command("backup", tmp_path / "backup", "--journal", journal)
+    command("restore", tmp_path / "backup", "--journal", tmp_path / "other.db")
+    asyncio.run(finish(tmp_path / "other.db"))
+
+
+@pytest.mark.parametrize("has_resumed", [False, True])
+def test_runs_continue_in_postgresql_after_a_move_and_a_restore(
+    journal: Path, postgres: PostgresCluster, tmp_path: Path, has_resumed: bool
+) -> None:
+    first, second = (postgres.dsn(postgres.create_database()) for _ in range(2))
+    command("move", journal, first)
+    if has_resumed:
+        asyncio.run(resume(first))
+    command("backup", tmp_path / "backup", "--journal", first)
+    command("restore", tmp_path / "backup", "--journal", second)
+    asyncio.run(finish(second))
+
+
+@pytest.mark.long
+def test_runs_continue_in_a_cluster_after_a_move(journal: Path, cluster: InCluster) -> None:
+    command("move", journal, *cluster.arguments)
+    asyncio.run(resume(cluster.journal_of("a")))
+    asyncio.run(finish(cluster.journal_of("b")))
+
+
+def test_commands_read_runs_without_changing_them(journal: Path) -> None:
+    place = ("--journal", journal, "--json")
+    before = command("export", *place)
+    checked = command("check-workflows", "stored_runs:service", *place, PYTHONPATH=python_path())
+    assert json.loads(checked) == {"checked": len(RUNS) - len(FINISHED), "misfits": {}}
+    listed = command("list", "--runs", "--journal", journal)
+    assert [id for id in RUNS if id not in listed] == []
+    shown = command("show", "caught", "--journal", journal)
+    assert [name for name in ("undo reserve", "decline", "echo") if name not in shown] == []
+    exported = {it["coordination_id"]: it for it in json.loads(before)}["done"]["workflow"]
+    assert [(it["name"], it["arguments"]) for it in exported["steps"]] == [
+        ("reserve", {"item": "lamp"}),
+        ("echo", {"text": "ship for 2.50"}),
+    ]
+    assert exported["steps"][1]["result"] == {"value": "ship for 2.50"}
+    assert [(it["topic"], it["value"]) for it in exported["messages"]] == [("go", "yes")]
+    assert command("export", *place) == before
+
+
+def test_finished_runs_are_described(journal: Path) -> None:
+    async def main() -> None:
+        async with opened(journal) as service:
+            failed = await service.get_workflow("failed").describe()
+            assert failed.state == "failed" and "refused" in (failed.message or "")
+            steps = [(step.name, step.state) for step in failed.steps]
+            assert steps == [("reserve", "completed"), ("undo reserve", "completed")]
+            assert [(it.topic, it.is_delivered) for it in failed.messages] == [("go", True)]
+            completed = service.list_workflows(workflow="order", state="completed")
+            assert [it.id async for it in completed] == ["done"]
+
+    asyncio.run(main())
+
+
+def test_gc_keeps_all_records_of_open_runs(journal: Path) -> None:
+    async def remove_finished() -> None:
+        config = {"retention": {"finished_days": 1e-9, "retention_interval_seconds": 0.05}}
+        stores = stored_runs.stores()
+        async with service_on(str(journal), stores, workflows=WORKFLOWS, config=config) as service:
+
+            async def is_removed() -> bool:
+                return [await service.describe(id) for id in ("done", "done//0")] == [None, None]
+
+            await until(is_removed, "the finished run is removed")
+
+    asyncio.run(remove_finished())
+    command("gc", "--older-than", "0s", "--journal", journal)
+
+    async def main() -> None:
+        async with opened(journal) as service:
+            for id in ("waits", "caught", "parent//1"):
+                assert await service.send(id, "go", "yes")
+            for id in ("waits", "caught", "parent"):
+                assert (await outcome_of(service, id), CALLS.get(id, [])) == RUNS[id][1:]
+
+    asyncio.run(main())
