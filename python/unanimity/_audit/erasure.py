@@ -38,7 +38,7 @@ from .conversations import Conversations
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
 from .literals import literals_of
 from .open_coordinations import OpenCoordinations
-from .records import records_of
+from .records import operations_in, records_of
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
@@ -477,7 +477,7 @@ def _ids_in(record: dict[str, Any], stores: list[StoreKeys]) -> set[str]:
     ids = {
         id
         for store in stores
-        for operation in record["operations"]
+        for operation in operations_in(record)
         if operation.get("store") == store.name
         for id in store.ids_in(operation)
     }
@@ -493,11 +493,11 @@ def _strings_in_record(record: dict[str, Any]) -> set[Any]:
     """Return the strings that callers and stores wrote, excluding store names and types."""
     operations = [
         {key: value for key, value in operation.items() if key not in _STRUCTURAL_FIELDS}
-        for operation in record["operations"]
+        for operation in operations_in(record)
     ]
     results = [step["result"] for step in record.get("steps", ())]
     texts = set(_strings_in([operations, record["metadata"], results]))
-    statements = (operation.get("statement") for operation in record["operations"])
+    statements = (operation.get("statement") for operation in operations_in(record))
     return texts.union(*map(literals_of, statements))
 
 

@@ -17,9 +17,10 @@ if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator
 
-__all__ = ["records_of"]
+__all__ = ["operations_in", "records_of"]
 
 _RECORDS_PER_PAGE = 200
+_BLOCKS = "operations_of_blocks"
 
 
 async def records_of(
@@ -57,7 +58,7 @@ async def records_of(
 
 
 async def _runs_with(service: ServiceCore, texts: list[str]) -> AsyncIterator[dict[str, Any]]:
-    """Yield the workflow runs whose histories contain a string, with those values as a step."""
+    """Yield the workflow runs whose histories contain a string, with those histories."""
     call = Internals(service).call_engine
     chosen: dict[str, Any] = {"texts": texts, "limit": _RECORDS_PER_PAGE}
     while True:
@@ -67,8 +68,7 @@ async def _runs_with(service: ServiceCore, texts: list[str]) -> AsyncIterator[di
             record = await call(partial(_describe, run["id"]))
             records = await call(partial(_read, run["id"]))
             if record is not None and records is not None:
-                values = {"result": _values_in(RunHistory(records))}
-                yield {**record, "steps": [*record["steps"], values]}
+                yield _with_history(record, RunHistory(records))
         if len(page) < _RECORDS_PER_PAGE:
             return
         chosen.update(before_time=page[-1]["started_at"], before_id=page[-1]["id"])
@@ -82,7 +82,22 @@ def _read(id: str, engine: Coordinator, future: Future[Any]) -> None:
     engine.runs().read(id, future)
 
 
-def _values_in(history: RunHistory) -> list[Any]:
-    calls = [[it.arguments(), *(it.outcome() or {}).values()] for it in history.calls()]
+def _with_history(run: dict[str, Any], history: RunHistory) -> dict[str, Any]:
+    """Add the values in a run's history as a step, and the operations of its transaction blocks."""
+    values: list[Any] = []
+    operations: list[dict[str, Any]] = []
+    for call in history.calls():
+        arguments = call.arguments()
+        if call.kind == "transaction" and isinstance(arguments, list):
+            operations += [*arguments, *(call.undoing() or ())]
+        else:
+            values.append(arguments)
+        values += (call.outcome() or {}).values()
     messages = (history.message(id) for id, *_ in history.messages())
-    return [calls, [message[2] for message in messages if message is not None]]
+    values += [message[2] for message in messages if message is not None]
+    return {**run, "steps": [*run["steps"], {"result": values}], _BLOCKS: operations}
+
+
+def operations_in(record: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return every operation that a record from `records_of` contains, executed or not."""
+    return [*record["operations"], *record.get(_BLOCKS, ())]

@@ -11,6 +11,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of
+from .._base.workflow_names import workflows_in
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .keys import StoreKeys
@@ -56,6 +57,9 @@ class UncoveredChanges:
     def _is_uncovered(self, operation: dict[str, Any]) -> bool:
         is_read = operation.get("type") == "check" or operation.get("access") == "read"
         if is_read or _STORES_NOTHING.match(str(operation.get("statement"))):
+            return False
+        if workflows_in([str(operation.get("store"))]):
+            # A workflow keeps its data only in the journal.
             return False
         keys = self._keys.get(str(operation.get("store")))
         return keys is None or not keys.covers(operation)

@@ -56,7 +56,8 @@ async def _problem_of(
     describe, run_id = describe_with(reader), row["id"]
     record = await describe(run_id)
     history = await history_of(describe, run_id, reader.read_run(run_id), workflow.module)
-    if record is None or history.is_aborted:
+    # An earlier release has recorded an abort only as the decision.
+    if record is None or history.is_aborted or record.decision == "ABORT":
         return None
     run = Run(workflow, run_id, int(record.metadata[WORKFLOW_KEY]), stores)
     arguments = record.operations[0]["arguments"]

@@ -147,7 +147,7 @@ def test_runs_continue_from_a_backup_of_a_file(journal: Path, tmp_path: Path) ->
     asyncio.run(finish(tmp_path / "other.db"))
 
 
-@pytest.mark.parametrize("has_resumed", [False, True])
+@pytest.mark.parametrize("has_resumed", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_runs_continue_in_postgresql_after_a_move_and_a_restore(
     journal: Path, postgres: PostgresCluster, tmp_path: Path, has_resumed: bool
 ) -> None:
@@ -202,7 +202,7 @@ def test_finished_runs_are_described(journal: Path) -> None:
 
 def test_gc_keeps_all_records_of_open_runs(journal: Path) -> None:
     async def remove_finished() -> None:
-        config = {"retention": {"finished_days": 1e-9, "retention_interval_seconds": 0.05}}
+        config = {"retention": {"finished_days": 1e-6, "retention_interval_seconds": 0.05}}
         stores = stored_runs.stores()
         async with service_on(str(journal), stores, workflows=WORKFLOWS, config=config) as service:
 
