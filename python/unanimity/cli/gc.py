@@ -14,12 +14,15 @@ import asyncio
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from .._base.batches import batches
 from .._base.formatting import count_of
+from .._base.workflow_names import INBOX_STORE, workflows_in
 from .._coordination.internals import Internals
 from .._history.export import pages
 from .._history.records import history_filter
@@ -32,7 +35,7 @@ from .services import all_in_cluster, is_in_cluster
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
     from .._control.source import Reader
-    from .._engine import JournalReader
+    from .._engine import Coordinator, JournalReader
 
 _DAY = 86_400.0
 # The default of retention.finished_days.
@@ -112,8 +115,11 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
     with open_journal(journal) as reader:
         old = reader.count_ended(age, True)
         kept = old - reader.count_ended(age, False)
-        if arguments.dry_run and stores and kept:
-            kept = _count_kept(reader, age, [stores.keys()])
+        runs, run_stores = _runs_in(_old_with_steps(reader, age) if kept else ())
+        if arguments.dry_run and (stores or runs) and kept:
+            kept = _count_kept(reader, age, [stores.keys(), run_stores])
+    if runs and not arguments.dry_run:
+        asyncio.run(_remove_runs(journal, runs, arguments.batch))
     if stores and not arguments.dry_run:
         asyncio.run(_clear_stores(journal, stores, arguments.settings, age))
     with open_journal(journal) as reader:
@@ -145,15 +151,47 @@ def _count_kept(reader: Reader, age: float, stores: Iterable[AbstractSet[str]]) 
     """Count the coordinations that must be kept because no one set in `stores` has all their
     stores.
     """
-    before = time.time() - age
-    chosen = history_filter(_FINISHED, None, None, None, 1, outline=True)
     return sum(
-        row["coordination_type"] not in _WITHOUT_STEPS
-        and row["completed_at"] <= before * 1e6
-        and not any(known >= set(row["participating_stores"]) for known in stores)
-        for row in pages(reader, chosen)
-        if row["completed_at"] is not None
+        not any(known >= set(row["participating_stores"]) for known in stores)
+        for row in _old_with_steps(reader, age)
     )
+
+
+def _old_with_steps(reader: Reader, age: float) -> Iterator[dict[str, Any]]:
+    """Yield the outlines of the old coordinations whose stores may remember steps."""
+    before = (time.time() - age) * 1e6
+    for row in pages(reader, history_filter(_FINISHED, None, None, None, 1, outline=True)):
+        is_old = row["completed_at"] is not None and row["completed_at"] <= before
+        if is_old and row["coordination_type"] not in _WITHOUT_STEPS:
+            yield row
+
+
+def _runs_in(rows: Iterable[dict[str, Any]]) -> tuple[list[str], set[str]]:
+    """Return the ids and the stores of workflow runs, and of their records from earlier releases.
+
+    These stores keep nothing outside the journal, so they need not be given.
+    """
+    ids, names = [], set()
+    for row in rows:
+        stores = row["participating_stores"]
+        is_message = stores == [INBOX_STORE] and "//inbox/" in row["coordination_id"]
+        if is_message or len(stores) == len(workflows_in(stores)) == 1:
+            ids.append(row["coordination_id"])
+            names.update(stores)
+    return ids, names
+
+
+async def _remove_runs(journal: str, ids: list[str], batch: int) -> None:
+    """Remove finished runs. The journal keeps those whose parents are still open."""
+    from .._service import CoordinationService
+
+    def remove(some: list[str], engine: Coordinator, future: asyncio.Future[int]) -> None:
+        engine.remove(some, future)
+
+    config = {"retention": {"finished_days": None}}
+    async with CoordinationService({}, journal=journal, config=config) as service:
+        for some in batches(ids, batch):
+            await Internals(service).call_engine(partial(remove, some))
 
 
 def _age(arguments: Namespace) -> float:

@@ -107,7 +107,11 @@ pub(super) fn read(
     // After a power failure, the tables may have records that the log has since replaced.
     let replaced: std::collections::HashSet<_> = later.iter().map(runs::key_of).collect();
     let earlier = earlier.filter(|record| !replaced.contains(&runs::key_of(record)));
-    runs::log_of(&stored, query, earlier.chain(later)).map(Some).map_err(StorageError::Corrupt)
+    match runs::log_of(&stored, query, earlier.chain(later)) {
+        // The run has been removed in the meantime.
+        Err(_) if table::find(connection, id)?.is_none() => Ok(None),
+        log => log.map(Some).map_err(StorageError::Corrupt),
+    }
 }
 
 fn create_tables(tables: &mut Tables) -> Result<()> {

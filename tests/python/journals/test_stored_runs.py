@@ -200,7 +200,8 @@ def test_finished_runs_are_described(journal: Path) -> None:
     asyncio.run(main())
 
 
-def test_gc_keeps_all_records_of_open_runs(journal: Path) -> None:
+@pytest.mark.parametrize("is_offline", [True, False], ids=["gc", "retention"])
+def test_gc_keeps_all_records_of_open_runs(journal: Path, is_offline: bool) -> None:
     async def remove_finished() -> None:
         config = {"retention": {"finished_days": 1e-6, "retention_interval_seconds": 0.05}}
         stores = stored_runs.stores()
@@ -211,8 +212,15 @@ def test_gc_keeps_all_records_of_open_runs(journal: Path) -> None:
 
             await until(is_removed, "the finished run is removed")
 
-    asyncio.run(remove_finished())
-    command("gc", "--older-than", "0s", "--journal", journal)
+    if is_offline:
+        gc = ("gc", "--older-than", "0s", "--journal", journal, "--json")
+        planned, done = json.loads(command(*gc, "--dry-run")), json.loads(command(*gc))
+        assert (done["removed"], done["kept"]) == (planned["old"], planned["kept"])
+        left = json.loads(command("export", "--journal", journal, "--json"))
+        owners = {it["coordination_id"].partition("//")[0] for it in left}
+        assert owners == {id for id in RUNS if "//" not in id} - FINISHED
+    else:
+        asyncio.run(remove_finished())
 
     async def main() -> None:
         async with opened(journal) as service:
