@@ -206,12 +206,14 @@ def test_a_role_that_cannot_create_the_tables_of_workflows_is_told_what_to_do(
     postgres.query(database, cli("migrate", "--print-sql")[1])
     with pytest.raises(UnanimityError, match="grant the privileges on the new tables"):
         asyncio.run(run_workflow(dsn, "without-privileges"))
+    # `doctor` queries through a store, which needs its own tables.
+    postgres.query(database, cli("migrate", "--print-sql", "--tables", "stores")[1])
     postgres.query(database, f"{grant}; REVOKE INSERT ON workflow_labels FROM {role}")
     code, out, _ = cli("doctor", "--before-upgrade", "--journal", dsn)
     assert code == 1 and "lacks privileges" in out, out
     postgres.query(database, grant)
     assert asyncio.run(run_workflow(dsn, "granted")) == "granted"
-    assert postgres.query(database, "SELECT run_id FROM workflow_runs") == [("granted",)]
+    assert postgres.query(database, "SELECT run_id FROM workflow_runs") == [["granted"]]
 
 
 def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(
@@ -220,10 +222,10 @@ def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(
     """An older release can open the journal until a service has used workflows."""
     dsn, version = postgres.dsn(database), "SELECT version FROM unanimity_journal_schema"
     assert tables(dsn)["workflow_runs"] == "changed"
-    assert postgres.query(database, version) == [(1,)]
+    assert postgres.query(database, version) == [["1"]]
     assert asyncio.run(run_workflow(dsn, "first")) == "first"
     postgres.query(database, cli("migrate", "--print-sql")[1])
     assert set(tables(dsn).values()) == {"up to date"}
-    assert postgres.query(database, version) == [(2,)]
+    assert postgres.query(database, version) == [["2"]]
     code, out, _ = cli("doctor", "--journal", dsn)
     assert code == 0 and "schema version 2" in out, out

@@ -1,4 +1,4 @@
-"""Retention, `gc` and `erase` remove a finished run with its history, its messages and its labels."""
+"""Retention, `gc` and `erase` remove a finished run with its history, messages and labels."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Journal:
         return CoordinationService(stores, journal=self.address, **more)
 
     def assert_has_only(self, *ids: str) -> None:
-        """Check the tables. A cluster keeps a run's records together, so it has nothing to check."""
+        """Check the tables. A cluster has none, because it keeps a run's records together."""
         for table in TABLES if self.kind != "cluster" else ():
             sql = f"SELECT DISTINCT run_id FROM {table} ORDER BY 1"
             if self._postgres is not None:

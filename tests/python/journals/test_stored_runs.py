@@ -22,6 +22,7 @@ from cli_journals import run
 from move_places import InCluster
 from move_worker import service_on
 from postgres_cluster import PostgresCluster
+from server_places import free_ports
 from stored_runs import CALLS, KEEP, WORKFLOWS
 from suite import SUPPORT, python_path
 from unanimity import CoordinationService
@@ -165,6 +166,25 @@ def test_runs_continue_in_a_cluster_after_a_move(journal: Path, cluster: InClust
     command("move", journal, *cluster.arguments)
     asyncio.run(resume(cluster.journal_of("a")))
     asyncio.run(finish(cluster.journal_of("b")))
+
+
+@pytest.mark.long
+def test_runs_continue_from_a_backup_of_a_cluster(
+    journal: Path, cluster: InCluster, tmp_path: Path
+) -> None:
+    command("move", journal, *cluster.arguments)
+    asyncio.run(resume(cluster.journal_of("a")))
+    command("backup", tmp_path / "backup", "--config", cluster.config)
+    cluster.nodes.close()
+    node = {
+        "node_id": "a",
+        "cluster_nodes": [f"a=127.0.0.1:{free_ports(1)[0]}"],
+        "data_dir": str(tmp_path / "restored"),
+    }
+    config = tmp_path / "restored.yaml"
+    config.write_text(json.dumps({"coordination_service": {"consensus": node}}))
+    command("restore", tmp_path / "backup", "--config", config)
+    asyncio.run(finish(json.dumps(node)))
 
 
 def test_commands_read_runs_without_changing_them(journal: Path) -> None:

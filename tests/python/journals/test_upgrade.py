@@ -474,7 +474,9 @@ def test_workflows_are_upgraded_node_after_node(server: PostgresCluster, tmp_pat
         def spawn(python: Path, node: str, **more: Any) -> subprocess.Popen[str]:
             return running.enter_context(shop.spawn(python, node=nodes[node], **WORKFLOW, **more))
 
-        processes = {node: spawn(released_python(LAST), node, prefix=f"Köln-{node}") for node in nodes}
+        processes = {
+            node: spawn(released_python(LAST), node, prefix=f"Köln-{node}") for node in nodes
+        }
         wait_for_runs(shop, "Köln")
         for node in nodes:
             processes[node].kill()
