@@ -14,6 +14,7 @@ from cli_journals import run, wait_until_recorded
 from cluster_service import ClusterService
 from postgres_cluster import PostgresCluster
 from server_places import free_ports
+from suite import sized
 from unanimity import CoordinationService, durable
 from unanimity.stores import SqliteStore
 from waiting import until
@@ -124,7 +125,7 @@ def test_retention_removes_finished_runs_and_keeps_open_ones(journal: Journal) -
     journal.assert_has_only("result")
 
 
-@pytest.mark.parametrize("journal", ["file", "postgres"], indirect=True)
+@pytest.mark.parametrize("journal", sized(gate=["file"], long=["file", "postgres"]), indirect=True)
 def test_an_id_that_gc_has_removed_starts_a_new_run(journal: Journal) -> None:
     async def main() -> None:
         async with journal.service() as service:

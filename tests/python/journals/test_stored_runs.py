@@ -141,6 +141,7 @@ def test_runs_continue_in_a_file(journal: Path, caplog: pytest.LogCaptureFixture
     assert [it for it in alerts if "past_pivot" not in it] == []
 
 
+@pytest.mark.long
 def test_runs_continue_from_a_backup_of_a_file(journal: Path, tmp_path: Path) -> None:
     asyncio.run(resume(journal))
     command("backup", tmp_path / "backup", "--journal", journal)
@@ -176,15 +177,12 @@ def test_runs_continue_from_a_backup_of_a_cluster(
     asyncio.run(resume(cluster.journal_of("a")))
     command("backup", tmp_path / "backup", "--config", cluster.config)
     cluster.nodes.close()
-    node = {
-        "node_id": "a",
-        "cluster_nodes": [f"a=127.0.0.1:{free_ports(1)[0]}"],
-        "data_dir": str(tmp_path / "restored"),
-    }
+    node = {"node_id": "a", "data_dir": str(tmp_path / "restored")}
+    members = {"cluster_nodes": [f"a=127.0.0.1:{free_ports(1)[0]}"]}
     config = tmp_path / "restored.yaml"
-    config.write_text(json.dumps({"coordination_service": {"consensus": node}}))
+    config.write_text(json.dumps({"coordination_service": {**node, "consensus": members}}))
     command("restore", tmp_path / "backup", "--config", config)
-    asyncio.run(finish(json.dumps(node)))
+    asyncio.run(finish(json.dumps(node | members)))
 
 
 def test_commands_read_runs_without_changing_them(journal: Path) -> None:
