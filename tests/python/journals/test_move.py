@@ -31,6 +31,7 @@ from unanimity import (
     Participant,
     durable,
 )
+from unanimity._workflows.runtime import SETTINGS
 from waiting import until
 
 _WORKER = SUPPORT / "move_worker.py"
@@ -121,11 +122,18 @@ async def is_asleep(service: CoordinationService, run_id: str) -> bool:
     return (await service.get_workflow(run_id).describe()).state == "asleep"
 
 
-def test_open_work_continues_on_the_new_journal(tmp_path: Path, place: Place) -> None:
+def test_open_work_continues_on_the_new_journal(
+    tmp_path: Path, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
     journal = tmp_path / "journal.db"
     bank, totals = Bank(), Totals()
 
     async def before() -> None:
+        monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
+        async with shop_on(journal, bank, totals) as service:
+            await service.start_workflow(order, "desk", id="asleep")
+            await until(lambda: is_asleep(service, "asleep"), "the run is suspended")
+        monkeypatch.setitem(SETTINGS, "run_idle_seconds", 3600)
         async with shop_on(journal, bank, totals) as service:
             bank.is_open = True
             assert (await service.coordinate_transaction(charge("done"))).success
@@ -139,11 +147,6 @@ def test_open_work_continues_on_the_new_journal(tmp_path: Path, place: Place) ->
                 assert result.success, result
                 await service.wait_for(f"event-{number}", PATIENCE)
             assert await service.save_snapshot("ann", 2, {"total": 2})
-            runs = service._workflows.runs
-            runs.change_setting("idle_before_suspension", 0.01)
-            await service.start_workflow(order, "desk", id="asleep")
-            await until(lambda: is_asleep(service, "asleep"), "the run is suspended")
-            runs.change_setting("idle_before_suspension", 3600)
             labelled = order.options(labels={"shop": "north"})
             await service.start_workflow(labelled, "lamp", id="order-1")
             assert await service.send("order-1", "note", "fragile", id="note-1")

@@ -437,15 +437,17 @@ def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
             with shop.start(NEW if number % 2 else old, prefix=prefix, **WORKFLOW):
                 wait_for_runs(shop, prefix)
 
-        def is_one_suspended() -> bool:
-            return any(sleeps(it["id"]) and it["state"] == "asleep" for it in stored_runs(shop))
+        def suspended() -> list[str]:
+            """The suspended runs to which no process sends messages yet."""
+            asleep = (it["id"] for it in stored_runs(shop) if it["state"] == "asleep")
+            return [id for id in asleep if sleeps(id) and id not in found[:1]]
 
-        shop.until(is_one_suspended, "a run is suspended")
+        found: list[str] = []
+        shop.until(lambda: found.extend(suspended()) or bool(found), "a run is suspended")
         # A message from the new release wakes a run for the old one.
-        asleep = next(it["id"] for it in stored_runs(shop) if it["state"] == "asleep")
-        asyncio.run(send_parts(shop.journal, asleep))
-        shop.until(lambda: asleep in ended(shop.lines("steps")), "the suspended run ends")
-        shop.until(is_one_suspended, "another run is suspended")
+        asyncio.run(send_parts(shop.journal, found[0]))
+        shop.until(lambda: found[0] in ended(shop.lines("steps")), "the suspended run ends")
+        shop.until(lambda: bool(suspended()), "another run is suspended")
         assert not any(it["is_recorded"] for it in stored_runs(shop))
         last_old.kill()
         for number in range(2):
