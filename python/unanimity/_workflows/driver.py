@@ -73,8 +73,9 @@ class Driver:
     """One run, for as long as the engine drives it in this process."""
 
     __slots__ = (
-        *("_activation", "_commands", "_is_scheduled", "_jobs", "_now", "_replaying", "_token"),
-        *("_workflows", "parent_id", "returned", "run", "run_id", "targets", "workflow"),
+        *("_activation", "_commands", "_is_new", "_is_scheduled", "_jobs", "_now"),
+        *("_replaying", "_token", "_workflows"),
+        *("parent_id", "returned", "run", "run_id", "targets", "workflow"),
     )
 
     def __init__(
@@ -93,7 +94,7 @@ class Driver:
         self._jobs: deque[tuple[Any, ...]] = deque()
         self._commands: list[tuple[Any, ...]] = []
         self._replaying: Iterator[None] | None = None
-        self._is_scheduled = False
+        self._is_scheduled = self._is_new = False
         self._now = 0
 
     def activate(self, activation: Activation, jobs: list[tuple[Any, ...]]) -> None:
@@ -167,6 +168,7 @@ class Driver:
         else:
             self.targets.clear()
             self._replaying = replay(run, arguments, job[1])
+        self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
         return run
 
     def _work(self, activation: Activation, run: Run) -> None:
@@ -221,6 +223,12 @@ class Driver:
             raise ReplayMismatch(run.trouble)
         task = run.task
         assert task is not None, "the function was started"
+        is_new, self._is_new = self._is_new, False
+        if is_new and not (task.done() or run.open_calls):
+            # Without an event, a replay could not tell that the function has come this far.
+            self._commands.append(("time", round(run.now * 1e6)))
+            run.deliver_time(round(run.now * 1e6))
+            return False
         if not task.done():
             self._report_waiting(activation, run)
             return True

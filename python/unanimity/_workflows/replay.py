@@ -34,7 +34,8 @@ def replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterator
     recorded, events = history.calls(), history.events()
     calls = {it.path: it for it in recorded if not it.is_compensation}
     run.patches = dict.fromkeys(history.patches(), True)
-    run.expected = set(calls)
+    # A history includes everything that the function did after its last event.
+    run.is_replaying = bool(recorded or events)
     run.left = len(events)
     run.deliver_if_next = partial(_deliver_if_next, run, events, calls)
     run.begin(arguments)
@@ -54,7 +55,7 @@ def replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterator
         else:
             raise ReplayMismatch(f"the message {subject} is no longer in the journal")
         yield
-    run.deliver_if_next = None
+    run.deliver_if_next, run.is_replaying = None, False
     for call_path, started in calls.items():
         _match(run, started, run.calls.get(call_path))
     _check_undone(run, [it for it in recorded if it.is_compensation])

@@ -104,7 +104,7 @@ class Run:
         *("__dict__", "_began_at", "_blocks", "_calls_outside", "_cancel_after_pivot"),
         *("_failed_blocks", "_finished", "_has_cancelled", "_made", "_made_count", "_tasks"),
         *("_tasks_max", "_timers", "calls", "cancelled_because", "cut_off", "deliver_if_next"),
-        *("expected", "id", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
+        *("id", "is_replaying", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
         *("loop", "new", "now", "on_thread", "open_calls", "patches", "roots", "stores", "task"),
         *("new_patches", "threads_working", "to_undo", "traced", "trouble", "workflow"),
     )
@@ -129,8 +129,8 @@ class Run:
         self.roots = self._calls_outside = 0
         self.left = 0
         """The number of recorded events that have not been replayed yet."""
-        self.expected: set[str] | None = None
-        """The paths of the recorded calls that the function has not made yet."""
+        self.is_replaying = False
+        """Whether the function is repeating what it has done before."""
         self.deliver_if_next: Callable[[Call], None] | None = None
         """Delivers the recorded result of a call, if that is the next event in the history."""
         self.traced: Context | None = None
@@ -199,11 +199,6 @@ class Run:
             self._timers = Timers()
         return self._timers
 
-    @property
-    def is_replaying(self) -> bool:
-        """Whether the function is still replaying its history."""
-        return self.left > 0 or bool(self.expected)
-
     # ---- what the driver does ----------------------------------------------------------------
 
     def begin(self, arguments: dict[str, Any]) -> None:
@@ -261,8 +256,15 @@ class Run:
         if has_failed:
             return self._deliver_error(call, error_from_record(recorded["error"], stable_sets=True))
         if options.is_pivot:
-            self.is_past_pivot = True
+            self._pass_pivot()
         call.future.set_result(result)
+
+    def _pass_pivot(self) -> None:
+        """Make the calls so far permanent, even if a block around them fails later."""
+        self.is_past_pivot = True
+        for call in set(self._finished).difference(self.to_undo):
+            call.has_effect = False
+        self._finished.clear()
 
     def _deliver_error(self, call: Call, error: BaseException) -> None:
         if call.has_effect:
@@ -428,8 +430,6 @@ class Run:
             call_path, name, arguments, options, future, work, blocks
         )
         self.open_calls += 1
-        if self.expected:
-            self.expected.discard(call_path)
         if (
             self.deliver_if_next is not None
             and not self.threads_working

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of, moment, plain
 from .._base.shell import command
+from .._base.workflow_names import call_in
 from .._control.client import ServiceClient
 from .._control.redriving import Choice, Plan, plan_of
 from .._exceptions import InvalidRequest
@@ -58,7 +59,11 @@ def redrive_verb(arguments: Namespace) -> int:
     """Retry a parked step."""
     operation, choice = arguments.operation, Choice(coordination_id=arguments.coordination)
     with open_reader(arguments.journal) as reader:
-        letters = [it for it in choice.letters(reader) if it.operation_id == operation]
+        parked = choice.letters(reader)
+        if call_in(operation) and all(it.operation_id != operation for it in parked):
+            # `show` prints this id for a step of a workflow.
+            operation = arguments.operation = f"{operation}:0"
+        letters = [it for it in parked if it.operation_id == operation]
         if not letters:
             raise _not_parked(f"has the operation id {operation}")
         # If several coordinations share the operation id, the journal raises an error that lists

@@ -24,6 +24,7 @@ from .._exceptions import InvalidRequest, JournalError
 from .._history.disk_space import full_disk
 from .._history.records import ALL, CoordinationRecord, History, history_filter
 from .._views.shortened import shortened
+from .._workflows.listing import summary_of
 from .._workflows.step_records import describe_or_step
 from .output import pairs, print_json, print_json_list, say, warn
 from .services import CLUSTER as IN_CLUSTER
@@ -330,6 +331,10 @@ def print_record(row: dict[str, Any], arguments: Namespace) -> int:
     record = CoordinationRecord.from_engine(row)
     if arguments.json:
         print_json(record)
+    elif record._run is not None:
+        run = summary_of(record._run)
+        facts = {"run": run.id, "workflow": run.workflow, "state": run.state}
+        say(pairs({**facts, "message": record.error_message or run.message or "-"}))
     else:
         say(str(record))
     return 0

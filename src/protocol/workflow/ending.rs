@@ -46,9 +46,16 @@ impl Workflow {
                 && call.scheduled.undoes.is_none()
                 && call.undone_by.is_none()
         });
-        let order = |call: &CallNumber| history.calls.get(call)?.delivered_as;
-        calls.sort_by_key(|call| Reverse((order(call).unwrap_or(usize::MAX), *call)));
-        self.to_undo.extend(calls);
+        // An abandoned call has no delivery. It is queued last, when it has ended, but goes first.
+        let order = |call: &CallNumber| {
+            let delivered_as = history.calls.get(call).and_then(|it| it.delivered_as);
+            Reverse((delivered_as.unwrap_or(usize::MAX), *call))
+        };
+        calls.sort_by_key(order);
+        for call in calls {
+            let position = self.to_undo.partition_point(|queued| order(queued) <= order(&call));
+            self.to_undo.insert(position, call);
+        }
     }
 
     /// Queues the compensation of every call, once the run has failed and its calls have ended.

@@ -52,7 +52,8 @@ pub(super) fn text_of(text: &Bound<'_, PyAny>) -> PyResult<Text> {
 /// The message of a serialized error.
 pub(super) fn message_of(error: &Value) -> String {
     let field = |name| error.get(name).and_then(Value::as_text).filter(|text| !text.is_empty());
-    shortened(field("text").or_else(|| field("type")).unwrap_or("error").to_owned())
+    let class = || field("type")?.rsplit(':').next();
+    shortened(field("text").or_else(class).unwrap_or("error").to_owned())
 }
 
 pub(super) fn completion_of(outcome: &Bound<'_, PyAny>, bytes_max: usize) -> PyResult<Completion> {
