@@ -482,7 +482,8 @@ class Activation:
         self,
         commands: list[tuple[Any, ...]],
         timer: int | None,
-        topics: list[str],
+        # The awaited topics, and the number of buffered messages by topic.
+        messages: tuple[list[str], dict[str, int]],
         is_costly: bool,
         bytes_max: int,
     ) -> None: ...
@@ -490,7 +491,7 @@ class Activation:
         self,
         commands: list[tuple[Any, ...]],
         outcome: dict[str, Any],
-        unread: list[str],
+        unread: dict[str, int],
         bytes_max: int,
     ) -> None: ...
     def parked(self, message: str, is_bug: bool) -> None: ...
@@ -604,6 +605,7 @@ class Runs:
     def wake_for_older_release(self, id: str, future: Future[None]) -> None: ...
     # The result is whether every run is waiting, and when the first is due.
     def at_rest(self, future: Future[tuple[bool, int | None]]) -> None: ...
+    def suspend_after(self, milliseconds: int) -> None: ...
     def skip_time(self, microseconds: int) -> None: ...
 
 @final

@@ -113,6 +113,10 @@ pub struct RunStatus {
     /// The calls that need an operator.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<ParkedCall>,
+    /// Each topic with the number of messages that the function has been given, but has not yet
+    /// received. They are unread if the run is aborted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub buffered: Vec<(Text, u64)>,
     /// For a finished run: each topic with the number of messages that were never received.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unread: Vec<(Text, u64)>,

@@ -52,10 +52,13 @@ impl Collector {
     pub(crate) fn note(self: &Arc<Self>, event: &CoordinationEvent) {
         match event {
             CoordinationEvent::Started { kind, .. } => self.add(&STARTED, Some(kind.as_str())),
-            CoordinationEvent::Completed { success, duration_ms, .. } => {
+            CoordinationEvent::Completed { success, duration_ms, is_workflow_run, .. } => {
                 self.add(&COMPLETED, Some(if *success { "True" } else { "False" }));
                 let seconds = Duration::from_millis(*duration_ms).as_secs_f64();
-                self.enqueue(Call::Record { metric: &DURATION, seconds });
+                // A run may wait for days.
+                if !is_workflow_run {
+                    self.enqueue(Call::Record { metric: &DURATION, seconds });
+                }
             }
             CoordinationEvent::Failed { .. } => self.add(&FAILED, None),
             CoordinationEvent::Deadlock(_) => self.add(&DEADLOCKS, None),

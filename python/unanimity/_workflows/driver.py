@@ -251,7 +251,7 @@ class Driver:
         commands, topics = self._take_commands(run), run.awaited_topics()
         is_costly, bytes_max = not self.workflow.is_async, self._workflows.limits[0]
         try:
-            activation.waiting(commands, timer, topics, is_costly, bytes_max)
+            activation.waiting(commands, timer, (topics, run.unread()), is_costly, bytes_max)
         except UnanimityError as problem:
             raise ReplayMismatch(f"it cannot continue: {problem}") from problem
         self._activation = None
@@ -273,7 +273,7 @@ class Driver:
                 raise ReplayMismatch(str(problem)) from problem
         commands, bytes_max = self._take_commands(run), self._workflows.limits[1]
         try:
-            activation.finished(commands, outcome, run.unread_topics(), bytes_max)
+            activation.finished(commands, outcome, run.unread(), bytes_max)
         except UnanimityError as problem:
             message = f"the result of {name}() cannot be recorded: {problem}"
             raise ReplayMismatch(message) from problem

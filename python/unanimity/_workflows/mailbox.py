@@ -46,9 +46,9 @@ class Mailbox:
                 return receiver.set_result(message.value)
         topic.messages.append(message.value)
 
-    def unread(self) -> list[str]:
-        """Return the topic of each message that no task has received."""
-        return [name for name, topic in self._topics.items() for _ in topic.messages]
+    def unread(self) -> dict[str, int]:
+        """Count the messages that no task has received, by topic."""
+        return {name: len(it.messages) for name, it in self._topics.items() if it.messages}
 
     async def take(self, topic: str, timeout_seconds: float | None) -> Any:
         """Return the value of the next message of a topic."""

@@ -348,9 +348,9 @@ class Run:
         context.run(_RUN.set, self)
         return context
 
-    def unread_topics(self) -> list[str]:
-        """Return the topic of each delivered message that the function has not received."""
-        return self.mailbox.unread() if "mailbox" in self.__dict__ else []
+    def unread(self) -> dict[str, int]:
+        """Count the delivered messages that the function has not received, by topic."""
+        return self.mailbox.unread() if "mailbox" in self.__dict__ else {}
 
     def close(self) -> None:
         """Break the reference cycles of a finished run, so that the garbage collector is not

@@ -160,6 +160,8 @@ pub struct Wait {
     pub timer: Option<Timestamp>,
     /// The topics of the messages.
     pub topics: Vec<Text>,
+    /// Each topic with the number of messages that were delivered, but not yet received.
+    pub buffered: Vec<(Text, u64)>,
     /// Whether the function uses a scarce resource while it waits, so that it should be evicted
     /// even if the run cannot be suspended.
     pub is_costly: bool,
@@ -176,8 +178,8 @@ pub enum ActivationReply {
         commands: Vec<Command>,
         /// Its outcome.
         completion: Completion,
-        /// The topic of each message that was delivered but never received.
-        unread: Vec<Text>,
+        /// See [`Wait::buffered`].
+        unread: Vec<(Text, u64)>,
     },
     /// This code cannot continue the run. Nothing from this activation is recorded, because
     /// corrected code might not be able to replay it.

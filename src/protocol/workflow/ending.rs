@@ -97,7 +97,7 @@ impl Workflow {
     pub(super) fn completion(&self) -> Option<Cow<'_, Completion>> {
         match (&self.history.abort_reason, &self.function) {
             (Some(reason), _) => Some(Cow::Owned(Completion::Stopped { message: reason.clone() })),
-            (None, Function::Finished { completion, .. }) => Some(Cow::Borrowed(completion)),
+            (None, Function::Finished { completion }) => Some(Cow::Borrowed(completion)),
             _ => None,
         }
     }
@@ -118,7 +118,8 @@ impl Workflow {
         } else {
             (RunState::Undoing, Decision::Abort)
         };
-        let status = RunStatus { state, unread: self.unread(), ..RunStatus::default() };
+        let (unread, buffered) = (self.unread(), self.buffered.clone());
+        let status = RunStatus { state, unread, buffered, ..RunStatus::default() };
         self.write_batches(status, Durability::Lazy, &mut effects.early);
         self.write_by = None;
         let record = Record::Sealed { seen: self.reads.received(), outcome: decision };
@@ -136,16 +137,12 @@ impl Workflow {
 
     /// Each topic with the number of messages that the function has not received.
     fn unread(&self) -> Vec<(Text, u64)> {
-        let delivered: &[Text] = match &self.function {
-            Function::Finished { unread, .. } => unread,
-            _ => &[],
-        };
         let undelivered = self.history.undelivered().filter_map(|message| match &message.body {
             MessageBody::Value { topic, .. } => Some(topic),
             _ => None,
         });
-        let mut counts = BTreeMap::<Text, u64>::new();
-        for topic in delivered.iter().chain(undelivered) {
+        let mut counts = BTreeMap::from_iter(self.buffered.clone());
+        for topic in undelivered {
             *counts.entry(topic.clone()).or_default() += 1;
         }
         counts.into_iter().collect()

@@ -37,11 +37,7 @@ pub(super) enum Function {
     /// It was idle, and was dropped. It is replayed when it has a job.
     Evicted(Wait),
     /// It has returned or raised an error.
-    Finished {
-        completion: Completion,
-        /// The topic of each message that was delivered but never received.
-        unread: Vec<Text>,
-    },
+    Finished { completion: Completion },
     /// This code cannot continue the run.
     Parked {
         message: String,
@@ -244,13 +240,15 @@ impl Workflow {
                 return self.park_function(now, message, is_bug, effects);
             }
             ActivationReply::Waiting(commands, wait) if self.phase == Phase::Active => {
+                self.buffered.clone_from(&wait.buffered);
                 self.function = Function::Waiting(wait);
                 commands
             }
             ActivationReply::Finished { commands, completion, unread }
                 if self.phase == Phase::Active =>
             {
-                self.function = Function::Finished { completion, unread };
+                self.buffered = unread;
+                self.function = Function::Finished { completion };
                 commands
             }
             _ => return self.evict(Function::Interrupted(now + PAUSE), effects),

@@ -132,6 +132,7 @@ impl Workflow {
             return Arc::make_mut(&mut self.history).values.restore(history.values);
         }
         (self.batches, self.status) = (log.summary.batches, log.summary.status);
+        self.buffered.clone_from(&self.status.buffered);
         self.reads.abort_reason = log.abort_reason;
         if history.version.is_some() {
             self.history = Arc::new(history);

@@ -154,6 +154,8 @@ pub struct Workflow {
     scanned: usize,
 
     function: Function,
+    /// See [`RunStatus::buffered`].
+    buffered: Vec<(Text, u64)>,
     activations: u64,
     /// What the function receives with its next activation.
     jobs: Vec<PendingJob>,
@@ -209,6 +211,7 @@ impl Workflow {
             status: Arc::default(),
             reads: Reads::default(),
             function: Function::Absent,
+            buffered: Vec::new(),
             activations: 0,
             jobs: Vec::new(),
             is_catching_up: false,

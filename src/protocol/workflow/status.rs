@@ -79,6 +79,7 @@ impl Workflow {
             due: self.function.timer().into_iter().chain(attempt).min(),
             is_stuck: is_function_parked && self.history.may_be_past_pivot(),
             parked,
+            buffered: self.buffered.clone(),
             unread: Vec::new(),
         }
     }

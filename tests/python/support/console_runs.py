@@ -96,4 +96,4 @@ def result_of(running: RunningService, id: str) -> Any:
 def suspend_waiting_runs(running: RunningService) -> None:
     """Make the service suspend a run as soon as it waits."""
     assert running.service._coordinator is not None
-    running.service._coordinator.runs().change_setting("idle_before_suspension", 0.01)
+    running.service._coordinator.runs().suspend_after(10)

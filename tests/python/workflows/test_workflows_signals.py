@@ -230,6 +230,22 @@ def test_unread_messages_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     assert "the run a finished with unread messages: 'paymnet' (2)" in caplog.text
 
 
+def test_an_aborted_run_reports_its_unread_messages(tmp_path: Path) -> None:
+    async def main() -> None:
+        options = {"journal": tmp_path / "j.db", "workflows": [paid]}
+        async with CoordinationService({}, **options) as service:
+            await (await service.start_workflow(paid, id="a")).send("paymnet", 9)
+            await next_due(service)
+        async with CoordinationService({}, journal=options["journal"], workflows=[]) as sender:
+            await sender.send("a", "paymnet", 8)
+            assert await sender.abort_coordination("a", "it is never paid")
+        async with CoordinationService({}, **options) as service:
+            await service.wait_for("a")
+            assert (await service.get_workflow("a").describe()).unread == {"paymnet": 2}
+
+    run(main())
+
+
 def test_a_message_from_another_process_just_before_the_end_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,6 +1,7 @@
 //! A request to run a workflow function, as a Python object. Jobs and commands are tuples whose
 //! first item names their kind; `_engine.pyi` lists them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,11 +169,12 @@ impl Activation {
         &self,
         commands: &Bound<'_, PyList>,
         timer: Option<i64>,
-        topics: Vec<String>,
+        messages: (Vec<String>, BTreeMap<String, u64>),
         is_costly: bool,
         bytes_max: usize,
     ) -> PyResult<()> {
-        let wait = Wait { timer: timer.map(Timestamp), topics: texts(topics), is_costly };
+        let (topics, buffered) = (texts(messages.0), counts(messages.1));
+        let wait = Wait { timer: timer.map(Timestamp), topics, buffered, is_costly };
         self.send(commands.py(), ActivationReply::Waiting(commands_of(commands, bytes_max)?, wait))
     }
 
@@ -180,10 +182,10 @@ impl Activation {
         &self,
         commands: &Bound<'_, PyList>,
         outcome: &Bound<'_, PyAny>,
-        unread: Vec<String>,
+        unread: BTreeMap<String, u64>,
         bytes_max: usize,
     ) -> PyResult<()> {
-        let (commands, unread) = (commands_of(commands, bytes_max)?, texts(unread));
+        let (commands, unread) = (commands_of(commands, bytes_max)?, counts(unread));
         let completion = completion_of(outcome, bytes_max)?;
         self.send(outcome.py(), ActivationReply::Finished { commands, completion, unread })
     }
@@ -203,6 +205,10 @@ impl Activation {
 
 fn texts(strings: Vec<String>) -> Vec<Text> {
     strings.into_iter().map(|text| text.as_str().into()).collect()
+}
+
+fn counts(topics: BTreeMap<String, u64>) -> Vec<(Text, u64)> {
+    topics.into_iter().map(|(topic, count)| (topic.as_str().into(), count)).collect()
 }
 
 fn commands_of(commands: &Bound<'_, PyList>, bytes_max: usize) -> PyResult<Vec<Command>> {

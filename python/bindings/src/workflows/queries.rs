@@ -149,6 +149,13 @@ impl Runs {
         Ok(())
     }
 
+    /// Sets how long the runs that start from now on are idle before a suspension. For tests.
+    fn suspend_after(&self, py: Python<'_>, milliseconds: u64) -> PyResult<()> {
+        let idle = Duration::from_millis(milliseconds);
+        self.engine(py)?.change_run_settings(|settings| settings.idle_before_suspension = idle);
+        Ok(())
+    }
+
     fn skip_time(&self, py: Python<'_>, microseconds: u64) -> PyResult<()> {
         self.engine(py)?.skip_time(Duration::from_micros(microseconds));
         Ok(())

@@ -267,8 +267,7 @@ impl Workflows {
         });
         let delivered: Vec<Text> = delivered.collect();
         ensure(stored.starts_with(&delivered), "messages are delivered twice or out of order")?;
-        // Without its function, an aborted run knows only which messages were delivered.
-        let waiting = if history.abort_reason.is_some() { 0 } else { function.inbox.len() };
+        let waiting = function.inbox.len();
         let unread: u64 = status(row).unread.iter().map(|(_, count)| count).sum();
         if unread > 0 {
             self.network.count("unread messages");

@@ -118,13 +118,17 @@ impl Function {
     /// The response to the current activation.
     pub(super) fn reply(&mut self) -> ActivationReply {
         let commands = std::mem::take(&mut self.commands);
+        let count = self.inbox.len() as u64;
+        let unread = (count > 0).then(|| (TOPIC.into(), count)).into_iter().collect();
         if let Some(completion) = self.completion.clone() {
-            let unread = vec![TOPIC.into(); self.inbox.len()];
             return ActivationReply::Finished { commands, completion, unread };
         }
         let topics = self.is_receiving().then(|| TOPIC.into()).into_iter().collect();
         let is_costly = self.program.is_costly;
-        ActivationReply::Waiting(commands, Wait { timer: self.timer, topics, is_costly })
+        ActivationReply::Waiting(
+            commands,
+            Wait { timer: self.timer, topics, buffered: unread, is_costly },
+        )
     }
 
     fn is_receiving(&self) -> bool {
