@@ -119,7 +119,7 @@ impl Workflow {
             (RunState::Undoing, Decision::Abort)
         };
         let (unread, buffered) = (self.unread(), self.buffered.clone());
-        let status = RunStatus { state, unread, buffered, ..RunStatus::default() };
+        let status = RunStatus { state, buffered, unread, ..RunStatus::default() };
         self.write_batches(status, Durability::Lazy, &mut effects.early);
         self.write_by = None;
         let record = Record::Sealed { seen: self.reads.received(), outcome: decision };

@@ -14,7 +14,6 @@ use crate::model::history::{CallNumber, Completion, Entry, Event};
 use crate::model::run::{Message, RunState};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
-use crate::model::value::Text;
 use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
