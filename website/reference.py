@@ -57,7 +57,7 @@ PAGES = (
             "unanimity.durable",
             "workflow step transaction saga sleep receive now random uuid4 run_id patched "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
-            "WorkflowStep StepFailed WorkflowCancelled",
+            "WorkflowStep WorkflowMessage WorkflowSummary StepFailed WorkflowCancelled",
         ),
     ),
     Page(

@@ -42,9 +42,12 @@ async def ours(case: Case) -> Row:
     os.mkfifo(fifo)
     # Opened for writing too, so that it does not report the end of the file between steps.
     descriptor, responses = os.open(fifo, os.O_RDWR), asyncio.Semaphore(0)
-    asyncio.get_running_loop().add_reader(
-        descriptor, lambda: os.read(descriptor, 1) and responses.release()
-    )
+
+    def read() -> None:
+        os.read(descriptor, 1)
+        responses.release()
+
+    asyncio.get_running_loop().add_reader(descriptor, read)
     receiver = get_context("spawn").Process(target=_serve, args=(journal, fifo), daemon=True)
     receiver.start()
     await responses.acquire()

@@ -8,7 +8,7 @@ use crate::protocol::workflow::Settings;
 /// The options of an engine.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The limits and delays of workflow runs. A clock offset counts as time that a test has skipped.
+    /// The limits and delays of workflow runs. A clock offset counts as skipped time.
     pub runs: Settings,
     /// The timeout for the first phase (`prepare_phase_timeout_seconds`).
     pub prepare_timeout: Duration,

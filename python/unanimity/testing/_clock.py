@@ -53,12 +53,19 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
         raise InvalidUse("the service has no workflows; register them with workflows=[...]")
     await service.start()
     runs = workflows.runs
+    # Count from when the runs are waiting, so that a sleep of this length ends.
+    due = await _next_due(workflows)
     end = runs.time() + round(seconds * 1e6)
+    while due is not None and due <= end:
+        runs.skip_time(max(due - runs.time(), 0))
+        due = await _next_due(workflows)
+    runs.skip_time(max(end - runs.time(), 0))
+
+
+async def _next_due(workflows: Workflows) -> int | None:
+    """Wait until every run is waiting, and return when the first is due."""
     while True:
-        is_idle, due = await workflows.call(runs.at_rest)
-        if not is_idle or (due is not None and due <= runs.time()):
-            await asyncio.sleep(_POLL_SECONDS)
-        elif due is not None and due <= end:
-            runs.skip_time(max(due - runs.time(), 1))
-        else:
-            return runs.skip_time(max(end - runs.time(), 0))
+        is_idle, due = await workflows.call(workflows.runs.at_rest)
+        if is_idle and (due is None or due > workflows.runs.time()):
+            return cast("int | None", due)
+        await asyncio.sleep(_POLL_SECONDS)

@@ -67,7 +67,7 @@ class FaultInjected(StoreError):
         ...         await inject.store.abort_transaction("lamp-1")
         ...     except FaultInjected as error:
         ...         print(error)
-        the request abort:stock was lost
+        injected fault: the request abort:stock was lost
     """
 
     default_code = "store.fault_injected"

@@ -121,7 +121,7 @@ def test_prometheus_metrics_use_the_engines_buckets() -> None:
     duration = "coordination_transaction_duration_seconds"
     assert reading.value(duration + "_bucket", le="1") == 0
     assert reading.value(duration + "_bucket", le="2.5") == 1
-    assert reading.helps[duration].endswith("from acceptance to completion.")
+    assert "from acceptance to completion." in reading.helps[duration]
     assert reading.value("coordination_transactions_failed_total") == 1
 
 
