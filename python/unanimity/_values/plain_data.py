@@ -19,13 +19,17 @@ __all__ = ["plain_record", "plain_value"]
 _PLAIN = SCALARS | {dict, list}
 # Deeper data takes the general path, which enforces the limit.
 _DEPTH_MAX = 64
+# Small data is cheaper to inspect one item at a time.
+_SMALL_ITEMS, _SMALL_TEXT = 32, 1000
+_NUMBERS = SCALARS - {str, bytes}
 
 
 def plain_record(value: Any, hint: Hint, bytes_max: int) -> Any:
     """Return the record of plain data that is within the limits and needs no conversion."""
-    if type(value) in (dict, list) and _is_recordable(value, bytes_max) and _matches(value, hint):
-        return plain_copy(value)
-    return NotImplemented
+    if type(value) not in (dict, list):
+        return NotImplemented
+    is_recordable = _is_small(value, bytes_max) or _is_recordable(value, bytes_max)
+    return plain_copy(value) if is_recordable and _matches(value, hint) else NotImplemented
 
 
 def plain_value(record: Any, hint: Hint) -> Any:
@@ -45,6 +49,26 @@ def _of_type(kind: type, values: list[Any], kinds: set[type]) -> list[Any]:
     if kind not in kinds:
         return []
     return values if len(kinds) == 1 else [it for it in values if type(it) is kind]
+
+
+def _is_small(value: Any, bytes_max: int) -> bool:
+    """Whether the value is plain, and has only a few numbers and short ASCII strings."""
+    items = [value]
+    for item in items:
+        kind = type(item)
+        if kind is dict or kind is list:
+            if len(items) + len(item) > _SMALL_ITEMS:
+                return False
+            if kind is dict:
+                if not {str}.issuperset(map(type, item)):
+                    return False
+                items += item.values()
+            items += item
+        elif kind not in _NUMBERS and not (
+            kind is str and len(item) <= _SMALL_TEXT and item.isascii()
+        ):
+            return False
+    return bytes_max >= 2 * _SMALL_ITEMS * (_SMALL_TEXT + 4)
 
 
 def _is_recordable(value: Any, bytes_max: int) -> bool:
@@ -81,6 +105,8 @@ def _is_recordable(value: Any, bytes_max: int) -> bool:
 
 def _matches(value: Any, hint: Hint) -> bool:
     """Whether the annotation allows every part of the value as it is."""
+    if hint is ANY:
+        return True
     pending = [([value], hint)]
     while pending:
         values, hint = pending.pop()
