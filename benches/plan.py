@@ -83,11 +83,6 @@ WORKLOADS = (
                 "is recorded before the next step starts",
             ),
             Subject(
-                _WORKFLOW,
-                "cases.w1",
-                "a workflow runs the three steps",
-            ),
-            Subject(
                 "DBOS, SQLite",
                 "cases.w1_dbos",
                 "an async DBOS workflow runs three async steps, and DBOS records each step after "
@@ -125,7 +120,15 @@ WORKLOADS = (
             ),
         ),
         relative_goals={_RESTATE: {1: 1_200 / 193, 16: 9_000 / 561, 64: 20.0}},
-        rates={(_WORKFLOW, 1): 800, (_WORKFLOW, 64): 4_000},
+    ),
+    Workload(
+        "workflow-rate",
+        "Three Python steps as a workflow, and as a saga",
+        (
+            Subject(_WORKFLOW, "cases.w1", "a workflow function calls the three steps"),
+            Subject(_OURS, "cases.w1", "one saga request lists the same steps"),
+        ),
+        relative_goals={_OURS: {1: 0.8, 64: 0.6}},
     ),
     Workload(
         "workflow-step",

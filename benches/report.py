@@ -75,7 +75,7 @@ _TOPICS = {
     "Transactions": ("w2", "w2-far-1", "w2-far-5", "w2-last", "request", "w3", "w3n", "outbox"),
     "Sagas and workflows": (
         "w1",
-        *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
+        *(f"workflow-{it}" for it in ("rate", "step", "replay", "message", "space", "asleep")),
     ),
     "Agent memory": ("turns", "turns-sqlite"),
     "Consistent reads": ("reads", "searches", "writes-beside-reads"),
