@@ -22,6 +22,7 @@ import requests
 import workflow_crashing
 from unanimity import ConfigError, CoordinationService, durable, sync
 from unanimity._workflows.outages import is_outage
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_crashing import Alerts
@@ -34,8 +35,10 @@ calls: list[Any] = []
 
 
 @pytest.fixture(autouse=True)
-def _no_calls() -> None:
+def _no_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     calls.clear()
+    # `next_due` and `skip_time` see only the runs that are in memory.
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 3600)
 
 
 def run(scenario: Any) -> None:

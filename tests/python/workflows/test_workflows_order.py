@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from unanimity import CoordinationService, Permanent, durable
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import next_due
@@ -19,8 +20,10 @@ done: list[str] = []
 
 
 @pytest.fixture(autouse=True)
-def _nothing_done() -> None:
+def _nothing_done(monkeypatch: pytest.MonkeyPatch) -> None:
     done.clear()
+    # `next_due` and `skip_time` see only the runs that are in memory.
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 3600)
 
 
 def run(scenario: Any) -> None:

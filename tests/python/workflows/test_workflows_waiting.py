@@ -11,6 +11,7 @@ import pytest
 from postgres_cluster import PostgresCluster
 from unanimity import CoordinationService, JournalError, MemoryStore, durable
 from unanimity._workflows import driver
+from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until
 from workflow_journals import next_due, short_backoff  # noqa: F401
@@ -20,8 +21,10 @@ done: list[Any] = []
 
 
 @pytest.fixture(autouse=True)
-def _nothing_done() -> None:
+def _nothing_done(monkeypatch: pytest.MonkeyPatch) -> None:
     done.clear()
+    # `next_due` and `skip_time` see only the runs that are in memory.
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 3600)
 
 
 def run(scenario: Any) -> None:
