@@ -53,6 +53,8 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
         raise InvalidUse("the service has no workflows; register them with workflows=[...]")
     await service.start()
     runs = workflows.runs
+    # From now on no run is suspended, which would hide its timer.
+    runs.skip_time(1)
     # Count from when the runs are waiting, so that a sleep of this length ends.
     due = await _next_due(workflows)
     end = runs.time() + round(seconds * 1e6)

@@ -105,7 +105,10 @@ class Simulation:
 
     def _service(self) -> CoordinationService:
         self._journal.parent.mkdir(exist_ok=True)
-        return CoordinationService({}, journal=self._journal, workflows=[self._workflow])
+        service = CoordinationService({}, journal=self._journal, workflows=[self._workflow])
+        # A suspended run would wake at the real time, which the simulation does not advance.
+        service._workflows.settings["run_idle_seconds"] = 3600
+        return service
 
     async def _live(self, *, is_first: bool) -> None:
         """Let random events happen in a new service, and then close or kill it."""
