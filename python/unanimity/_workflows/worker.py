@@ -141,7 +141,7 @@ class Worker:
             if tasks.get(call, (None,))[0] is step:
                 del tasks[call]
             if self._isolated and kind != "isolate" and (token, call) in self._isolated:
-                self._isolated.pop((token, call)).end()
+                self._isolated.pop((token, call)).end_soon()
 
     def _failed(self, task: Task, error: Exception) -> None:
         """Handle an error that the function must not receive."""
