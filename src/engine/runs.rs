@@ -261,6 +261,7 @@ impl EngineState {
             }
             RunEffect::Work(task) => core.start_task(key, run(), worker, *task),
             RunEffect::Interrupt(call) => worker.interrupt(token, call),
+            RunEffect::EndIsolation(call) => worker.end_isolation(token, call),
             RunEffect::Evict => worker.evict(token),
             RunEffect::Read { messages_from, with_history } => {
                 let id = request.id.clone();

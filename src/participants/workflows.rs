@@ -34,6 +34,9 @@ pub trait WorkflowWorker: Send + Sync {
     /// Interrupts the task of a call.
     fn interrupt(&self, token: u64, call: CallNumber);
 
+    /// Lets the next call that is suspected of crashing its process start.
+    fn end_isolation(&self, token: u64, call: CallNumber);
+
     /// Drops the function. Its calls continue.
     fn evict(&self, token: u64);
 

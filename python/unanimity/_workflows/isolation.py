@@ -8,14 +8,12 @@ __all__ = ["Isolation"]
 
 # How long such a call keeps the others waiting: normally, and on its last attempt.
 _SECONDS = (5.0, 600.0)
-# The state machine delays the record of a result by a quarter of a second at most.
-_RECORD_SECONDS = 1.0
 # The state machine parks a call after one more crash than this.
 _CRASHES_BEFORE_LAST = 4
 
 
 class Isolation:
-    """Holds a lock until the attempt has ended, but only for a limited time."""
+    """Holds a lock until the outcome of the attempt is on disk, but only for a limited time."""
 
     def __init__(self, lock: asyncio.Lock, seconds: float) -> None:
         """Take over a lock that is held."""
@@ -27,11 +25,6 @@ class Isolation:
         """Wait until no other suspect is running."""
         await lock.acquire()
         return cls(lock, _SECONDS[crashes >= _CRASHES_BEFORE_LAST])
-
-    def end_soon(self) -> None:
-        """End after the attempt's result is on disk, so that the next suspect cannot destroy it."""
-        self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(_RECORD_SECONDS, self.end)
 
     def end(self) -> None:
         """Let the next suspect start."""

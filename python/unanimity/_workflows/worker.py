@@ -96,7 +96,7 @@ class Worker:
         for step, _ in self._running.pop(token, {}).values():
             step.cancel()
         for key in [key for key in self._isolated if key[0] == token]:
-            self._isolated.pop(key).end()
+            self.end_isolation(*key)
 
     def stop(self) -> None:
         """Drop all functions, and interrupt the transactions, which may be waiting for a store."""
@@ -140,8 +140,6 @@ class Worker:
             step.end()
             if tasks.get(call, (None,))[0] is step:
                 del tasks[call]
-            if self._isolated and kind != "isolate" and (token, call) in self._isolated:
-                self._isolated.pop((token, call)).end_soon()
 
     def _failed(self, task: Task, error: Exception) -> None:
         """Handle an error that the function must not receive."""
@@ -155,6 +153,11 @@ class Worker:
         isolation = await Isolation.begin(self.workflows.isolation, task.crashes)
         self._isolated[task.token, task.call] = isolation
         task.pending()
+
+    def end_isolation(self, token: int, call: int) -> None:
+        """Let the next call that is suspected of crashing the process start."""
+        if (isolation := self._isolated.pop((token, call), None)) is not None:
+            isolation.end()
 
     def interrupt(self, token: int, call: int) -> None:
         """Cancel the task of a call."""

@@ -6,16 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempts::{Verdict, is_outage_recorded, requested_delay};
-use super::boundary::{Purpose, TaskAnswer};
+use super::boundary::{Purpose, RunEffect, TaskAnswer};
 use super::function::PendingJob;
 use super::open::{Activity, Group};
-use super::{PAUSE, Phase, Workflow};
+use super::{Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Failure};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
+use crate::protocol::Effect;
 
 impl Workflow {
-    pub(super) fn answered(&mut self, now: Timestamp, call: CallNumber, answer: TaskAnswer) {
+    pub(super) fn answered(
+        &mut self,
+        now: Timestamp,
+        (call, answer): (CallNumber, TaskAnswer),
+        effects: &mut Effects,
+    ) {
         let time = self.run_time(now);
         let Some(open) = self.open.get(call).filter(|_| self.phase == Phase::Active) else {
             return;
@@ -23,6 +29,11 @@ impl Workflow {
         let Activity::Working { purpose, is_interrupted } = open.activity else { return };
         let seed = self.seed ^ (u64::from(call) << 32) ^ (u64::from(open.attempt) << 16);
         let is_unwanted = is_interrupted && open.is_abandoned;
+        if open.is_isolated {
+            // A crash before the record would count against this call, whoever has caused it.
+            self.open.update(call, |open| open.is_isolated = false);
+            effects.late.push(Effect::Run(RunEffect::EndIsolation(call)));
+        }
         self.open.set(
             call,
             if is_interrupted { Activity::Ready } else { Activity::Paused(now + PAUSE) },
@@ -54,7 +65,7 @@ impl Workflow {
         let is_child = recorded.scheduled.target.kind == CallKind::Child;
         let due = recorded.attempts.due;
         self.open.update(call, |open| match purpose {
-            Purpose::Isolate => open.activity = Activity::Isolated,
+            Purpose::Isolate => (open.activity, open.is_isolated) = (Activity::Isolated, true),
             Purpose::Inspect => {
                 open.may_have_committed = false;
                 open.activity = due.map_or(Activity::Ready, Activity::Delayed);

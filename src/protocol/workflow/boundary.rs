@@ -202,7 +202,7 @@ pub enum Purpose {
     /// Make one attempt. For a child workflow: start it, and respond with [`TaskAnswer::Pending`].
     Attempt,
     /// Wait until no other call that is suspected of crashing is running, and respond with
-    /// [`TaskAnswer::Pending`]. An attempt follows.
+    /// [`TaskAnswer::Pending`]. An attempt follows, and then [`RunEffect::EndIsolation`].
     Isolate,
     /// Find out whether a transaction has committed, and change nothing.
     Inspect,
@@ -314,6 +314,8 @@ pub enum RunEffect {
     Work(Box<Task>),
     /// Interrupt a call's task. Its response still arrives.
     Interrupt(CallNumber),
+    /// Let the next suspect start, because the outcome of an isolated attempt is on disk.
+    EndIsolation(CallNumber),
     /// Drop the function. Tasks continue.
     Evict,
     /// Append a message to the inbox of another run.

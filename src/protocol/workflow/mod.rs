@@ -329,7 +329,7 @@ impl Workflow {
                 self.replied(now, reply, effects);
             }
             RunInput::Replied(..) => {}
-            RunInput::Answered(call, answer) => self.answered(now, call, answer),
+            RunInput::Answered(call, answer) => self.answered(now, (call, answer), effects),
             RunInput::Woken => self.jobs.push(PendingJob::Nothing),
             RunInput::Outdated => self.outdated(),
             RunInput::Sent(is_sent) => self.parent_notified(now, is_sent, effects),

@@ -52,6 +52,8 @@ pub(super) struct OpenCall {
     pub(super) is_failing: bool,
     /// Whether the next attempt must be checked against earlier ones, and recorded as started.
     pub(super) is_resumed: bool,
+    /// Whether it keeps other suspects waiting. See [`Purpose::Isolate`].
+    pub(super) is_isolated: bool,
     /// Whether it is a transaction that an earlier owner may have committed.
     pub(super) may_have_committed: bool,
     /// Whether it is the compensation of another call.

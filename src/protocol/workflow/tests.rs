@@ -23,6 +23,8 @@ struct Run {
     activation: Option<(u64, Activation)>,
     task: Option<Task>,
     alerts: Vec<String>,
+    /// The call as the journal had it when its isolation ended.
+    after_isolation: Option<Call>,
 }
 
 fn assignment(epoch: u32) -> Assignment {
@@ -64,6 +66,7 @@ impl Run {
             activation: None,
             task: None,
             alerts: Vec::new(),
+            after_isolation: None,
         };
         run.step(Input::Started);
         let (path, policy) = ("0".into(), Arc::clone(&run.policy));
@@ -100,6 +103,9 @@ impl Run {
                 return Some(RunInput::Answered(task.call, TaskAnswer::Pending));
             }
             Effect::Run(RunEffect::Work(task)) => assert!(self.task.replace(*task).is_none()),
+            Effect::Run(RunEffect::EndIsolation(call)) => {
+                self.after_isolation = Some(self.call(call));
+            }
             Effect::Alert { message } => self.alerts.push(message),
             _ => {}
         }
@@ -236,6 +242,20 @@ fn a_call_is_parked_after_five_crashes_until_an_operator_or_new_code_retries_it(
             run.send(MessageBody::Retry { call: None, reason: None });
         }
         assert_eq!((run.task.as_ref().unwrap().attempt, run.state()), (6, RunState::Running));
+    }
+}
+
+#[test]
+fn an_isolation_ends_when_the_outcome_is_recorded_even_if_the_function_is_busy() {
+    for answer in [TaskAnswer::Completed(Completion::Returned(7.into()), None), error(false)] {
+        let mut run = Run::start(policy(None));
+        for _ in 0..attempts::ISOLATED_FROM {
+            run.take_over();
+        }
+        run.step(Input::Run(RunInput::Woken));
+        assert!(run.activation.is_some() && run.after_isolation.is_none());
+        run.answer(answer);
+        assert!(!run.after_isolation.expect("the isolation has ended").attempts.is_running());
     }
 }
 

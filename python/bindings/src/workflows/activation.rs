@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -18,15 +17,11 @@ use unanimity::protocol::workflow::{
 };
 
 use super::history::{RunHistory, entries_of};
-use super::values::{completion_of, lossy, message_row, outcome_of, recordable, text_of};
+use super::values::{completion_of, delay_of, lossy, message_row, outcome_of, recordable, text_of};
 use super::worker::ReplyOnce;
 use crate::call::Caller;
 use crate::convert::from_value;
-use crate::errors;
 use crate::once::intern;
-
-/// The longest delay between two attempts.
-const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// How the code declares a call.
 #[pyclass(frozen)]
@@ -62,12 +57,10 @@ impl Policy {
         let (name, module) = (name.into(), module.into());
         let target = Target { name, module, kind, is_read_only, is_pivot, is_compensable };
         let default = workflow::Policy::default_for(Arc::new(target));
-        let seconds =
-            |it| Duration::try_from_secs_f64(it).map_or(DELAY_MAX, |it| it.min(DELAY_MAX));
         let delays = delays.map_or(default.delays, |(first, factor, max)| Delays {
-            first: seconds(first),
+            first: delay_of(first),
             factor,
-            max: seconds(max),
+            max: delay_of(max),
         });
         let (code, compensation_code) = (code.into(), compensation_code.into());
         Ok(Self(Arc::new(workflow::Policy {
@@ -96,15 +89,6 @@ pub(super) struct Activation {
     #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
     pub(super) activation: workflow::Activation,
     pub(super) reply: ReplyOnce<ActivationReply>,
-}
-
-impl Activation {
-    fn send(&self, py: Python<'_>, reply: ActivationReply) -> PyResult<()> {
-        errors::guarded(py, || {
-            self.reply.send(reply);
-            Ok(())
-        })
-    }
 }
 
 #[pymethods]
@@ -175,7 +159,10 @@ impl Activation {
     ) -> PyResult<()> {
         let (topics, buffered) = (texts(messages.0), counts(messages.1));
         let wait = Wait { timer: timer.map(Timestamp), topics, buffered, is_costly };
-        self.send(commands.py(), ActivationReply::Waiting(commands_of(commands, bytes_max)?, wait))
+        self.reply.respond(
+            commands.py(),
+            ActivationReply::Waiting(commands_of(commands, bytes_max)?, wait),
+        )
     }
 
     fn finished(
@@ -187,19 +174,21 @@ impl Activation {
     ) -> PyResult<()> {
         let (commands, unread) = (commands_of(commands, bytes_max)?, counts(unread));
         let completion = completion_of(outcome, bytes_max)?;
-        self.send(outcome.py(), ActivationReply::Finished { commands, completion, unread })
+        self.reply.respond(outcome.py(), ActivationReply::Finished { commands, completion, unread })
     }
 
     fn parked(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
-        self.send(message.py(), ActivationReply::Parked { message: lossy(message)?, is_bug })
+        self.reply
+            .respond(message.py(), ActivationReply::Parked { message: lossy(message)?, is_bug })
     }
 
     fn converted(&self, entries: &Bound<'_, PyList>, next_call: u32) -> PyResult<()> {
-        self.send(entries.py(), ActivationReply::Converted(entries_of(entries)?, next_call))
+        self.reply
+            .respond(entries.py(), ActivationReply::Converted(entries_of(entries)?, next_call))
     }
 
     fn interrupted(&self, py: Python<'_>) -> PyResult<()> {
-        self.send(py, ActivationReply::Interrupted)
+        self.reply.respond(py, ActivationReply::Interrupted)
     }
 }
 

@@ -1,20 +1,15 @@
 //! A request to work on one call of a run, as a Python object.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyo3::prelude::*;
 use unanimity::model::time::Timestamp;
 use unanimity::participants::workflows::DrivenRun;
 use unanimity::protocol::workflow::{self, Purpose, TaskAnswer};
 
-use super::values::{completion_of, lossy, message_of, recordable};
+use super::values::{completion_of, delay_of, lossy, message_of, recordable};
 use super::worker::ReplyOnce;
 use crate::convert::from_value;
-use crate::errors;
-
-/// The longest delay that a step can request.
-const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Only the first response counts. Without one, the task was interrupted.
 #[pyclass(frozen)]
@@ -23,15 +18,6 @@ pub(super) struct Task {
     #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
     pub(super) task: workflow::Task,
     pub(super) reply: Arc<ReplyOnce<TaskAnswer>>,
-}
-
-impl Task {
-    fn send(&self, py: Python<'_>, answer: TaskAnswer) -> PyResult<()> {
-        errors::guarded(py, || {
-            self.reply.send(answer);
-            Ok(())
-        })
-    }
 }
 
 #[pymethods]
@@ -126,7 +112,7 @@ impl Task {
         at: Option<i64>,
     ) -> PyResult<()> {
         let completion = completion_of(outcome, bytes_max)?;
-        self.send(outcome.py(), TaskAnswer::Completed(completion, at.map(Timestamp)))
+        self.reply.respond(outcome.py(), TaskAnswer::Completed(completion, at.map(Timestamp)))
     }
 
     fn failed(
@@ -138,19 +124,21 @@ impl Task {
     ) -> PyResult<()> {
         let (py, summary) = (error.py(), lossy(summary)?);
         let error = recordable(error, "error", bytes_max)?;
-        self.send(py, TaskAnswer::Failed { message: message_of(&error), error, summary, is_outage })
+        self.reply.respond(
+            py,
+            TaskAnswer::Failed { message: message_of(&error), error, summary, is_outage },
+        )
     }
 
     fn retry_after(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
-        let delay = Duration::try_from_secs_f64(seconds).map_or(DELAY_MAX, |it| it.min(DELAY_MAX));
-        self.send(py, TaskAnswer::RetryAfter(delay))
+        self.reply.respond(py, TaskAnswer::RetryAfter(delay_of(seconds)))
     }
 
     fn needs_code(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
-        self.send(message.py(), TaskAnswer::NeedsCode { message: lossy(message)?, is_bug })
+        self.reply.respond(message.py(), TaskAnswer::NeedsCode { message: lossy(message)?, is_bug })
     }
 
     fn pending(&self, py: Python<'_>) -> PyResult<()> {
-        self.send(py, TaskAnswer::Pending)
+        self.reply.respond(py, TaskAnswer::Pending)
     }
 }

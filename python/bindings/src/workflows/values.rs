@@ -3,6 +3,8 @@
 //! In Python, an outcome is a dict with the key `value`, `error` or `stopped`. Invariant: a value
 //! that the journal would reject raises `InvalidRequest` here, before the machine sees it.
 
+use std::time::Duration;
+
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple};
@@ -19,6 +21,13 @@ use crate::once::intern;
 pub(super) const CANCEL_TOPIC: &str = "unanimity.cancel";
 /// The topic that retries whatever is parked in a run.
 pub(super) const RETRY_TOPIC: &str = "unanimity.retry";
+/// The longest delay between two attempts.
+const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Converts the delay before an attempt.
+pub(super) fn delay_of(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds).map_or(DELAY_MAX, |it| it.min(DELAY_MAX))
+}
 
 /// Converts a value that is called `what` in errors.
 pub(super) fn recordable(

@@ -13,6 +13,7 @@ use super::activation::Activation;
 use super::task::Task;
 use crate::bridge::{Item, Shared};
 use crate::call::{Argument, Call, CallReply, Method};
+use crate::errors;
 use crate::once::intern;
 
 /// Steps enforce their own timeouts.
@@ -26,7 +27,15 @@ impl<T: Lost> ReplyOnce<T> {
         Self(Mutex::new(Some(reply)))
     }
 
-    pub(super) fn send(&self, answer: T) {
+    /// Sends the response of Python code.
+    pub(super) fn respond(&self, py: Python<'_>, answer: T) -> PyResult<()> {
+        errors::guarded(py, || {
+            self.send(answer);
+            Ok(())
+        })
+    }
+
+    fn send(&self, answer: T) {
         let reply = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(reply) = reply {
             reply.send(answer);
@@ -87,6 +96,10 @@ impl WorkflowWorker for PythonWorker {
 
     fn interrupt(&self, token: u64, call: CallNumber) {
         self.run(move |worker| Ok(worker.call_method1("interrupt", (token, call))?.unbind()));
+    }
+
+    fn end_isolation(&self, token: u64, call: CallNumber) {
+        self.run(move |worker| Ok(worker.call_method1("end_isolation", (token, call))?.unbind()));
     }
 
     fn evict(&self, token: u64) {

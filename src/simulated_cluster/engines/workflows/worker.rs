@@ -293,6 +293,8 @@ impl WorkflowWorker for Worker {
         });
     }
 
+    fn end_isolation(&self, _: u64, _: CallNumber) {}
+
     fn interrupt(&self, token: u64, call: CallNumber) {
         let network = &self.workflows.network;
         network.count("interruptions");
