@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, IdError, StoreName};
-use super::notes::{LAST_RESOURCE_KEY, is_internal_key};
+use super::notes::{LAST_RESOURCE_KEY, RUN_KEY, WORKFLOW_KEY, is_internal_key};
 use super::operation::{Operation, OperationError};
 use super::size::shortened;
 use super::stream::EventDraft;
@@ -295,10 +295,16 @@ impl CoordinationRequest {
         self.kind != CoordinationType::SagaChoreography
     }
 
-    /// A copy without operation values and without metadata.
+    /// A copy without operation values. Of the metadata, it keeps only what marks a workflow run.
     pub fn outline(&self) -> Self {
         let operations = self.operations.iter().map(Operation::outline).collect();
-        Self { operations, metadata: Value::Map(Vec::new()), ..self.without_contents() }
+        let kept = |key: &str| Some((key.into(), self.metadata.get(key)?.clone()));
+        let marks = [WORKFLOW_KEY, RUN_KEY].into_iter().filter(|_| self.is_workflow_run());
+        Self {
+            operations,
+            metadata: Value::Map(marks.filter_map(kept).collect()),
+            ..self.without_contents()
+        }
     }
 
     /// A copy with different operations.

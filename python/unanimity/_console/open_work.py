@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.shell import command, journal_options
 from .._base.times import utc_time
-from .._base.workflow_names import call_in, is_run_of_workflow, workflows_in
+from .._base.workflow_names import call_in, workflows_in
 from .._control.causes import Cause, causes_of
 from .._control.stuck import AFTER_SECONDS, OpenWork, Stuck, find_open_work
-from .._history.records import CoordinationRecord
 from .._workflows.listing import summary_of
 from .actions import (
     actions,
@@ -34,7 +33,7 @@ from .refused import REFUSED
 from .words import in_words
 
 if TYPE_CHECKING:
-    from .._control.source import Reader, Service, Source
+    from .._control.source import Service, Source
     from .._control.store_states import StoreState
     from .refused import RecentRejections
 
@@ -67,8 +66,6 @@ class OpenWorkView:
         self.causes = causes_of(found.groups)
         self.stores = found.stores
         self.records = {record.coordination_id: record for record in found.open}
-        for id in {one.coordination_id for one in found.stuck} & self.records.keys():
-            self.records[id] = with_run(source.reader, self.records[id])
         stuck_ids = {self.run_of(one) or one.coordination_id for one in found.stuck}
         self.running = [one for one in found.open if one.coordination_id not in stuck_ids]
         self.is_complete = found.is_complete
@@ -227,16 +224,6 @@ class OpenWorkView:
             class_="case",
             data_id=f"{one.coordination_id} {one.operation_id}",
         )
-
-
-def with_run(reader: Reader, outline: CoordinationRecord) -> CoordinationRecord:
-    """Read the full record of a run without a history, which its outline does not mark as a run.
-
-    Such a run has just started, or was stored by an earlier release.
-    """
-    is_run = is_run_of_workflow(outline.participating_stores, outline.operations)
-    row = reader.describe(outline.coordination_id) if is_run and outline._run is None else None
-    return outline if row is None else CoordinationRecord.from_engine(row)
 
 
 def resumed_stores(services: Iterable[Service]) -> dict[str, datetime]:

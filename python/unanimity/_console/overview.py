@@ -21,7 +21,7 @@ from .failures import StoreFailures, failures_section, recent_failures
 from .frame import Frame, page, pager, section
 from .lock_waits import blocking_holders, describe_blocking, lock_section
 from .markup import Markup, link_to_run, pill, shown, table, tag, time_ago, url_of
-from .open_work import link_to, resumed_stores, state_of, with_run
+from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
 from .words import in_words
 
@@ -49,7 +49,6 @@ def coordination_table(
     refusals: Sequence[Rejection] = (),
 ) -> Markup:
     """Build a table of coordinations, with rejected requests merged in by time."""
-    records = [with_run(context.reader, record) for record in records]
     rows = [
         (
             record.created_at,
