@@ -221,6 +221,11 @@ impl NativeStore {
         Ok(())
     }
 
+    /// Lets `fetch` run without creating the store's own tables.
+    fn skip_set_up(&self) {
+        *self.attached.lock().unwrap_or_else(PoisonError::into_inner) = true;
+    }
+
     fn snapshot(&self, py: Python<'_>) -> PyResult<RowSnapshot> {
         self.open(py)?;
         let snapshot = self.store.snapshot().ok_or_else(|| {

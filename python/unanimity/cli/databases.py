@@ -1,22 +1,19 @@
 """The PostgreSQL databases that services use, and the tables of each component in them.
 
-The databases are taken from the journal's address, the configuration and `--store`. Nothing is
-attached, so queries have no side effects. Invariant: every query has a timeout.
+The databases are taken from the journal's address, the configuration and `--store`.
 """
 
 from __future__ import annotations
 
-import asyncio
 from argparse import Namespace
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from .._base.journal_address import is_postgres_journal, shown_journal
-from .._exceptions import StoreError
+from .._base.journal_address import is_postgres_journal
+from .queries import query
 from .recover import addresses_of
 
-_QUERY_TIMEOUT_SECONDS = 10.0
 # For each component, a table that exists once the component has been used.
 _MARKER_TABLES = {
     "journal": "unanimity_journal_schema",
@@ -50,7 +47,7 @@ class Database:
 
     def ask(self, statement: str) -> list[dict[str, Any]]:
         """Run a query and return its rows."""
-        return asyncio.run(_query(self.dsn, statement))
+        return query(self.dsn, statement)
 
 
 def databases_of(arguments: Namespace) -> Iterator[Database]:
@@ -74,16 +71,3 @@ def databases_of(arguments: Namespace) -> Iterator[Database]:
     for name, (kind, where) in addresses_of(arguments.store).items():
         if kind == "postgres":
             yield Database(f"store {name}", "store", where)
-
-
-async def _query(dsn: str, statement: str) -> list[dict[str, Any]]:
-    from ..stores import PostgresStore
-
-    store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
-    try:
-        return await asyncio.wait_for(store.fetch(statement), _QUERY_TIMEOUT_SECONDS)
-    except asyncio.TimeoutError:
-        message = f"{shown_journal(dsn)} did not respond within {_QUERY_TIMEOUT_SECONDS:g} s"
-        raise StoreError(message) from None
-    finally:
-        await store.close()

@@ -5,15 +5,14 @@ They change nothing. Invariant: an unreachable server is a finding.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Iterator
 
-from .._base.journal_address import shown_journal
 from .._base.shell import command
 from .._config import CoordinationConfig
 from .._exceptions import UnanimityError
 from .findings import Finding, bad, note, ok, warning
+from .queries import query
 
 # The column names match the engine's facts about a journal's server; the extra ones are for stores.
 _SETTINGS = """
@@ -27,7 +26,6 @@ _SETTINGS = """
         current_setting('default_transaction_isolation') AS isolation
 """
 _SKEW_SECONDS = 5.0
-_QUERY_TIMEOUT_SECONDS = 10.0
 
 
 def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
@@ -45,27 +43,12 @@ def journal_findings(facts: dict[str, str]) -> Iterator[Finding]:
 def store_server_findings(check: str, dsn: str) -> Iterator[Finding]:
     """Check the server of a store, including its capacity for prepared transactions."""
     try:
-        facts = asyncio.run(_facts(dsn))
-    except (UnanimityError, asyncio.TimeoutError) as error:
-        message = (
-            str(error)
-            or f"{shown_journal(dsn)} did not respond within {_QUERY_TIMEOUT_SECONDS:g} s"
-        )
-        yield bad(check, message, "check the server, its address and the user's privileges")
+        (facts,) = query(dsn, _SETTINGS)
+    except UnanimityError as error:
+        yield bad(check, str(error), "check the server, its address and the user's privileges")
         return
     yield from _server_findings(check, facts, time.time())
     yield from _prepared(check, facts)
-
-
-async def _facts(dsn: str) -> dict[str, str]:
-    from ..stores import PostgresStore
-
-    store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
-    try:
-        rows = await asyncio.wait_for(store.fetch(_SETTINGS), _QUERY_TIMEOUT_SECONDS)
-        return rows[0]
-    finally:
-        await store.close()
 
 
 def _server_findings(check: str, facts: dict[str, str], now: float) -> Iterator[Finding]:

@@ -21,6 +21,7 @@ from .._engine import files_prepared
 from .._exceptions import StoreError, UnanimityError
 from .._history.records import CoordinationRecord
 from .findings import Finding, bad, note, ok, warning
+from .queries import query
 from .recover import addresses_of, stores_of_module
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def _prepared_at(kind: str, where: str, name: str, cluster: str) -> list[str]:
         if not Path(where).is_file():
             raise StoreError(f"the file {where} does not exist; check the store's path")
         return asyncio.run(_staged_rows(where, name, cluster))
-    return asyncio.run(_gids(where, name, cluster))
+    return _gids(where, name, cluster)
 
 
 def _staged_files(root: Path, name: str, cluster: str) -> list[str]:
@@ -95,23 +96,16 @@ async def _staged_rows(path: str, name: str, cluster: str) -> list[str]:
     ]
 
 
-async def _gids(dsn: str, name: str, cluster: str) -> list[str]:
-    from ..stores import PostgresStore
-
-    store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
+def _gids(dsn: str, name: str, cluster: str) -> list[str]:
     # The formats of transaction names are explained in `src/participants/postgres/gid.rs`.
     scope = f"{_escaped(cluster)}:{_escaped(name)}"
     plain, encoded = f"unanimity:{scope}:", f"unanimity%{quote(scope, safe=_ASCII)}:"
     hashed = f"unanimity#{hashlib.sha256(scope.encode()).hexdigest()[:32]}#"
-    try:
-        gids = [row["gid"] for row in await store.fetch(_GIDS)]
-        ids = [gid[len(plain) :] for gid in gids if gid.startswith(plain)]
-        ids += [unquote(gid[len(encoded) :]) for gid in gids if gid.startswith(encoded)]
-        if long := {gid for gid in gids if gid.startswith(hashed)}:
-            kept = await store.fetch(_LONG_IDS)
-            ids += [row["coordination_id"] for row in kept if row["gid"] in long]
-    finally:
-        await store.close()
+    gids = [row["gid"] for row in query(dsn, _GIDS)]
+    ids = [gid[len(plain) :] for gid in gids if gid.startswith(plain)]
+    ids += [unquote(gid[len(encoded) :]) for gid in gids if gid.startswith(encoded)]
+    if long := {gid for gid in gids if gid.startswith(hashed)}:
+        ids += [row["coordination_id"] for row in query(dsn, _LONG_IDS) if row["gid"] in long]
     return ids
 
 

@@ -206,8 +206,6 @@ def test_a_role_that_cannot_create_the_tables_of_workflows_is_told_what_to_do(
     postgres.query(database, cli("migrate", "--print-sql")[1])
     with pytest.raises(UnanimityError, match="grant the privileges on the new tables"):
         asyncio.run(run_workflow(dsn, "without-privileges"))
-    # `doctor` queries through a store, which needs its own tables.
-    postgres.query(database, cli("migrate", "--print-sql", "--tables", "stores")[1])
     postgres.query(database, f"{grant}; REVOKE INSERT ON workflow_labels FROM {role}")
     code, out, _ = cli("doctor", "--before-upgrade", "--journal", dsn)
     assert code == 1 and "lacks privileges" in out, out
@@ -229,3 +227,4 @@ def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(
     assert postgres.query(database, version) == [["2"]]
     code, out, _ = cli("doctor", "--journal", dsn)
     assert code == 0 and "schema version 2" in out, out
+    assert postgres.query(database, "SELECT to_regclass('unanimity_prepared') IS NULL") == [["t"]]

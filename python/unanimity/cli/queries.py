@@ -1,0 +1,34 @@
+"""Queries a PostgreSQL database for a command. Invariants: nothing is created, and every query has
+a timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from .._base.journal_address import shown_journal
+from .._exceptions import StoreError
+
+__all__ = ["query"]
+
+_TIMEOUT_SECONDS = 10.0
+
+
+def query(dsn: str, statement: str) -> list[dict[str, Any]]:
+    """Run a query and return its rows. Raises `StoreError` if the server does not respond."""
+    return asyncio.run(_query(dsn, statement))
+
+
+async def _query(dsn: str, statement: str) -> list[dict[str, Any]]:
+    from ..stores import PostgresStore
+
+    store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
+    store._native.skip_set_up()
+    try:
+        return await asyncio.wait_for(store.fetch(statement), _TIMEOUT_SECONDS)
+    except asyncio.TimeoutError:
+        message = f"{shown_journal(dsn)} did not respond within {_TIMEOUT_SECONDS:g} s"
+        raise StoreError(message) from None
+    finally:
+        await store.close()
