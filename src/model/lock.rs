@@ -53,6 +53,11 @@ impl LockMode {
         Self::ALL.into_iter().find(|mode| mode.as_str() == word)
     }
 
+    /// Whether this is an intent lock. Those are compatible with each other.
+    pub fn is_intent(self) -> bool {
+        matches!(self, Self::IntentShared | Self::IntentExclusive)
+    }
+
     /// Whether two requesters may hold these modes concurrently.
     pub fn is_compatible_with(self, other: Self) -> bool {
         use LockMode::{Exclusive, IntentExclusive, IntentShared, Shared};

@@ -66,17 +66,13 @@ pub fn locks_of(request: &CoordinationRequest) -> Vec<PlannedLock> {
     // Sort the strongest lock of each kind first, so that deduplication keeps it.
     planned.sort_by(|a, b| (&a.resource, Reverse(a.mode)).cmp(&(&b.resource, Reverse(b.mode))));
     planned.dedup_by(|later, kept| {
-        later.resource == kept.resource && is_intent(later.mode) == is_intent(kept.mode)
+        later.resource == kept.resource && later.mode.is_intent() == kept.mode.is_intent()
     });
     planned
 }
 
 fn is_read(operation: &Operation) -> bool {
     operation.body.get("access").and_then(|access| access.as_text()) == Some("read")
-}
-
-fn is_intent(mode: LockMode) -> bool {
-    matches!(mode, LockMode::IntentShared | LockMode::IntentExclusive)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Invariant: a command keeps its reply until the response arrives, so that it can be resent after
 //! a connection failure.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
@@ -141,7 +141,7 @@ impl Batch {
     /// Builds a batch, skipping obsolete commands.
     pub(super) fn of(commands: Vec<Command>, state: &mut State, instance: &str) -> Self {
         let mut batch = Self::default();
-        let mut requested = HashSet::new();
+        let mut requested = HashMap::new();
         for command in commands {
             match command {
                 Command::Acquire(number) => {
@@ -160,12 +160,13 @@ impl Batch {
         self.requests.is_empty() && self.cancels.is_empty() && self.releases.is_empty()
     }
 
+    /// `requested` says for each resource in the batch whether all its requests are intent locks.
     fn add_request(
         &mut self,
         number: u64,
         state: &mut State,
         instance: &str,
-        requested: &mut HashSet<ResourceId>,
+        requested: &mut HashMap<ResourceId, bool>,
     ) {
         let Some(wait) = state.waits.get_mut(&number) else { return };
         if wait.stage != Stage::Queued {
@@ -189,7 +190,10 @@ impl Batch {
         columns.start_times.push(request.working_since.map(system_time));
         columns.are_protected.push(request.is_protected);
         // Within one statement, two requests for the same resource do not see each other's effects.
-        columns.are_fast.push(requested.insert(request.resource.clone()) && !wait.is_resent);
+        let is_intent = request.mode.is_intent();
+        let only_intents = requested.get(&request.resource).map(|earlier| *earlier && is_intent);
+        requested.insert(request.resource.clone(), only_intents.unwrap_or(is_intent));
+        columns.are_fast.push(only_intents.unwrap_or(true) && !wait.is_resent);
         columns.are_resent.push(wait.is_resent);
         self.requests.push(number);
     }

@@ -3,6 +3,7 @@
 //!
 //! This file has the helpers, and `rate` measures throughput.
 
+mod bursts;
 mod deadlocks;
 mod deaths;
 mod endings;

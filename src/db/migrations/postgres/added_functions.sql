@@ -4,7 +4,7 @@
 -- so it stands ahead of all others.
 
 CREATE OR REPLACE FUNCTION unanimity_lock_revision() RETURNS integer
-LANGUAGE sql IMMUTABLE AS $$ SELECT 6 $$;
+LANGUAGE sql IMMUTABLE AS $$ SELECT 7 $$;
 
 DROP INDEX IF EXISTS idx_distributed_locks_resource_id;
 CREATE INDEX idx_distributed_locks_resource_id ON distributed_locks(resource_id, lock_type);
@@ -317,6 +317,152 @@ BEGIN
     RETURN results;
 END $$;
 
+-- Runs releases, cancellations and requests in one round trip. Further kinds of results: r released,
+-- c cancelled (told: the blockers), d a deadlock's victim (told: the cycle), n neither waits nor
+-- holds. `p_fast` says that a request cannot conflict with an earlier one of this batch.
+CREATE OR REPLACE FUNCTION unanimity_lock_batch(
+    p_session bigint,
+    p_releases text[], p_release_resources text[], p_release_holders text[],
+    p_cancels text[], p_cancel_resources text[],
+    p_waits text[], p_resources text[], p_modes text[], p_requesters text[],
+    p_coordinations text[], p_timeouts bigint[], p_leases bigint[], p_sinces timestamptz[],
+    p_protected boolean[], p_fast boolean[], p_again boolean[]
+) RETURNS TABLE (kind text, id text, token bigint, at timestamptz, told text)
+LANGUAGE plpgsql AS $$
+DECLARE
+    r record;
+    has_granted boolean := false;
+    freed text[] := '{}';
+    done text[] := '{}';
+BEGIN
+    IF cardinality(p_waits) > 0 THEN
+        IF NOT EXISTS (SELECT FROM lock_sessions s WHERE s.session_id = p_session) THEN
+            RAISE EXCEPTION 'the session % is over', p_session USING ERRCODE = 'UL001';
+        END IF;
+    END IF;
+    PERFORM pg_advisory_xact_lock(key) FROM (
+        SELECT DISTINCT hashtextextended(resource, 4077) AS key
+        FROM unnest(p_release_resources || p_cancel_resources || p_resources) AS resource
+        ORDER BY 1
+    ) AS keys;
+    IF cardinality(p_releases) > 0 THEN
+        FOR r IN
+            DELETE FROM distributed_locks d
+            USING unnest(p_releases, p_release_holders) AS g(id, holder)
+            -- The primary key finds the lock. Its holder is not looked up by its own index.
+            WHERE d.lock_id = g.id AND d.holder_id || '' = g.holder
+            RETURNING d.lock_id, d.resource_id, d.expires_at > clock_timestamp() AS was_held
+        LOOP
+            freed := freed || r.resource_id::text;
+            IF r.was_held THEN
+                kind := 'r';
+                id := r.lock_id;
+                RETURN NEXT;
+            END IF;
+        END LOOP;
+    END IF;
+    IF cardinality(p_cancels) > 0 THEN
+        FOR r IN SELECT c.wait, c.resource, q.requester_id, q.lock_type, q.deadlock, d.fencing_token,
+                d.acquired_at
+            FROM unnest(p_cancels, p_cancel_resources) AS c(wait, resource)
+            LEFT JOIN lock_wait_queue q ON q.wait_id = c.wait
+            LEFT JOIN distributed_locks d ON d.resource_id = c.resource AND d.wait_id = c.wait
+        LOOP
+            id := r.wait;
+            told := NULL;
+            token := r.fencing_token;
+            at := r.acquired_at;
+            IF token IS NOT NULL THEN
+                kind := 'g';
+            ELSIF r.requester_id IS NULL THEN
+                kind := 'n';
+            ELSE
+                DELETE FROM lock_wait_queue q WHERE q.wait_id = r.wait;
+                freed := freed || r.resource;
+                kind := CASE WHEN r.deadlock IS NULL THEN 'c' ELSE 'd' END;
+                told := coalesce(
+                    r.deadlock, unanimity_lock_blockers(r.resource, r.requester_id, r.lock_type)
+                );
+            END IF;
+            RETURN NEXT;
+        END LOOP;
+    END IF;
+    IF cardinality(freed) > 0 THEN
+        FOR r IN SELECT DISTINCT f.resource FROM unnest(freed) AS f(resource)
+            WHERE EXISTS (SELECT FROM lock_wait_queue q WHERE q.resource_id = f.resource)
+        LOOP
+            has_granted := true;
+            RETURN QUERY SELECT 'g', g.wait, g.token, g.at, NULL
+                FROM unanimity_lock_grant(r.resource, p_session) g;
+        END LOOP;
+    END IF;
+    IF cardinality(p_waits) = 0 THEN
+        -- The session repeats a release or cancellation that a crash of the server undoes.
+        IF NOT has_granted THEN
+            PERFORM set_config('synchronous_commit', 'off', true);
+        END IF;
+        RETURN;
+    END IF;
+    -- One statement grants the usual requests: for a free resource, and for an intent lock on a
+    -- resource that has only the intent locks of others. OFFSET prevents joins and hash tables.
+    FOR r IN
+        INSERT INTO distributed_locks
+        SELECT a.resource || ':' || a.mode || ':' || a.new_token, a.resource, a.mode, a.requester,
+            a.coordination, a.now_at,
+            coalesce(a.now_at + a.lease * interval '1 microsecond', '9999-12-31 00:00:00+00'),
+            a.now_at, NULL, p_session, a.wait, a.new_token, coalesce(a.since, a.now_at),
+            a.is_protected
+        FROM (
+            SELECT w.*, nextval('lock_fencing_token_seq') AS new_token, clock_timestamp() AS now_at
+            FROM unnest(
+                p_waits, p_resources, p_modes, p_requesters, p_coordinations, p_leases, p_sinces,
+                p_protected, p_fast
+            ) AS w(
+                wait, resource, mode, requester, coordination, lease, since, is_protected, is_fast
+            )
+            WHERE w.is_fast
+            AND NOT EXISTS (SELECT FROM lock_wait_queue q WHERE q.resource_id = w.resource)
+            AND CASE WHEN w.mode IN ('exclusive', 'shared') THEN NOT EXISTS (
+                SELECT FROM distributed_locks d WHERE d.resource_id = w.resource OFFSET 0
+            ) ELSE NOT EXISTS (
+                SELECT FROM distributed_locks d
+                WHERE d.resource_id = w.resource AND d.lock_type = 'exclusive' OFFSET 0
+            ) AND NOT EXISTS (
+                SELECT FROM distributed_locks d
+                WHERE d.resource_id = w.resource AND d.lock_type = 'shared' OFFSET 0
+            ) AND NOT EXISTS (
+                SELECT FROM distributed_locks d
+                WHERE d.holder_id = w.requester AND d.resource_id || '' = w.resource OFFSET 0
+            ) END
+            OFFSET 0
+        ) AS a
+        RETURNING wait_id, fencing_token, acquired_at
+    LOOP
+        done := done || r.wait_id::text;
+        kind := 'g';
+        id := r.wait_id;
+        token := r.fencing_token;
+        at := r.acquired_at;
+        told := NULL;
+        RETURN NEXT;
+    END LOOP;
+    IF cardinality(done) < cardinality(p_waits) THEN
+        FOR r IN SELECT * FROM unnest(
+            p_waits, p_resources, p_modes, p_requesters, p_coordinations, p_timeouts, p_leases,
+            p_sinces, p_protected, p_again
+        ) WITH ORDINALITY AS w(
+            wait, resource, mode, requester, coordination, timeout, lease, since, is_protected,
+            is_again, ordinal
+        ) WHERE w.wait <> ALL (done) ORDER BY w.ordinal
+        LOOP
+            RETURN QUERY SELECT * FROM unanimity_lock_ask_one(
+                p_session, r.wait, r.resource, r.mode, r.requester, r.coordination, r.timeout,
+                r.lease, r.since, r.is_protected, r.is_again
+            );
+        END LOOP;
+    END IF;
+END $$;
+
 -- Whether one of these waiting requesters may have closed a cycle: it blocks another one elsewhere.
 CREATE OR REPLACE FUNCTION unanimity_lock_may_close_circle(p_requesters text[]) RETURNS boolean
 LANGUAGE sql AS $$
@@ -386,17 +532,13 @@ BEGIN
 END $$;
 
 -- A lock without a lease, and a wait without a timeout, end on the last day that drivers can read.
--- The remaining functions of `0001_locks.sql` differ only in this constant.
+-- The remaining function of `0001_locks.sql` differs only in this constant.
 DO $never$
 DECLARE
-    definition text;
+    definition text := pg_get_functiondef('unanimity_lock_sweep'::regproc);
 BEGIN
-    FOR definition IN SELECT pg_get_functiondef(p.oid) FROM pg_proc p
-        WHERE p.oid IN ('unanimity_lock_batch'::regproc, 'unanimity_lock_sweep'::regproc)
-    LOOP
-        definition := replace(definition, '<> ''infinity''', '< ''infinity''');
-        EXECUTE replace(definition, 'infinity', '9999-12-31 00:00:00+00');
-    END LOOP;
+    definition := replace(definition, '<> ''infinity''', '< ''infinity''');
+    EXECUTE replace(definition, 'infinity', '9999-12-31 00:00:00+00');
 END $never$;
 
 UPDATE distributed_locks SET expires_at = '9999-12-31 00:00:00+00' WHERE expires_at = 'infinity';
