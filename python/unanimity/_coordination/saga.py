@@ -34,6 +34,7 @@ __all__ = ["Saga", "SagaStep"]
 _Offered = TypeVar("_Offered")
 # These keys are set through arguments, and are not allowed in `fields`.
 _RESERVED_KEYS = ("store", "type", "operation_id", "depends_on", "compensation", "pivot")
+_SAGA = CoordinationType.SAGA_ORCHESTRATION
 
 
 @dataclass(frozen=True)
@@ -168,7 +169,7 @@ class Saga(Drawn):
             operation["depends_on"] = self._ids(after, operation["operation_id"])
         if isinstance(compensation, StepCall):
             operation["compensation"] = {"type": compensation.type, **compensation.arguments}
-        elif not isinstance(compensation, EllipsisType):
+        elif compensation is not ...:
             operation["compensation"] = None if compensation is None else dict(compensation)
         if max_retries is not None:
             operation["max_retries"] = max_retries
@@ -300,12 +301,21 @@ class Saga(Drawn):
     ) -> CoordinationRequest:
         """Build the request, validating as much as is possible without the stores."""
         self.check()
-        stores = dict.fromkeys(operation["store"] for operation in self._operations)
+        return self._request(timeout_seconds, consistency_level, metadata)
+
+    def _request(
+        self, timeout_seconds: int, consistency_level: str, metadata: dict[str, Any] | None
+    ) -> CoordinationRequest:
+        stores, operations = {}, []
+        for operation in self._operations:
+            stores[operation["store"]] = None
+            operations.append(copy := operation.copy())
+            copy["store"] = str(copy["store"])
         return CoordinationRequest(
             self.coordination_id,
-            CoordinationType.SAGA_ORCHESTRATION,
+            _SAGA,
             list(stores),
-            self.operations,
+            operations,
             timeout_seconds,
             consistency_level,
             {} if metadata is None else metadata,
@@ -334,11 +344,14 @@ class Saga(Drawn):
         Running the same saga again waits for the first run, or returns its result.
         """
         self.check(service.stores)
-        request = self.request(
-            timeout_seconds=timeout_seconds,
-            consistency_level=consistency_level,
-            metadata=metadata,
-        )
+        if type(self).request is Saga.request:
+            request = self._request(timeout_seconds, consistency_level, metadata)
+        else:
+            request = self.request(
+                timeout_seconds=timeout_seconds,
+                consistency_level=consistency_level,
+                metadata=metadata,
+            )
         result = await service.coordinate_transaction(request)
         if result.code == "request.conflict":
             # An earlier release may have started this saga without type tags on its arguments.

@@ -6,7 +6,7 @@ Invariant: each message names the step and says how to fix it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from .._base.step_order import Operation, followers, in_order, needs
@@ -19,8 +19,7 @@ def check(
     coordination_id: str, operations: Sequence[Operation], stores: Mapping[str, Any] | None
 ) -> None:
     """Raise InvalidRequest listing all the problems found."""
-    mistakes = list(_mistakes(operations, stores))
-    if mistakes:
+    if mistakes := _mistakes(operations, stores or {}):
         message = "; ".join(mistakes)
         raise InvalidRequest(
             f"saga '{coordination_id}': {message}",
@@ -29,17 +28,25 @@ def check(
         )
 
 
-def _mistakes(operations: Sequence[Operation], stores: Mapping[str, Any] | None) -> list[str]:
+def _mistakes(operations: Sequence[Operation], stores: Mapping[str, Any]) -> list[str]:
     if not operations:
         return ["it has no steps; add one with step()"]
+    # This runs for every saga, so one pass finds out which checks are needed.
+    names, pivots, is_chain = set(), [], True
+    for operation in operations:
+        names.add(operation["operation_id"])
+        is_chain = is_chain and "depends_on" not in operation
+        if operation.get("pivot"):
+            pivots.append(operation["operation_id"])
     # Each check assumes that the previous ones passed.
-    return (
-        _duplicates(operations)
-        or _unknown(operations)
-        or _cycle(needs(operations))
-        or _unsupported(operations, stores or {})
-        or [*_pivots(operations), *_uncompensable(operations, stores or {})]
-    )
+    if len(names) < len(operations):
+        return _duplicates(operations)
+    if not is_chain and (found := _unknown(operations) or _cycle(needs(operations))):
+        return found
+    return _unsupported(operations, stores) or [
+        *_several_pivots(pivots),
+        *_uncompensable(operations, stores, pivots[0] if pivots else None),
+    ]
 
 
 def _duplicates(operations: Sequence[Operation]) -> list[str]:
@@ -67,18 +74,25 @@ def _unknown(operations: Sequence[Operation]) -> list[str]:
 def _unsupported(operations: Sequence[Operation], stores: Mapping[str, Any]) -> list[str]:
     """Find steps that their store does not support, or whose function rejects their arguments."""
     found = []
+    name = known = None
+    handlers: Mapping[Any, Any] = {}
     for operation in operations:
-        store, type = stores.get(operation["store"]), operation["type"]
-        known = None if store is None else types_of(store)
+        # Consecutive steps often use the same store.
+        if operation["store"] != name:
+            store = stores.get(name := operation["store"])
+            known = None if store is None else types_of(store)
+            registered = getattr(store, "operations", None)
+            handlers = registered if isinstance(registered, (dict, Mapping)) else {}
+        type, undoing = operation["type"], operation.get("compensation")
         # With a compensation, allow it: another process, such as a newer version, may support it.
         if known is not None and type not in known and "compensation" not in operation:
             shown = ", ".join(f"'{name}'" for name in sorted(known)) or "none"
             what = f"has the type '{type}', which the store '{operation['store']}' does not support"
             found.append(f"step '{operation['operation_id']}' {what}; its operations are {shown}")
-        registered = getattr(store, "operations", None)
-        handlers = registered if isinstance(registered, Mapping) else {}
-        undoing = operation.get("compensation")
-        for called in (operation, undoing) if isinstance(undoing, Mapping) else (operation,):
+        if not handlers:
+            continue
+        has_undoing = undoing is not None and isinstance(undoing, Mapping)
+        for called in (operation, undoing) if has_undoing else (operation,):
             handler = getattr(handlers.get(called.get("type")), "handler", None)
             if mistake := mistake_in_arguments(handler, called):
                 found.append(f"step '{operation['operation_id']}' {mistake}")
@@ -100,32 +114,46 @@ def _cycle(needed: Mapping[str, Sequence[str]]) -> list[str]:
     return [f"its steps have a dependency cycle: {shown}; remove one of these dependencies"]
 
 
-def _pivots(operations: Sequence[Operation]) -> list[str]:
-    pivots = [operation["operation_id"] for operation in operations if operation.get("pivot")]
+def _several_pivots(pivots: Sequence[str]) -> list[str]:
     if len(pivots) < 2:
         return []
     shown = " and ".join(f"'{name}'" for name in pivots)
     return [f"{shown} are pivots, but a saga can have only one point of no return; choose one"]
 
 
-def _uncompensable(operations: Sequence[Operation], stores: Mapping[str, Any]) -> list[str]:
+def _uncompensable(
+    operations: Sequence[Operation], stores: Mapping[str, Any], pivot: str | None
+) -> list[str]:
     """Find steps that may need to be undone but have no compensation."""
-    pivot = next((o["operation_id"] for o in operations if o.get("pivot")), None)
-    after_pivot = _pivot_and_dependents(pivot, needs(operations))
-    return [
-        f"step '{operation['operation_id']}' ({operation['store']}.{operation['type']}) "
-        f"{reason}; set a compensation, or compensation=None if there is nothing to undo"
-        for operation in operations
-        if operation["operation_id"] not in after_pivot
-        and (reason := _why_uncompensable(operation, stores.get(operation["store"])))
-    ]
+    after_pivot = () if pivot is None else _pivot_and_dependents(pivot, needs(operations))
+    found = []
+    name = store = None
+    compensable: Collection[str] = ()
+    for operation in operations:
+        if operation["operation_id"] in after_pivot:
+            continue
+        if operation["store"] != name:
+            store = stores.get(name := operation["store"])
+            compensable = getattr(store, "compensable_operations", ())
+        if "compensation" in operation:
+            reason = _why_unusable(operation["compensation"], store)
+        elif store is None or operation["type"] in compensable:
+            continue
+        else:
+            reason = _why_not_built_in(store)
+        if reason is not None:
+            found.append(
+                f"step '{operation['operation_id']}' ({operation['store']}.{operation['type']}) "
+                f"{reason}; set a compensation, or compensation=None if there is nothing to undo"
+            )
+    return found
 
 
-def _pivot_and_dependents(pivot: str | None, needed: Mapping[str, Sequence[str]]) -> set[str]:
+def _pivot_and_dependents(pivot: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
     """Return the pivot and all steps that depend on it, directly or indirectly."""
     later = followers(needed)
     found: set[str] = set()
-    ahead = [] if pivot is None else [pivot]
+    ahead = [pivot]
     while ahead:
         name = ahead.pop()
         if name not in found:
@@ -134,20 +162,18 @@ def _pivot_and_dependents(pivot: str | None, needed: Mapping[str, Sequence[str]]
     return found
 
 
-def _why_uncompensable(operation: Operation, store: Any) -> str | None:
-    if "compensation" not in operation:
-        known = getattr(store, "compensable_operations", ())
-        if store is None or operation["type"] in known:
-            return None
-        module = getattr(getattr(store, "compensate_operation", None), "__module__", None)
-        # Users cannot set that attribute on built-in stores, so do not suggest it for them.
-        if module is not None and module.partition(".")[0] != "unanimity":
-            return "may need to be undone, but is not in its store's compensable_operations"
-        return "may need to be undone, but its store cannot undo it"
-    undoing = operation["compensation"]
-    types = getattr(store, "compensation_types", None)
+def _why_not_built_in(store: Any) -> str:
+    module = getattr(getattr(store, "compensate_operation", None), "__module__", None)
+    # Users cannot set that attribute on built-in stores, so do not suggest it for them.
+    if module is not None and module.partition(".")[0] != "unanimity":
+        return "may need to be undone, but is not in its store's compensable_operations"
+    return "may need to be undone, but its store cannot undo it"
+
+
+def _why_unusable(undoing: Any, store: Any) -> str | None:
     if undoing is None:
         return None
+    types = getattr(store, "compensation_types", None)
     if not isinstance(undoing, Mapping) or not isinstance(undoing.get("type"), str):
         return f"has the compensation {undoing!r}, which has no 'type'"
     if types is not None and undoing["type"] not in types:

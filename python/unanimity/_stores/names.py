@@ -47,7 +47,7 @@ def _unwrapped(store: Any) -> Any:
 def _likely_name(known: Any) -> str:
     for service in live_services():
         for name, store in service.stores.items():
-            if _unwrapped(store) is known:
+            if store is known or _unwrapped(store) is known:
                 return name
     return str(known.store_name)
 

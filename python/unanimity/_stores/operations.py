@@ -13,6 +13,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from difflib import get_close_matches
+from functools import cache
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeVar
 
@@ -341,9 +342,8 @@ def _with(fields: dict[str, Any], **more: Any) -> dict[str, Any]:
 def add_to(request: CoordinationRequest, store: str, type: str, fields: dict[str, Any]) -> str:
     """Add an operation to a request, and return its id."""
     # The engine generates the same id for an operation without one.
-    operation_id = fields.get("operation_id") or f"{request.coordination_id}:" + str(
-        len(request.operations)
-    )
+    number = len(request.operations)
+    operation_id = fields.get("operation_id") or f"{request.coordination_id}:{number}"
     request.operations.append({"store": store, "type": type, **fields})
     if store not in request.participating_stores:
         request.participating_stores.append(store)
@@ -376,8 +376,16 @@ def types_of(store: Any) -> frozenset[str] | None:
 
 def _names_in(operations: Operations) -> frozenset[str]:
     """Return the names of the methods that add an operation of the same name."""
-    names = (name for name in dir(operations) if not name.startswith("_"))
-    return frozenset(names) - {"add", "fields"}
+    kind = type(operations)
+    # Only the package's own classes are known not to change, and `dir` is slow.
+    return _names_of_built_in(kind) if kind.__module__ == __name__ else _names_of(operations)
+
+
+def _names_of(owner: object) -> frozenset[str]:
+    return frozenset(name for name in dir(owner) if not name.startswith("_")) - {"add", "fields"}
+
+
+_names_of_built_in = cache(_names_of)
 
 
 class FieldCheck:

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from .._exceptions import ConfigError, InvalidUse
 from .._values.annotations import signature_of
-from .._values.calls import read_arguments, record_arguments, record_result
+from .._values.binder import Binder
+from .._values.calls import read_arguments, record_arguments, record_step_result
 from . import AbortResult, CommitResult, OperationRequest, OperationResult, PrepareResult, is_async
 from .operations import COMMON_FIELDS
 
@@ -79,6 +80,7 @@ class StepFunction(Generic[_Parameters, _Result]):
         self.participant = participant
         self.function = function
         self._parameters = _checked_parameters(function)
+        self._binder = Binder(self._parameters)
         self.type: str = function.__name__
         self._registered = participant.operation(self.type)(_handler(function, self._parameters))
         update_wrapper(self, function)
@@ -89,11 +91,8 @@ class StepFunction(Generic[_Parameters, _Result]):
 
     def bind(self, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> StepCall:
         """Bind the arguments, and return the call to pass to `Saga.step` or `Saga.pivot`."""
-        bound = self._parameters.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return StepCall(
-            self.participant, self.type, record_arguments(self.function, bound.arguments)
-        )
+        arguments = self._binder.named(args, kwargs)
+        return StepCall(self.participant, self.type, record_arguments(self.function, arguments))
 
     def compensation(self, function: _Undo) -> _Undo:
         """A decorator that registers the function that undoes the step.
@@ -172,7 +171,7 @@ def _handler(
     def recorded(result: Any) -> Any:
         if isinstance(result, (OperationResult, PrepareResult, CommitResult, AbortResult)):
             return result
-        return record_result(function, result)
+        return record_step_result(function, result)
 
     if is_async(function):
 

@@ -7,10 +7,16 @@ from functools import lru_cache
 from typing import Any
 
 from .conversions import Conversions
-from .hints import ANY, hints_of
+from .hints import ANY, Hint, hints_of
 from .recording import SAGAS, Codec
 
-__all__ = ["read_arguments", "read_result", "record_arguments", "record_result"]
+__all__ = [
+    "read_arguments",
+    "read_result",
+    "record_arguments",
+    "record_result",
+    "record_step_result",
+]
 
 # A compensation may annotate the result of its step as a dict.
 _RESULTS = Codec(Conversions(collections=True, objects=True), is_public=True)
@@ -40,10 +46,17 @@ def read_arguments(step: Callable[..., Any], records: Mapping[str, Any]) -> dict
 
 
 def record_result(function: Callable[..., Any], result: Any) -> Any:
-    """Record a function's return value."""
-    if result is None:
-        return None
-    hint = hints_of(function).get("return", ANY)
+    """Record the return value of a function that may be called only once."""
+    return None if result is None else _record_result(function, result, hints_of(function))
+
+
+def record_step_result(step: Callable[..., Any], result: Any) -> Any:
+    """Record the return value of a step or a compensation."""
+    return None if result is None else _record_result(step, result, _step_hints(step))
+
+
+def _record_result(function: Callable[..., Any], result: Any, hints: Mapping[str, Hint]) -> Any:
+    hint = hints.get("return", ANY)
     return SAGAS.record(result, hint, f"the result of {_name_of(function)}()", "result")
 
 

@@ -14,6 +14,7 @@ from collections import abc
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ForwardRef, NamedTuple, TypeVar, get_args, get_origin
 
+from .._base.forks import cached_property
 from .annotations import Unresolved, annotations_of, evaluated, namespace_of
 from .caching import by_class
 
@@ -113,6 +114,11 @@ class Hint:
         if self._choices is None:
             self._choices = tuple(dict.fromkeys(self._list_choices()))
         return self._choices
+
+    @cached_property
+    def allows_anything(self) -> bool:
+        """Whether the only alternative is `Any` or `object`."""
+        return self.choices == (_OBJECT,)
 
     def matching(self, kind: type) -> tuple[Choice, ...]:
         """The alternatives that allow an instance of this class."""

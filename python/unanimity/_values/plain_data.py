@@ -10,8 +10,8 @@ from __future__ import annotations
 from itertools import chain, filterfalse
 from typing import Any
 
-from .._engine import plain_copy
-from .hints import ANY, Hint
+from .._engine import is_small, plain_copy
+from .hints import Hint
 from .tags import SCALARS
 
 __all__ = ["plain_record", "plain_value"]
@@ -19,16 +19,18 @@ __all__ = ["plain_record", "plain_value"]
 _PLAIN = SCALARS | {dict, list}
 # Deeper data takes the general path, which enforces the limit.
 _DEPTH_MAX = 64
-# Small data is cheaper to inspect one item at a time.
-_SMALL_ITEMS, _SMALL_TEXT = 32, 1000
-_NUMBERS = SCALARS - {str, bytes}
+# Small data is within the limits even if it has shared containers, and the engine inspects it.
+_SMALL_ITEMS, _SMALL_TEXT = 64, 4000
+_SMALL_BYTES = _SMALL_ITEMS * (_SMALL_TEXT + 4)
+_NONE = {type(None)}
 
 
 def plain_record(value: Any, hint: Hint, bytes_max: int) -> Any:
     """Return the record of plain data that is within the limits and needs no conversion."""
     if type(value) not in (dict, list):
         return NotImplemented
-    is_recordable = _is_small(value, bytes_max) or _is_recordable(value, bytes_max)
+    is_certain = bytes_max >= _SMALL_BYTES and is_small(value, _SMALL_ITEMS, _SMALL_TEXT)
+    is_recordable = is_certain or _is_recordable(value, bytes_max)
     return plain_copy(value) if is_recordable and _matches(value, hint) else NotImplemented
 
 
@@ -49,26 +51,6 @@ def _of_type(kind: type, values: list[Any], kinds: set[type]) -> list[Any]:
     if kind not in kinds:
         return []
     return values if len(kinds) == 1 else [it for it in values if type(it) is kind]
-
-
-def _is_small(value: Any, bytes_max: int) -> bool:
-    """Whether the value is plain, and has only a few numbers and short ASCII strings."""
-    items = [value]
-    for item in items:
-        kind = type(item)
-        if kind is dict or kind is list:
-            if len(items) + len(item) > _SMALL_ITEMS:
-                return False
-            if kind is dict:
-                if not {str}.issuperset(map(type, item)):
-                    return False
-                items += item.values()
-            items += item
-        elif kind not in _NUMBERS and not (
-            kind is str and len(item) <= _SMALL_TEXT and item.isascii()
-        ):
-            return False
-    return bytes_max >= 2 * _SMALL_ITEMS * (_SMALL_TEXT + 4)
 
 
 def _is_recordable(value: Any, bytes_max: int) -> bool:
@@ -105,26 +87,27 @@ def _is_recordable(value: Any, bytes_max: int) -> bool:
 
 def _matches(value: Any, hint: Hint) -> bool:
     """Whether the annotation allows every part of the value as it is."""
-    if hint is ANY:
+    if hint.allows_anything:
         return True
     pending = [([value], hint)]
     while pending:
         values, hint = pending.pop()
-        if hint is ANY:
+        if hint.allows_anything:
             continue
         kinds = set(map(type, values))
-        if not all(map(hint.matching, kinds - {type(None)})):
+        if not all(map(hint.matching, kinds - _NONE)):
             return False
         if dicts := _of_type(dict, values, kinds):
             known, other = hint.values(dict)
             for key, item_hint in known.items():
                 pending.append(([it[key] for it in dicts if key in it], item_hint))
-            if other is not ANY:
+            if not other.allows_anything:
                 items = chain.from_iterable(map(dict.items, dicts))
                 pending.append(([item for key, item in items if key not in known], other))
         if lists := _of_type(list, values, kinds):
             item_hint, *further = hint.items(list)
             if further:
                 return False
-            pending.append((list(chain.from_iterable(lists)), item_hint))
+            if not item_hint.allows_anything:
+                pending.append((list(chain.from_iterable(lists)), item_hint))
     return True

@@ -15,6 +15,7 @@ from .._base.forks import cached_property
 from .._exceptions import InvalidRequest
 from .._values import errors
 from .._values.annotations import signature_of
+from .._values.binder import Binder
 from .._values.compare import is_same
 from .._values.hints import ANY, Hint, hint_of, hints_of
 from .._values.limits import check_limits
@@ -65,10 +66,8 @@ class Shape:
         if skips_first:
             found = found.replace(parameters=list(found.parameters.values())[1:])
         self._signature = found
-        kinds = {parameter.kind for parameter in found.parameters.values()}
-        # Fast path: most functions have only such parameters, and get a positional value for each.
-        is_simple = kinds <= {Parameter.POSITIONAL_OR_KEYWORD}
-        self._simple = tuple(found.parameters) if is_simple else None
+        binder = Binder(found)
+        self._named, self._simple = binder.named, binder.simple
 
     @cached_property
     def _hints(self) -> dict[str, Hint]:
@@ -79,13 +78,6 @@ class Shape:
     def names(self) -> frozenset[str]:
         """The names of its parameters."""
         return frozenset(self._signature.parameters)
-
-    def _named(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        if self._simple is not None and not kwargs and len(args) == len(self._simple):
-            return dict(zip(self._simple, args))  # noqa: B905 (a keyword doubles its time)
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return dict(bound.arguments)
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
         """Record the arguments of a call of `name`, including the current defaults."""

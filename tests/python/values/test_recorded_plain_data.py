@@ -106,6 +106,7 @@ def test_the_fast_path_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> Non
     rng = random.Random(seed())
     annotations = [Any, dict, list[Any], list[float], list[Item], Item, dict[str, list[Size]]]
     annotations += [list[Line] | Line, tuple[float, str] | list[str], dict[str, float] | Item]
+    annotations += [object, list[object], dict[str, object], dict[str, "Any"], object | Item]
     hints = list(map(hint_of, annotations))
     cases = [(generated(rng, 3), rng.choice(hints)) for _ in range(sized(gate=400, long=50_000))]
 

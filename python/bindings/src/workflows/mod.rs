@@ -28,5 +28,6 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<task::Task>()?;
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
     module.add("RETRY_TOPIC", values::RETRY_TOPIC)?;
+    module.add_function(wrap_pyfunction!(plain::is_small, module)?)?;
     module.add_function(wrap_pyfunction!(plain::plain_copy, module)?)
 }
