@@ -33,6 +33,8 @@ class Case:
     folder: Path
     databases: tuple[str, ...]
     postmaster: int | None
+    journal: str = "file"
+    """The kind of journal, for cases that support several: "file", "postgres" or "cluster"."""
 
 
 Subject = Callable[[Case], Awaitable[Row]]
@@ -59,6 +61,7 @@ def _arguments(subjects: list[str]) -> Case:
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--database", action="append", default=[])
     parser.add_argument("--postmaster", type=int)
+    parser.add_argument("--journal", choices=("file", "postgres", "cluster"), default="file")
     given = parser.parse_args()
     return Case(
         given.subject,
@@ -69,6 +72,7 @@ def _arguments(subjects: list[str]) -> Case:
         given.folder,
         tuple(given.database),
         given.postmaster,
+        given.journal,
     )
 
 

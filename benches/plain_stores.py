@@ -14,10 +14,12 @@ from unanimity import (
     AbortResult,
     CommitResult,
     CoordinationRequest,
+    CoordinationService,
     CoordinationType,
     PrepareRequest,
     PrepareResult,
 )
+from unanimity.stores import AddOperation, KeyValueOperations
 
 _KEYS = 1000
 _FIRST = time.time_ns() // 1000
@@ -32,6 +34,10 @@ class PlainStore:
         self.values: dict[str, Any] = {}
         self.staged: dict[str, list[dict[str, Any]]] = {}
         self.commits = 0
+
+    def operations_for(self, add: AddOperation) -> KeyValueOperations:
+        """Offer `put` to `tx.on(...)`."""
+        return KeyValueOperations(add)
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Stage."""
@@ -68,7 +74,7 @@ def coordination_id(number: int) -> str:
     return f"{_FIRST + number:014x}000000000000000000"
 
 
-def put_request(number: int) -> CoordinationRequest:
+def put_request(number: int, consistency: str = "strong") -> CoordinationRequest:
     """Build a request that puts one key into each of the stores "left" and "right"."""
     key = f"key-{number % _KEYS}"
     return CoordinationRequest(
@@ -79,10 +85,16 @@ def put_request(number: int) -> CoordinationRequest:
             {"store": "left", "type": "put", "key": key, "value": number},
             {"store": "right", "type": "put", "key": key, "value": number},
         ],
-        30,
-        "session",
-        {},
+        consistency_level=consistency,
     )
+
+
+async def put_both(service: CoordinationService, number: int, consistency: str = "strong") -> None:
+    """Make the change of `put_request` in a transaction block."""
+    key = f"key-{number % _KEYS}"
+    async with service.transaction(coordination_id(number), consistency_level=consistency) as tx:
+        tx.on("left").put(key, number)
+        tx.on("right").put(key, number)
 
 
 def check_agreement(left: PlainStore, right: PlainStore, at_least: int) -> None:

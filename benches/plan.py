@@ -20,7 +20,6 @@ class Subject:
     module: str
     how: str
     """How it is set up, for the page; empty if the name and the workload's note say it all."""
-    arguments: tuple[str, ...] = ()
     sweeps: bool = False
     """Whether one run gives the rows of all numbers of callers."""
     per_round: bool = True
@@ -44,8 +43,12 @@ class Workload:
     """The server that all subjects need: one that `run.py` can start, such as "accounts" or
     "zookeeper".
     """
-    relative_goals: dict[str, dict[int, float]] = field(default_factory=dict)
-    """The minimum multiple of each peer's rate, by peer and number of callers."""
+    journal: str = "file"
+    """The kind of journal, for cases that support several."""
+    relative_goals: dict[str | tuple[str, str], dict[int, float]] = field(default_factory=dict)
+    """The minimum multiple of a peer's rate, by peer and number of callers. It applies to the first
+    subject, unless the key is a pair of subject and peer.
+    """
     limits: dict[tuple[str, str], float] = field(default_factory=dict)
     """The upper limits, by subject and figure."""
     rates: dict[tuple[str, int], float] = field(default_factory=dict)
@@ -55,7 +58,12 @@ class Workload:
 
 
 _OURS = "unanimity"
-_WORKFLOW = "unanimity, workflow"
+_SAGA = "saga"
+_WORKFLOW = "workflow"
+_TWO_PUTS = "transaction"
+_SAGA_REQUEST = "saga, as a request"
+_TWO_PUTS_REQUEST = "transaction, as a request"
+_DBOS = "DBOS"
 _TRANSACTION = "unanimity, the transaction alone"
 _ASYNCPG = "asyncpg, one message, no log"
 _SQLALCHEMY = "SQLAlchemy twophase"
@@ -70,42 +78,45 @@ _ORIGINAL = "original design, not durable"
 _RESTATE = "Restate"
 _ETCD = "etcd, aetcd"
 
+_ON_EVERY_JOURNAL = (
+    Subject(_SAGA, "cases.w1", ""),
+    Subject(_WORKFLOW, "cases.w1", ""),
+    Subject(_TWO_PUTS, "cases.two_puts", ""),
+)
+_FLOOR_GOALS = {1: 0.7, 64: 0.5}
+
 WORKLOADS = (
     Workload(
         "w1",
-        "A durable saga of three Python steps",
+        "Sagas, workflows and transactions on a journal in a file",
         (
             Subject(
-                _OURS,
+                _SAGA,
                 "cases.w1",
-                "the saga calls three async operations of one `Participant`, and each operation "
+                "a `Saga` calls three async operations of one `Participant`, and each operation "
                 "has a compensation. Each step is recorded on disk before it runs, and its result "
                 "is recorded before the next step starts",
             ),
+            Subject(_SAGA_REQUEST, "cases.w1", "the same, as a hand-built `CoordinationRequest`"),
+            Subject(
+                "saga, step functions",
+                "cases.w1",
+                "the steps are added with `bind(...)`, so their values are checked and converted",
+            ),
+            Subject(_WORKFLOW, "cases.w1", "a workflow function calls the three steps"),
+            Subject(
+                _TWO_PUTS,
+                "cases.two_puts",
+                "a `service.transaction()` block locks a key in each of two `MemoryStore`s, and "
+                "changes them with `tx.on(...)`",
+            ),
+            Subject(_TWO_PUTS_REQUEST, "cases.two_puts", "the same, as a hand-built request"),
             Subject(
                 "DBOS, SQLite",
                 "cases.w1_dbos",
-                "an async DBOS workflow runs three async steps, and DBOS records each step after "
-                "it has run. SQLite runs with synchronous=FULL in WAL mode, which is faster than "
-                "its default mode. The pool has 20 connections, which is the DBOS default",
-                is_apart=True,
-            ),
-            Subject(
-                "DBOS, PostgreSQL",
-                "cases.w1_dbos",
-                "an async DBOS workflow runs three async steps, and records them in PostgreSQL "
-                "with fsync. DBOS uses psycopg and a pool of 20 connections",
-                server="database",
-                is_apart=True,
-            ),
-            Subject(
-                "absurd",
-                "cases.w1_absurd",
-                "each async task runs three steps, and records them in PostgreSQL with fsync, "
-                "using the absurd 0.5.0 schema. Workers use up to 4 connections, with up to 4 "
-                "tasks on each, and up to 4 more connections are used to spawn tasks. Callers and "
-                "workers share a process, and wake each other without polling",
-                server="database",
+                "an async workflow runs three async steps, and DBOS records each step after it "
+                "has run. SQLite runs with synchronous=FULL in WAL mode, which is faster than its "
+                "default mode. The pool has 20 connections, which is the DBOS default",
                 is_apart=True,
             ),
             Subject(
@@ -119,16 +130,80 @@ WORKLOADS = (
                 is_apart=True,
             ),
         ),
-        relative_goals={_RESTATE: {1: 1_200 / 193, 16: 9_000 / 561, 64: 20.0}},
+        callers=(1, 64),
+        relative_goals={
+            _SAGA_REQUEST: {1: 0.85, 64: 0.85},
+            (_TWO_PUTS, _TWO_PUTS_REQUEST): {1: 0.85, 64: 0.85},
+            _RESTATE: {1: 6.2, 64: 20},
+            (_WORKFLOW, _SAGA_REQUEST): {1: 0.8, 64: 0.6},
+            (_WORKFLOW, _RESTATE): {64: 25},
+        },
     ),
     Workload(
-        "workflow-rate",
-        "Three Python steps as a workflow, and as a saga",
+        "w1-postgres",
+        "The same on a journal in PostgreSQL",
         (
-            Subject(_WORKFLOW, "cases.w1", "a workflow function calls the three steps"),
-            Subject(_OURS, "cases.w1", "one saga request lists the same steps"),
+            *_ON_EVERY_JOURNAL,
+            Subject(
+                "5 inserts",
+                "cases.floors",
+                "asyncpg commits single rows one after the other, on up to 32 connections. The "
+                "caller of a saga waits for five writes: its lock, its begin, and the result of "
+                "each step",
+            ),
+            Subject(
+                "3 inserts",
+                "cases.floors",
+                "the caller of a transaction waits for its locks, its begin and its decision",
+            ),
+            Subject(_DBOS, "cases.w1_dbos", "as in `w1`, but over psycopg", is_apart=True),
+            Subject(
+                "absurd",
+                "cases.w1_absurd",
+                "each async task runs three steps, using the absurd 0.5.0 schema. Workers use up "
+                "to 4 connections, with up to 4 tasks on each, and up to 4 more connections are "
+                "used to spawn tasks. Callers and workers share a process, and wake each other "
+                "without polling",
+                is_apart=True,
+            ),
         ),
-        relative_goals={_OURS: {1: 0.8, 64: 0.6}},
+        callers=(1, 64),
+        server="database",
+        journal="postgres",
+        relative_goals={
+            "5 inserts": _FLOOR_GOALS,
+            (_TWO_PUTS, "3 inserts"): _FLOOR_GOALS,
+            (_WORKFLOW, _DBOS): {1: 10, 64: 50},
+        },
+    ),
+    Workload(
+        "w1-cluster",
+        "The same on a cluster of three nodes",
+        (
+            *_ON_EVERY_JOURNAL,
+            Subject("5 proposals", "cases.floors", "bare Raft proposals, one after the other"),
+            Subject("3 proposals", "cases.floors", ""),
+            Subject(_RESTATE, "cases.w1_restate", "one node", server="restate", is_apart=True),
+        ),
+        callers=(1, 64),
+        journal="cluster",
+        relative_goals={
+            "5 proposals": _FLOOR_GOALS,
+            (_TWO_PUTS, "3 proposals"): _FLOOR_GOALS,
+            (_WORKFLOW, _RESTATE): {1: 2, 64: 10},
+        },
+        note="The service's node is the leader. The other two are processes whose CPU time is not "
+        "counted.",
+    ),
+    Workload(
+        "processes",
+        "Workflows in several processes on one journal in PostgreSQL",
+        tuple(Subject(name, "cases.processes", "") for name in ("1 process", "2 processes")),
+        callers=(1, 16),
+        server="database",
+        journal="postgres",
+        relative_goals={("2 processes", "1 process"): {1: 1.3}},
+        note="Each process has the given number of callers. The rate is their sum.",
     ),
     Workload(
         "workflow-step",

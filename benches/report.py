@@ -50,23 +50,34 @@ _COLUMNS = {
     "count": ("count", "{:.0f}"),
 }
 _HEADLINE_CALLERS = (1, 64)
-# For the README: a workload, its title there, and a peer by its name here and there.
+# For the README: a workload, a subject, its title, and a peer by its name here and there.
 _HEADLINES = (
-    ("w1", "a saga of three Python steps", "Restate", "Restate"),
+    ("w1", "workflow", "a workflow of three steps, journal in a file", "Restate", "Restate"),
+    ("w1-postgres", "workflow", "the same, journal in PostgreSQL", "DBOS", "DBOS"),
+    ("w1", "saga", "a saga of three steps, journal in a file", "Restate", "Restate"),
+    ("w1", "transaction", "a transaction over two stores in memory, journal in a file", "", ""),
+    (
+        "w1-postgres",
+        "transaction",
+        "the same, journal in PostgreSQL",
+        "3 inserts",
+        "three inserts by asyncpg",
+    ),
     (
         "w2",
+        "unanimity",
         "a transaction over two PostgreSQL databases",
         "asyncpg, one message, no log",
         "a hand-written asyncpg version without a log",
     ),
     (
         "w2-last",
+        "unanimity, last resource",
         "a transaction over a PostgreSQL row and a file",
         "two plain writes",
         "two plain writes, which a crash can separate",
     ),
-    ("w4-postgres", "a lock in PostgreSQL", "advisory locks", "PostgreSQL advisory locks"),
-    ("w5", "a decision on a cluster of three nodes", "etcd, aetcd", "a write to etcd"),
+    ("w5", "unanimity, leader", "a decision on a cluster of three nodes", "etcd, aetcd", "etcd"),
 )
 # A run's length is set by the driver, except where it is what is measured.
 _TIMED = ("sustained", "recovery")
@@ -74,8 +85,8 @@ _TIMED = ("sustained", "recovery")
 _TOPICS = {
     "Transactions": ("w2", "w2-far-1", "w2-far-5", "w2-last", "request", "w3", "w3n", "outbox"),
     "Sagas and workflows": (
-        "w1",
-        *(f"workflow-{it}" for it in ("rate", "step", "replay", "message", "space", "asleep")),
+        *("w1", "w1-postgres", "w1-cluster", "processes"),
+        *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
     ),
     "Agent memory": ("turns", "turns-sqlite"),
     "Consistent reads": ("reads", "searches", "writes-beside-reads"),
@@ -105,11 +116,6 @@ _MIXED = """\
 **Compare figures only within a table.** The workloads were measured in the batches below, which did
 not all run on the same machine or at the same commit. The machine is recorded only for the latest
 batch.
-"""
-# Remove this once the PostgreSQL workloads have been measured again.
-_CAVEAT = """\
-`w2` and `w2-last` were measured with a statement cache that has since been removed from
-`PostgresStore`. Any workload that uses this store, including these two, may be slower now.
 """
 
 
@@ -163,7 +169,7 @@ def page(facts: dict[str, Any], rows: list[dict[str, Any]]) -> str:
     counts = [_rounds(own) for _, own in measured.values()]
     rounds = min((count for count in counts if count > 1), default=facts["rounds"])
     parts = [_PREFACE.format(rounds=rounds, seconds=facts["seconds"])]
-    parts += [*_batches(facts, rows), _CAVEAT, _machine(facts)]
+    parts += [*_batches(facts, rows), _machine(facts)]
     listed = {name for names in _TOPICS.values() for name in names}
     others = tuple(name for name in measured if name not in listed)
     for topic, names in {**_TOPICS, "Other measurements": others}.items():
@@ -229,19 +235,15 @@ def readme_table(rows: list[dict[str, Any]]) -> str:
         f"| {many} callers |",
         "| --- | ---: | ---: | --- | ---: | ---: |",
     ]
-    for name, title, peer, known_as in _HEADLINES:
+    for name, ours, title, peer, known_as in _HEADLINES:
         rates = {
             (cell.subject, cell.callers): f"{cell.figures['rate'].median:,.0f}"
             for cell in cells_of(row for row in rows if row["workload"] == name)
             if "rate" in cell.figures
         }
-        ours = next(each for each in WORKLOADS if each.name == name).subjects[0].name
-        wanted = [(subject, callers) for subject in (ours, peer) for callers in (few, many)]
-        if all(each in rates for each in wanted):
-            own_few, own_many, peer_few, peer_many = (rates[each] for each in wanted)
-            lines.append(
-                f"| {title} | {own_few} | {own_many} | {known_as} | {peer_few} | {peer_many} |"
-            )
+        if (ours, few) in rates:
+            own, other = ([rates.get((it, n), "") for n in (few, many)] for it in (ours, peer))
+            lines.append(f"| {' | '.join([title, *own, known_as, *other])} |")
     return "\n".join(lines)
 
 

@@ -182,7 +182,7 @@ def _run(
     command = [python, "-m", subject.module, "--subject", subject.name]
     command += ["--callers", str(callers), "--seconds", str(given.seconds)]
     command += ["--warm-up", str(given.seconds / 4), "--folder", str(folder)]
-    command += ["--count", str(_count(workload, given))]
+    command += ["--count", str(_count(workload, given)), "--journal", workload.journal]
     try:
         if server is not None:
             command += server.prepared_anew()

@@ -89,14 +89,15 @@ def failures_of(rows: Iterable[Row]) -> list[str]:
 def verdicts_of(workload: Workload, cells: list[Cell]) -> list[Verdict]:
     """Compare the measurements with the workload's goals."""
     verdicts = []
-    ours = workload.subjects[0].name
-    for peer, by_callers in workload.relative_goals.items():
+    for compared, by_callers in workload.relative_goals.items():
+        is_pair = isinstance(compared, tuple)
+        ours, peer = compared if is_pair else (workload.subjects[0].name, compared)
         for callers, goal in by_callers.items():
             rate, other = (_median(cells, name, callers, "rate") for name in (ours, peer))
             times = None if rate is None or other is None else rate / other
             verdicts.append(
                 Verdict(
-                    f"at {callers}: {goal:.3g}x {peer}",
+                    f"{ours}, at {callers}: {goal:.3g}x {peer}",
                     "not measured" if times is None else f"{times:.2f}x",
                     times is not None and times >= goal,
                 )

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from measure import Case, Operation, Row, main, run_callers
 from plain_stores import coordination_id
 
-from unanimity import CoordinationRequest, CoordinationService, CoordinationType
+from unanimity import CoordinationService
 from unanimity.stores import MemoryStore
 
 _FILLING = 64
@@ -50,20 +50,9 @@ def _puts(service: CoordinationService, stores: int, operations: int, value: obj
             free.append(places)
             places += 1
         place = free.pop()
-        changes = [
-            {
-                "store": names[index % stores],
-                "type": "put",
-                "key": f"key-{place}-{index}",
-                "value": value,
-            }
-            for index in range(operations)
-        ]
-        kind = CoordinationType.TWO_PHASE_COMMIT
-        result = await service.coordinate_transaction(
-            CoordinationRequest(coordination_id(number), kind, names, changes, 60, "session", {})
-        )
-        result.raise_for_state()
+        async with service.transaction(coordination_id(number), consistency_level="session") as tx:
+            for index in range(operations):
+                tx.on(names[index % stores]).put(f"key-{place}-{index}", value)
         free.append(place)
 
     return put

@@ -50,9 +50,8 @@ async def main(folder: Path, count: int) -> None:
         config={"performance": {"max_concurrent_coordinations": count}},
     )
     await service.start()
-    requests = [put_request(number) for number in range(count)]
+    requests = [put_request(number, "session") for number in range(count)]
     for number, request in enumerate(requests):
-        request.timeout_seconds = 300
         for operation in request.operations:
             operation["key"] = f"key-{number}"
     waiting = [asyncio.create_task(service.coordinate_transaction(each)) for each in requests]

@@ -1,43 +1,33 @@
-"""W1: a durable saga of three Python steps that its caller waits for.
+"""W1: three Python steps that their caller waits for, as a saga and as a workflow.
 
-Ours: three async operations of one `Participant`, each with a compensation, run by the service over
-a SQLite journal with fsync. A step's intent is on disk before it runs, and its result before the
-next step runs. The steps only count their calls. `as_workflow` has the same steps in a workflow.
-The peers are in separate modules (`w1_dbos`, `w1_absurd`, `w1_restate`).
+A step's intent is on disk before it runs, and its result before the next step runs. The steps only
+count their calls. The peers are in separate modules (`w1_dbos`, `w1_absurd`, `w1_restate`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from journals import service_for
 from measure import Case, Row, main, run_callers
 from plain_stores import coordination_id
 from three_steps import NAMES, Counted
 
 from unanimity import (
     CoordinationRequest,
+    CoordinationResult,
     CoordinationService,
     CoordinationType,
     OperationRequest,
     Participant,
+    Saga,
     durable,
 )
 
-
-def saga_request(number: int) -> CoordinationRequest:
-    """Build a request for the three steps, in sequence."""
-    return CoordinationRequest(
-        coordination_id(number),
-        CoordinationType.SAGA_ORCHESTRATION,
-        ["trips"],
-        [{"store": "trips", "type": name, "number": number} for name in NAMES],
-        30,
-        "session",
-        {},
-    )
+_Start = Callable[[CoordinationService, int], Awaitable[CoordinationResult]]
 
 
-def three_operations(counted: Counted) -> Participant:
+def _operations(counted: Counted) -> Participant:
     """A participant with the three operations; none of its compensations should be called."""
     trips = Participant("trips")
 
@@ -48,58 +38,108 @@ def three_operations(counted: Counted) -> Participant:
 
         @run.compensation
         async def undo(request: OperationRequest) -> None:
-            raise AssertionError(f"saga {request.transaction_id} turned round")
+            raise AssertionError(f"saga {request.transaction_id} was compensated")
 
     for name in NAMES:
         register(name)
     return trips
 
 
-async def ours(case: Case) -> Row:
-    """A saga of the service for each operation of a caller."""
-    counted = Counted()
+def _step_function(name: str, counted: Counted) -> Callable[[int], Awaitable[object]]:
+    async def run(number: int) -> object:
+        return counted.done(name, number)
 
+    run.__name__ = name
+    return run
+
+
+async def _undo(number: int) -> None:
+    raise AssertionError(f"saga {number} was compensated")
+
+
+async def _sagas(case: Case, counted: Counted, trips: Participant, start: _Start) -> Row:
     async def saga(number: int) -> None:
-        result = await service.coordinate_transaction(saga_request(number))
+        result = await start(service, number)
         if not result.success:
             raise AssertionError(result.error_message)
         counted.ended()
 
-    stores = {"trips": three_operations(counted)}
-    async with CoordinationService(stores, journal=case.folder / "journal.db") as service:
+    async with service_for(case, {"trips": trips}) as service:
         row = await run_callers(case, saga)
     counted.check(row["operations"])
     return row
 
 
+async def by_builder(case: Case) -> Row:
+    """A `Saga` of three operations."""
+
+    def start(service: CoordinationService, number: int) -> Awaitable[CoordinationResult]:
+        saga = Saga(coordination_id(number))
+        for name in NAMES:
+            saga.step("trips", name, {"number": number})
+        return saga.run(service)
+
+    counted = Counted()
+    return await _sagas(case, counted, _operations(counted), start)
+
+
+async def by_request(case: Case) -> Row:
+    """The request that `by_builder` builds, written by hand."""
+
+    def start(service: CoordinationService, number: int) -> Awaitable[CoordinationResult]:
+        operations = [{"store": "trips", "type": name, "number": number} for name in NAMES]
+        kind = CoordinationType.SAGA_ORCHESTRATION
+        return service.coordinate_transaction(
+            CoordinationRequest(coordination_id(number), kind, ["trips"], operations)
+        )
+
+    counted = Counted()
+    return await _sagas(case, counted, _operations(counted), start)
+
+
+async def by_step_functions(case: Case) -> Row:
+    """A `Saga` of three step functions, whose arguments and results are checked and converted."""
+    counted, trips = Counted(), Participant("trips")
+    steps = [trips.step(_step_function(name, counted)) for name in NAMES]
+    for step in steps:
+        step.compensation(_undo)
+
+    def start(service: CoordinationService, number: int) -> Awaitable[CoordinationResult]:
+        saga = Saga(coordination_id(number))
+        for step in steps:
+            saga.step(step.bind(number))
+        return saga.run(service)
+
+    return await _sagas(case, counted, trips, start)
+
+
 async def as_workflow(case: Case) -> Row:
     """The same three steps, called by the function of a workflow."""
     counted = Counted()
-
-    def named(name: str) -> Callable[[int], Awaitable[object]]:
-        async def run(number: int) -> object:
-            return counted.done(name, number)
-
-        return durable.step(name=name)(run)
-
-    steps = [named(name) for name in NAMES]
+    steps = [durable.step(_step_function(name, counted)) for name in NAMES]
 
     @durable.workflow
     async def trip(number: int) -> list[object]:
         return [await step(number) for step in steps]
 
     async def saga(number: int) -> None:
-        run = await service.start_workflow(trip, number, id=coordination_id(number))
+        run = await service.start_workflow(trip, number)
         if len(await run.result()) != len(NAMES):
             raise AssertionError(f"workflow {number} did not give three results")
         counted.ended()
 
-    journal = case.folder / "journal.db"
-    async with CoordinationService({}, journal=journal, workflows=[trip]) as service:
+    async with service_for(case, {}, [trip]) as service:
         row = await run_callers(case, saga)
     counted.check(row["operations"])
     return row
 
 
 if __name__ == "__main__":
-    main({"unanimity": ours, "unanimity, workflow": as_workflow})
+    main(
+        {
+            "saga": by_builder,
+            "saga, as a request": by_request,
+            "saga, step functions": by_step_functions,
+            "workflow": as_workflow,
+        }
+    )

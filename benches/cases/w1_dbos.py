@@ -63,4 +63,4 @@ async def over_postgres(case: Case) -> Row:
 
 
 if __name__ == "__main__":
-    main({"DBOS, SQLite": over_sqlite, "DBOS, PostgreSQL": over_postgres})
+    main({"DBOS, SQLite": over_sqlite, "DBOS": over_postgres})

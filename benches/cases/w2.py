@@ -19,7 +19,7 @@ from typing import Any
 from measure import Case, Row, main, run_callers
 from plain_stores import coordination_id
 
-from unanimity import CoordinationRequest, CoordinationService, CoordinationType
+from unanimity import CoordinationService
 from unanimity.stores import PostgresStore
 
 ROWS = 10_000
@@ -29,27 +29,6 @@ OUR_CONNECTIONS = int(os.environ.get("BENCH_CONNECTIONS", "16"))
 PEER_CONNECTIONS = int(os.environ.get("BENCH_PEER_CONNECTIONS", "32"))
 NAMES = ("left", "right")
 UPDATE = "UPDATE account SET balance = balance + 1 WHERE id = $1"
-
-
-def transfer_request(number: int) -> CoordinationRequest:
-    """Build a request that changes one row in each database."""
-    return CoordinationRequest(
-        coordination_id(number),
-        CoordinationType.TWO_PHASE_COMMIT,
-        list(NAMES),
-        [
-            {
-                "store": name,
-                "type": "execute",
-                "statement": UPDATE,
-                "parameters": [number % ROWS + 1],
-            }
-            for name in NAMES
-        ],
-        30,
-        "session",
-        {},
-    )
 
 
 async def ours(case: Case) -> Row:
@@ -80,9 +59,10 @@ async def with_journal(case: Case, journal: str) -> Row:
     """Two PostgresStores, and that journal."""
 
     async def transfer(number: int) -> None:
-        result = await service.coordinate_transaction(transfer_request(number))
-        if not result.success:
-            raise AssertionError(result.error_message)
+        # The databases lock the rows.
+        async with service.transaction(consistency_level="session") as tx:
+            for name in NAMES:
+                tx.on(name).execute(UPDATE, [number % ROWS + 1])
 
     async with CoordinationService(stores_of(case), journal=journal) as service:
         row = await run_callers(case, transfer)

@@ -17,31 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from measure import Case, Row, main, run_callers
-from plain_stores import coordination_id
 
 from cases.w2 import OUR_CONNECTIONS, PEER_CONNECTIONS, ROWS
-from unanimity import CoordinationRequest, CoordinationService, CoordinationType
+from unanimity import CoordinationService
 from unanimity.stores import FileStore, PostgresStore
 
 _UPDATE = "UPDATE account SET balance = balance + 1 WHERE id = $1"
 _CONTENT = "x" * 100
-
-
-def both(number: int) -> CoordinationRequest:
-    """Build a request that changes one row and one file."""
-    account = number % ROWS + 1
-    return CoordinationRequest(
-        coordination_id(number),
-        CoordinationType.TWO_PHASE_COMMIT,
-        ["files", "rows"],
-        [
-            {"store": "files", "type": "put", "key": str(account), "value": _CONTENT},
-            {"store": "rows", "type": "execute", "statement": _UPDATE, "parameters": [account]},
-        ],
-        30,
-        "session",
-        {},
-    )
 
 
 async def last_resource(case: Case) -> Row:
@@ -63,9 +45,10 @@ async def ours(case: Case, is_last: bool) -> Row:
     stores = {"rows": rows, "files": FileStore(case.folder / "files", "files")}
 
     async def change(number: int) -> None:
-        result = await service.coordinate_transaction(both(number))
-        if not result.success:
-            raise AssertionError(result.error_message)
+        account = number % ROWS + 1
+        async with service.transaction() as tx:
+            tx.on("files").put(str(account), _CONTENT)
+            tx.on(rows).execute(_UPDATE, [account])
 
     async with CoordinationService(stores, journal=str(case.folder / "journal.db")) as service:
         row = await run_callers(case, change)

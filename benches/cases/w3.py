@@ -13,7 +13,7 @@ from typing import Any
 from group_commit import GroupCommit, decisions_database, into_sqlite
 from measure import Case, Row, main, run_callers
 from original_design import OriginalService
-from plain_stores import ListingStore, PlainStore, check_agreement, put_request
+from plain_stores import ListingStore, PlainStore, check_agreement, put_both, put_request
 
 from unanimity import CoordinationService
 
@@ -52,7 +52,10 @@ async def _measure(case: Case, service: Any, stores: list[Any]) -> Row:
     """Put pairs of keys, and check that both stores end up with the same contents."""
 
     async def put(number: int) -> None:
-        result = await service.coordinate_transaction(put_request(number))
+        # The peers take no locks, and have no transaction blocks.
+        if isinstance(service, CoordinationService):
+            return await put_both(service, number, "session")
+        result = await service.coordinate_transaction(put_request(number, "session"))
         if not result.success:
             raise AssertionError(result.error_message)
 

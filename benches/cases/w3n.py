@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from measure import Case, Row, main, percentiles, run_callers
-from plain_stores import put_request
+from plain_stores import put_both
 
 from unanimity import CoordinationService
 from unanimity.stores import MemoryStore
@@ -37,13 +37,7 @@ async def _service(case: Case) -> CoordinationService:
 async def burst(case: Case) -> Row:
     """Run callers for some seconds."""
     service = await _service(case)
-
-    async def put(number: int) -> None:
-        result = await service.coordinate_transaction(put_request(number))
-        if not result.success:
-            raise AssertionError(result.error_message)
-
-    row = await run_callers(case, put)
+    row = await run_callers(case, lambda number: put_both(service, number, "session"))
     started = time.perf_counter()
     # This returns once the tables have caught up with the log.
     await service.history(limit=1)
@@ -116,9 +110,7 @@ async def _measured(
     async def caller() -> None:
         while not until():
             began = clock()
-            result = await service.coordinate_transaction(put_request(next(_NUMBERS)))
-            if not result.success:
-                raise AssertionError(result.error_message)
+            await put_both(service, next(_NUMBERS), "session")
             latencies.append(clock() - began)
 
     started = clock()
