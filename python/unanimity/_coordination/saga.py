@@ -33,11 +33,11 @@ __all__ = ["Saga", "SagaStep"]
 
 _Offered = TypeVar("_Offered")
 # These keys are set through arguments, and are not allowed in `fields`.
-_RESERVED_KEYS = ("store", "type", "operation_id", "depends_on", "compensation", "pivot")
+_RESERVED_KEYS = frozenset(("store", "type", "operation_id", "depends_on", "compensation", "pivot"))
 _SAGA = CoordinationType.SAGA_ORCHESTRATION
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class SagaStep:
     """A step of a saga. Pass it in `after` to make later steps depend on it.
 
@@ -52,6 +52,11 @@ class SagaStep:
     operation_id: str
     index: int
     saga: Saga
+
+    def __init__(self, operation_id: str, index: int, saga: Saga) -> None:
+        """Set the fields. The generated constructor of a frozen dataclass is twice as slow."""
+        fields = self.__dict__
+        fields["operation_id"], fields["index"], fields["saga"] = operation_id, index, saga
 
     def __repr__(self) -> str:
         return f"<step '{self.operation_id}' of saga '{self.saga.coordination_id}'>"
@@ -164,19 +169,25 @@ class Saga(Drawn):
                 "step() requires an operation type, or the result of calling bind(...) on a step "
                 "function"
             )
-        operation = self._operation(store, type, fields, id)
+        index = len(self._operations)
+        # The engine generates the same id for an operation without one.
+        name = f"{self.coordination_id}:{index}" if id is None else id
+        operation: dict[str, Any] = {"store": store, "type": type, "operation_id": name}
+        if fields is not None:
+            given = dict(fields)
+            if not _RESERVED_KEYS.isdisjoint(given):
+                raise self._reserved(name, min(_RESERVED_KEYS.intersection(given)))
+            operation |= given
         if after is not None:
-            operation["depends_on"] = self._ids(after, operation["operation_id"])
-        if isinstance(compensation, StepCall):
-            operation["compensation"] = {"type": compensation.type, **compensation.arguments}
-        elif compensation is not ...:
-            operation["compensation"] = None if compensation is None else dict(compensation)
+            operation["depends_on"] = self._ids(after, name)
+        if compensation is not ...:
+            operation["compensation"] = _as_operation(compensation)
         if max_retries is not None:
             operation["max_retries"] = max_retries
         if timeout_seconds is not None:
             operation["timeout_seconds"] = timeout_seconds
         self._operations.append(operation)
-        return SagaStep(operation["operation_id"], len(self._operations) - 1, self)
+        return SagaStep(name, index, self)
 
     @overload
     def pivot(
@@ -382,20 +393,12 @@ class Saga(Drawn):
     def __repr__(self) -> str:
         return f"Saga({self.coordination_id!r}, {len(self._operations)} steps)"
 
-    def _operation(
-        self, store: str, type: str, fields: Mapping[str, Any] | None, id: str | None
-    ) -> dict[str, Any]:
-        # The engine generates the same id for an operation without one.
-        name = f"{self.coordination_id}:{len(self._operations)}" if id is None else id
-        given = {} if fields is None else dict(fields)
-        for key in _RESERVED_KEYS:
-            if key in given:
-                raise InvalidRequest(
-                    f"step '{name}' has the reserved key '{key}' in its fields; use the "
-                    "corresponding argument of step() instead",
-                    coordination_id=self.coordination_id,
-                )
-        return {"store": store, "type": type, "operation_id": name, **given}
+    def _reserved(self, name: str, key: str) -> InvalidRequest:
+        return InvalidRequest(
+            f"step '{name}' has the reserved key '{key}' in its fields; use the corresponding "
+            "argument of step() instead",
+            coordination_id=self.coordination_id,
+        )
 
     def _ids(self, after: Iterable[SagaStep | str], name: str) -> list[str]:
         if isinstance(after, (str, SagaStep)):
@@ -412,6 +415,12 @@ class Saga(Drawn):
                 )
             ids.append(step.operation_id if isinstance(step, SagaStep) else step)
         return ids
+
+
+def _as_operation(compensation: Mapping[str, Any] | StepCall | None) -> dict[str, Any] | None:
+    if isinstance(compensation, StepCall):
+        return {"type": compensation.type, **compensation.arguments}
+    return None if compensation is None else dict(compensation)
 
 
 def _compensation_of(store: Any, compensation: Callable[[Any], object]) -> dict[str, Any]:

@@ -74,15 +74,19 @@ def _unknown(operations: Sequence[Operation]) -> list[str]:
 def _unsupported(operations: Sequence[Operation], stores: Mapping[str, Any]) -> list[str]:
     """Find steps that their store does not support, or whose function rejects their arguments."""
     found = []
-    name = known = None
+    name = None
+    known: Collection[str] | None = None
     handlers: Mapping[Any, Any] = {}
     for operation in operations:
         # Consecutive steps often use the same store.
         if operation["store"] != name:
             store = stores.get(name := operation["store"])
-            known = None if store is None else types_of(store)
             registered = getattr(store, "operations", None)
-            handlers = registered if isinstance(registered, (dict, Mapping)) else {}
+            if isinstance(registered, dict):
+                known = handlers = registered
+            else:
+                known = None if store is None else types_of(store)
+                handlers = registered if isinstance(registered, Mapping) else {}
         type, undoing = operation["type"], operation.get("compensation")
         # With a compensation, allow it: another process, such as a newer version, may support it.
         if known is not None and type not in known and "compensation" not in operation:
