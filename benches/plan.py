@@ -404,8 +404,8 @@ WORKLOADS = (
         ),
         server="accounts",
         relative_goals={
-            # With one caller, syncing the log takes a third of the time.
-            _ASYNCPG: {1: 0.8, 16: 0.95, 64: 0.95},
+            # Regression limits: the peer keeps no log, so matching it would cost a guarantee.
+            _ASYNCPG: {1: 0.7, 16: 0.7, 64: 0.7},
             _SQLALCHEMY: {1: 2.0, 16: 2.0, 64: 2.0},
         },
     ),
@@ -594,8 +594,8 @@ WORKLOADS = (
         ),
         server="database",
         relative_goals={
-            # A grant is on the server's disk before it is acknowledged.
-            "advisory locks": {1: 0.6, 16: 10_000 / 27_000, 64: 15_000 / 30_000}
+            # Regression limits: a grant is on the server's disk before it is acknowledged.
+            "advisory locks": {1: 0.27, 16: 0.45, 64: 1.4}
         },
     ),
     Workload(

@@ -117,6 +117,11 @@ _MIXED = """\
 not all run on the same machine or at the same commit. The machine is recorded only for the latest
 batch.
 """
+# Remove this once those workloads have been measured again.
+_CAVEAT = """\
+In batches before 2026-12-26, `PostgresStore` had a statement cache that has since been removed.
+Workloads that use this store may be slower now.
+"""
 
 
 def screen_table(workload: Workload, rows: list[dict[str, Any]]) -> str:
@@ -169,7 +174,7 @@ def page(facts: dict[str, Any], rows: list[dict[str, Any]]) -> str:
     counts = [_rounds(own) for _, own in measured.values()]
     rounds = min((count for count in counts if count > 1), default=facts["rounds"])
     parts = [_PREFACE.format(rounds=rounds, seconds=facts["seconds"])]
-    parts += [*_batches(facts, rows), _machine(facts)]
+    parts += [*_batches(facts, rows), _CAVEAT, _machine(facts)]
     listed = {name for names in _TOPICS.values() for name in names}
     others = tuple(name for name in measured if name not in listed)
     for topic, names in {**_TOPICS, "Other measurements": others}.items():
