@@ -12,7 +12,8 @@
 //!    same applies to the begin of a workflow call if the workflow run has a higher epoch.
 //! 3. Responses are delivered in append order. [`Durability::Forced`] is acknowledged when the
 //!    record is on disk. [`Durability::Accepted`] is acknowledged when the record's position in the
-//!    order is fixed, which may be earlier, but never before the check in rule 2.
+//!    order is fixed, which may be earlier, but never before the check in rule 2. A rejection is
+//!    reported only when the record that causes it is on disk.
 //!    [`Durability::Lazy`] is not acknowledged, and reaches the disk with the next commit or after
 //!    a short delay.
 //! 4. **Group commit**: a single writer takes all queued records and writes them in one commit. An

@@ -1,7 +1,8 @@
 //! Tracks which entries of the log are on disk, so that a power failure can lose the others.
 //!
 //! This gives the log the durability of a journal in a file. Invariant: a forced record or an
-//! adoption is on disk, with every earlier entry, before anybody can read it.
+//! adoption is on disk, with every earlier entry, before anybody can read it. So is a record that
+//! causes the rejection of another.
 
 use std::collections::BTreeSet;
 

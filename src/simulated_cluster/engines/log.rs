@@ -179,7 +179,8 @@ impl Cluster {
         let network = &self.network;
         match (command, answer) {
             (Command::Append { id, at, record, .. }, _) => {
-                if leader.disk.is_forced(id, *at, record) {
+                let reveals_record = matches!(answer, Answer::Exists(_) | Answer::Decided(_));
+                if leader.disk.is_forced(id, *at, record) || reveals_record {
                     leader.sync();
                 } else if matches!(answer, Answer::Recorded) {
                     leader.disk.write(id, record);

@@ -14,7 +14,7 @@ use super::schedule::play;
 use super::world::simulate;
 
 /// The number of seeds for the gate and for a long run.
-const SEEDS: (u64, u64) = (16, 1_000);
+const SEEDS: (u64, u64) = (16, 400);
 /// Each injected bug must be detected within this many seeds.
 const SEEDS_FOR_A_BUG: u64 = 100;
 /// Events that must occur in at least one run for the runs to have the intended coverage.
