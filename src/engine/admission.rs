@@ -361,6 +361,7 @@ impl EngineState {
                 core.deliver_for_successor(Arc::clone(request));
             }
         }
+        self.keep_places(core, key);
         self.stop_driving(core, key);
     }
 

@@ -171,6 +171,8 @@ pub(super) enum Message {
     MaintenanceTick,
     /// The epochs that the journal has for this process's coordinations, and their message counts.
     OwnersRead(Vec<(CoordinationId, u32, u64)>),
+    /// The epochs of the queued coordinations, unless the journal could not be read.
+    QueuedOwnersRead(Option<Vec<(CoordinationId, u32)>>),
     /// Let the next batch of keys from large requests run.
     StartNextKeyBatch,
     Close(Reply<Result<(), EngineError>>),

@@ -32,6 +32,7 @@ use super::outages::Outages;
 use super::owners::OwnerReads;
 use super::permits::Permits;
 use super::projections::ProjectionWaits;
+use super::replaced_queues::KeptPlaces;
 use super::reports::Reports;
 use super::standing::Standing;
 use super::table::{Entry, PendingRecord, SlotKey, Table};
@@ -55,6 +56,7 @@ pub(super) struct EngineState {
     sequence: u64,
     pub(super) marker_cleanup: MarkerCleanup,
     pub(super) key_order: KeyOrder,
+    pub(super) kept_places: KeptPlaces,
     pub(super) projection_waits: ProjectionWaits,
     pub(super) outages: Outages,
     pub(super) followers: Followers,
@@ -140,6 +142,7 @@ impl EngineState {
             }
             Message::MaintenanceTick => self.maintain(core),
             Message::OwnersRead(epochs) => self.owners_read(core, epochs),
+            Message::QueuedOwnersRead(epochs) => self.queued_owners_read(core, epochs),
             Message::StartNextKeyBatch => {
                 for (key, turn) in self.key_order.next_batch() {
                     self.machine_input(core, key, Input::TurnCame { turn });
@@ -368,7 +371,9 @@ impl EngineState {
         self.outages.forget(key);
         core.release_run(key, &entry);
         core.observe_end(&entry);
-        self.key_order.leave_all(core, &self.table, key, &entry);
+        if let Some(keys) = &entry.queued_keys {
+            self.key_order.leave_all(core, &self.table, key, keys);
+        }
         self.resume_adopted(core, entry.id());
         entry.repeat_commands(core);
         entry.release_postponed(core);

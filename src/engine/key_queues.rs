@@ -1,7 +1,7 @@
 //! Adds coordinations to the per-key queues (`protocol::key_order`) and removes them.
 //!
 //! Invariant: a coordination that has left the table has also left every queue, and its successor
-//! in each queue has been notified.
+//! in each queue has been notified. `replaced_queues` delays this after a takeover.
 //!
 //! A large request starts its operations in batches, so that it does not delay other coordinations.
 
@@ -12,7 +12,7 @@ use crate::protocol::Input;
 use crate::protocol::key_order::{KeyQueues, OrderingKey};
 
 use super::core::Core;
-use super::table::{Entry, SlotKey, Table};
+use super::table::{SlotKey, Table};
 
 /// The number of a request's keys that are started before yielding to other coordinations.
 const KEYS_PER_BATCH: usize = 64;
@@ -78,8 +78,14 @@ impl KeyOrder {
     }
 
     /// Removes a coordination that has left the table from all of its queues.
-    pub(super) fn leave_all(&mut self, core: &Core, table: &Table, key: SlotKey, entry: &Entry) {
-        for (turn, left) in entry.queued_keys.iter().flat_map(|keys| keys.iter()).enumerate() {
+    pub(super) fn leave_all(
+        &mut self,
+        core: &Core,
+        table: &Table,
+        key: SlotKey,
+        keys: &[OrderingKey],
+    ) {
+        for (turn, left) in keys.iter().enumerate() {
             self.leave(core, table, (key, turn), left);
         }
     }

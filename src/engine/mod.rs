@@ -77,6 +77,7 @@ mod projections;
 mod queries;
 mod recovery;
 mod replaced;
+mod replaced_queues;
 mod reports;
 mod runs;
 mod shutdown;

@@ -23,6 +23,8 @@ pub(crate) enum Bug {
     CallsAfterLockLoss,
     /// Work is reported as finished before the result of its last step is recorded.
     ReportsEndEarly,
+    /// A replaced process starts the operation that is queued behind one that was taken over.
+    OvertakesReplaced,
 }
 
 #[cfg(not(test))]

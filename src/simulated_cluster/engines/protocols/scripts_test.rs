@@ -112,6 +112,33 @@ fn an_operation_without_a_key_does_not_wait_for_a_parked_one() {
 }
 
 #[test]
+fn a_replaced_process_does_not_start_what_is_queued_behind_an_operation_that_was_taken_over() {
+    let play = |bug: Option<Bug>| {
+        move |world: &mut World, model: &Arc<Model>| {
+            bug.into_iter().for_each(Bug::plant);
+            model.state().operations.entry("first:0".to_owned()).or_default().is_doomed = true;
+            submit(world, model, "first", Some("key"));
+            submit(world, model, "second", Some("key"));
+            // Without the model in the world, the operator has no turn.
+            world.model = None;
+            world.run_for(MOMENT);
+            world.stall(0, true);
+            world.run_until("the takeover", |world| world.driven(1).len() == 2);
+            world.stall(0, false);
+            world.run_until("that it lets go", |world| world.driven(0).is_empty());
+            if model.state().operations.contains_key("second:0") {
+                world.network.fail("the second operation was called".to_owned());
+            }
+            world.model = Some(Arc::clone(model));
+        }
+    };
+    script(Protocol::Eventual, |it| it.processes = 2, play(None)).unwrap();
+    let flawed =
+        script(Protocol::Eventual, |it| it.processes = 2, play(Some(Bug::OvertakesReplaced)));
+    assert!(flawed.unwrap_err().starts_with("the second operation was called"));
+}
+
+#[test]
 fn recovered_operations_are_queued_before_new_requests() {
     let play = |world: &mut World, model: &Arc<Model>| {
         world.servers[0].is_down.set(true);
