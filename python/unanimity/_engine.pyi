@@ -428,8 +428,9 @@ class EarlierResults:
 class Rows:
     def take(self, most: int) -> list[Any]: ...
 
-# Returns NotImplemented if the value contains anything but JSON types, bytes and tuples.
 def is_small(value: Any, items: int, text_bytes: int) -> bool: ...
+
+# Returns NotImplemented if the value contains anything but JSON types, bytes and tuples.
 def plain_copy(value: Any) -> Any: ...
 
 # Workflows. Times are in microseconds since the Unix epoch. An outcome is a dict with the key

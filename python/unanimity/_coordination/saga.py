@@ -317,16 +317,12 @@ class Saga(Drawn):
     def _request(
         self, timeout_seconds: int, consistency_level: str, metadata: dict[str, Any] | None
     ) -> CoordinationRequest:
-        stores, operations = {}, []
-        for operation in self._operations:
-            stores[operation["store"]] = None
-            operations.append(copy := operation.copy())
-            copy["store"] = str(copy["store"])
+        stores = {operation["store"]: None for operation in self._operations}
         return CoordinationRequest(
             self.coordination_id,
             _SAGA,
             list(stores),
-            operations,
+            self.operations,
             timeout_seconds,
             consistency_level,
             {} if metadata is None else metadata,
@@ -355,6 +351,7 @@ class Saga(Drawn):
         Running the same saga again waits for the first run, or returns its result.
         """
         self.check(service.stores)
+        # `request` would validate the saga again, so it is called only if a subclass overrides it.
         if type(self).request is Saga.request:
             request = self._request(timeout_seconds, consistency_level, metadata)
         else:

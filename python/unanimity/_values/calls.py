@@ -21,6 +21,7 @@ __all__ = [
 # A compensation may annotate the result of its step as a dict.
 _RESULTS = Codec(Conversions(collections=True, objects=True), is_public=True)
 
+# The annotations of a step are read once: a redefined step is another function, and another key.
 _step_hints = lru_cache(maxsize=4096)(hints_of)
 
 
