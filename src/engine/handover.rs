@@ -110,7 +110,10 @@ impl EngineState {
 
     fn may_hand_over(&self, key: SlotKey) -> bool {
         self.table.get(key).is_some_and(|entry| {
+            // The next operation on its key would overtake it.
+            let keys = entry.queued_keys.as_deref().unwrap_or_default();
             entry.machine.is_held()
+                && !self.key_order.has_follower(key, keys)
                 && entry.machine.run().is_none_or(Workflow::is_idle)
                 && entry.pending_record.is_none()
                 && entry.pending_effects.is_empty()

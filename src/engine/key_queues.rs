@@ -53,6 +53,11 @@ impl KeyOrder {
         }
     }
 
+    /// Whether another coordination is queued behind this one.
+    pub(super) fn has_follower(&self, key: SlotKey, keys: &[OrderingKey]) -> bool {
+        keys.iter().enumerate().any(|(turn, it)| self.queues.has_follower(it, (key, turn)))
+    }
+
     /// Whether [`Message::GiveLaterTurns`] must be sent now.
     ///
     /// [`Message::GiveLaterTurns`]: super::core::Message::GiveLaterTurns

@@ -82,6 +82,12 @@ impl<T: Copy + Eq> KeyQueues<T> {
         if at < width { queue.get(width - 1).copied() } else { None }
     }
 
+    /// Whether another ticket must wait for this one.
+    pub fn has_follower(&self, key: &OrderingKey, ticket: T) -> bool {
+        let queue = self.queues.get(key).filter(|_| key.key.is_some());
+        queue.is_some_and(|queue| queue.iter().rev().skip(1).any(|other| *other == ticket))
+    }
+
     /// The number of keys that have a queue.
     pub fn len(&self) -> usize {
         self.queues.len()
