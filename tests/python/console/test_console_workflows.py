@@ -20,9 +20,9 @@ from console_client import Outline, console
 from console_runs import WORKFLOWS, result_of, start, wait_for_state
 from console_service import TOKEN, RunningService, running_service
 from unanimity import durable
+from unanimity._base.workflow_names import WORKFLOW_KEY
 from unanimity._console import run_page, workflows
 from unanimity._console.frame import PAGES
-from unanimity._console.open_work import with_run
 from unanimity._control.service_reader import ServiceReader
 from unanimity._history.records import CoordinationRecord, history_filter
 from unanimity._runtime.http_server import Response
@@ -215,14 +215,14 @@ def test_the_steps_of_a_long_run_are_paged(
     assert (len(pages), ids) == (3, [f"long//{number}" for number in range(10)])
 
 
-def test_a_run_without_a_history_is_shown_as_a_run(journal: Path) -> None:
+def test_the_outline_of_a_run_is_marked_as_a_run(journal: Path) -> None:
     with running_service(journal, {}, workflows=WORKFLOWS) as running:
         start(running, runs.approval, id="new", until="waiting")
     with open_reader(str(journal)) as reader:
         (outline,) = reader.history(history_filter(None, None, None, None, 1, outline=True))
-        # The engine omits this until the run's first batch is written.
-        del outline["run"]
-        record = with_run(reader, CoordinationRecord.from_engine(outline))
+    record = CoordinationRecord.from_engine(outline)
+    # Without a history, only the metadata shows that it is a run.
+    assert list(record.metadata) == [WORKFLOW_KEY]
     assert record._run is not None and record._run["workflow"] == "approval"
 
 

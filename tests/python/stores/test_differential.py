@@ -131,6 +131,9 @@ class Run:
 
     def for_driver(self, value: Any) -> Any:
         """Convert what the driver leaves to its user."""
+        if self.kind == "mysql" and not self.is_mysql and type(value) is int:
+            # MariaDB's JSON is text, and a number is compared with it as in any text column.
+            return value
         if self.column.startswith("json") and value is not None and not isinstance(value, str):
             plain = json.loads(json.dumps(value, default=text_of))
             return Jsonb(plain) if self.kind == "postgres" else as_json(plain)
@@ -147,7 +150,8 @@ class Run:
         if self.kind == "postgres":
             # psycopg declares a type for all but a str. The store leaves that to the column.
             is_array = isinstance(value, list)
-            forms.append(f"{{{str(value)[1:-1]}}}" if is_array else text_of(value))
+            text = str(value).lower() if isinstance(value, bool) else text_of(value)
+            forms.append(f"{{{str(value)[1:-1]}}}" if is_array else text)
         for form in forms:
             with contextlib.suppress(*DRIVER_ERRORS):
                 return self.theirs.sql(statement, [form, number])

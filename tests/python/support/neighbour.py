@@ -105,6 +105,9 @@ class Lines:
         if self.sticks_at is None or self.sticks_at[0] != moment:
             return
         how, self.sticks_at = self.sticks_at[1], None
+        while how == "pause" and moment == "commit" and any(self.folder.glob("../left/staged-*")):
+            # `_add` is not atomic, so the other store must not be paused in the middle of it.
+            threading.Event().wait(0.01)
         (self.folder / "stuck").touch()
         if how == "pause":
             # Signal this thread: after a signal to the process, it would keep running for a moment.
