@@ -8,6 +8,7 @@ not durable, so that only the coordination is measured. Ids increase with time, 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 from unanimity import (
@@ -19,10 +20,15 @@ from unanimity import (
     PrepareRequest,
     PrepareResult,
 )
-from unanimity.stores import AddOperation, KeyValueOperations
+from unanimity.stores import Operations
 
 _KEYS = 1000
 _FIRST = time.time_ns() // 1000
+
+
+class _Puts(Operations):
+    def put(self, key: str, value: Any) -> str:
+        return self.add("put", key=key, value=value)
 
 
 class PlainStore:
@@ -35,9 +41,9 @@ class PlainStore:
         self.staged: dict[str, list[dict[str, Any]]] = {}
         self.commits = 0
 
-    def operations_for(self, add: AddOperation) -> KeyValueOperations:
+    def operations_for(self, add: Callable[[str, dict[str, Any]], str]) -> _Puts:
         """Offer `put` to `tx.on(...)`."""
-        return KeyValueOperations(add)
+        return _Puts(add)
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Stage."""

@@ -90,8 +90,8 @@ def verdicts_of(workload: Workload, cells: list[Cell]) -> list[Verdict]:
     """Compare the measurements with the workload's goals."""
     verdicts = []
     for compared, by_callers in workload.relative_goals.items():
-        is_pair = isinstance(compared, tuple)
-        ours, peer = compared if is_pair else (workload.subjects[0].name, compared)
+        first = workload.subjects[0].name
+        ours, peer = compared if isinstance(compared, tuple) else (first, compared)
         for callers, goal in by_callers.items():
             rate, other = (_median(cells, name, callers, "rate") for name in (ours, peer))
             times = None if rate is None or other is None else rate / other

@@ -87,7 +87,7 @@ def _unsupported(operations: Sequence[Operation], stores: Mapping[str, Any]) -> 
             else:
                 known = None if store is None else types_of(store)
                 handlers = registered if isinstance(registered, Mapping) else {}
-        type, undoing = operation["type"], operation.get("compensation")
+        type = operation["type"]
         # With a compensation, allow it: another process, such as a newer version, may support it.
         if known is not None and type not in known and "compensation" not in operation:
             shown = ", ".join(f"'{name}'" for name in sorted(known)) or "none"
@@ -95,6 +95,7 @@ def _unsupported(operations: Sequence[Operation], stores: Mapping[str, Any]) -> 
             found.append(f"step '{operation['operation_id']}' {what}; its operations are {shown}")
         if not handlers:
             continue
+        undoing: Any = operation.get("compensation")
         has_undoing = undoing is not None and isinstance(undoing, Mapping)
         for called in (operation, undoing) if has_undoing else (operation,):
             handler = getattr(handlers.get(called.get("type")), "handler", None)

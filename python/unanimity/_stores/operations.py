@@ -385,7 +385,7 @@ def _names_of(owner: object) -> frozenset[str]:
     return frozenset(name for name in dir(owner) if not name.startswith("_")) - {"add", "fields"}
 
 
-_names_of_built_in = cache(_names_of)
+_names_of_built_in: Callable[[type], frozenset[str]] = cache(_names_of)
 
 
 class FieldCheck:
