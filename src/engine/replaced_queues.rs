@@ -1,8 +1,8 @@
 //! Keeps the order of a key's operations when another process takes over the first one.
 //!
-//! Those behind it have usually been taken over too, but write no record before their first attempt,
-//! so they would not find out. Invariant: a replaced coordination keeps its places in the queues
-//! until a later read of the journal has shown which queued coordinations this process still owns.
+//! Those behind it have usually been taken over too, but write no record before their first
+//! attempt, so they would not find out. Invariant: a replaced coordination keeps its places in the
+//! queues until a later read of the journal has shown which queued ones this process still owns.
 
 use std::sync::Arc;
 
