@@ -88,7 +88,7 @@ class NodeProcess:
         finally:
             os.close(hears)
             os.close(says)
-        arguments = (self._pipes[1], self._asked)
+        arguments = (*self._pipes, self._asked)
         threading.Thread(target=self._hear, args=arguments, daemon=True).start()
 
     def _begin(
@@ -214,7 +214,7 @@ class NodeProcess:
     def _died(self) -> NodeDied:
         return NodeDied(f"{self.node_id} died:\n{self.log()[-2000:]}")
 
-    def _hear(self, answers: IO[bytes], asked: dict[int, Future[Any]]) -> None:
+    def _hear(self, commands: IO[bytes], answers: IO[bytes], asked: dict[int, Future[Any]]) -> None:
         try:
             for line in answers:
                 told = json.loads(line)
@@ -227,6 +227,10 @@ class NodeProcess:
         except ValueError:
             pass  # the pipe was closed after a kill
         with self._lock:
+            # A dying process closes its output before its input, so a later command could still
+            # be written, and would never get a response.
+            with contextlib.suppress(OSError):
+                commands.close()
             left = list(asked.values())
             asked.clear()
         for answer in left:
