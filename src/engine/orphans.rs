@@ -16,6 +16,8 @@ use crate::participants::DeliveryCall;
 
 use super::Found;
 use super::core::{Core, Message};
+use super::planted::Bug;
+use super::replaced::to_deliver;
 use super::table::Table;
 
 /// When each unknown prepared transaction was first seen, keyed by store index and id.
@@ -43,7 +45,8 @@ impl Orphans {
             // If the store also lists other journals' transactions, assume that an unknown one
             // belongs to another journal.
             let is_ours = core.ports.stores[store].2;
-            core.check_orphan(store, id, is_ours && (has_waited || core.ports.journal.is_alone()));
+            let is_unrecorded = is_ours && (has_waited || core.ports.journal.is_alone());
+            core.check_orphan(store, id, is_unrecorded, has_waited);
         }
     }
 }
@@ -69,8 +72,15 @@ impl Core {
     }
 
     /// Looks up, in the journal, a prepared transaction that this process does not drive.
-    /// `is_unrecorded` means that no live process can be about to record it.
-    fn check_orphan(&self, store: usize, id: CoordinationId, is_unrecorded: bool) {
+    /// `is_unrecorded` means that no live process can be about to record it, and `has_waited` that
+    /// it has been prepared for the safety interval.
+    fn check_orphan(
+        &self,
+        store: usize,
+        id: CoordinationId,
+        is_unrecorded: bool,
+        has_waited: bool,
+    ) {
         let (same_id, name) = (id.clone(), self.ports.stores[store].0.clone());
         let reply = self.reply(move |core, found: Result<Option<Found>, _>| {
             let decision = match found {
@@ -95,6 +105,16 @@ impl Core {
                         (Some(Decision::Commit), TransactionState::Committed) => Decision::Commit,
                         _ => Decision::Abort,
                     }
+                }
+                // The coordination is aborting in another process. If this process's prepare
+                // arrived after its abort, the store may let only this process roll it back.
+                Ok(Some(Found { stored, .. }))
+                    if has_waited
+                        && to_deliver(&stored) == Some(Decision::Abort)
+                        && core.pauses.of(&name).is_none()
+                        && !Bug::KeepsLatePrepare.is_planted() =>
+                {
+                    Decision::Abort
                 }
                 _ => return,
             };

@@ -25,6 +25,8 @@ pub(crate) enum Bug {
     ReportsEndEarly,
     /// A replaced process starts the operation that is queued behind one that was taken over.
     OvertakesReplaced,
+    /// A process keeps a prepare that arrived after its abort, and blocks the new owner forever.
+    KeepsLatePrepare,
 }
 
 #[cfg(not(test))]

@@ -83,6 +83,6 @@ async fn deliver_until_ended(this: Weak<Core>, request: Arc<CoordinationRequest>
 }
 
 /// The decision to deliver, unless a store has rejected it, in which case an operator must act.
-fn to_deliver(stored: &StoredCoordination) -> Option<Decision> {
+pub(super) fn to_deliver(stored: &StoredCoordination) -> Option<Decision> {
     stored.decision.filter(|_| stored.state != TransactionState::Failed)
 }

@@ -2,17 +2,22 @@
 //!
 //! The invariants in `checks` also apply here, and each run must end with nothing open.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::cluster::ReplicatedLog as _;
 use crate::engine::EngineError;
+use crate::engine::planted::Bug;
+use crate::model::ids::StoreName;
 use crate::model::outcome::{CoordinationResult, Decision, OutcomeKind, TransactionState};
+use crate::participants::{Participant as _, PrepareCall};
 use crate::protocol::replica::Command;
 
 use super::clients::Told;
 use super::log::LEASE;
+use super::store::Connection;
 use super::work::{Fate, Kind, Work, variant_of};
 use super::world::{World, simulate};
 
@@ -242,6 +247,38 @@ fn a_replaced_process_ends_what_only_it_can_end() {
         assert_eq!(world.kind_of(&result), OutcomeKind::Aborted);
         assert_eq!(world.servers[1].prepared(), []);
     });
+}
+
+/// Process 0 aborts a transaction and is replaced before it records the end. Its prepare then
+/// arrives, at the store that ties transactions to processes.
+fn prepare_after_the_abort(world: &mut World) {
+    let work = Work { fate: Fate::IsRefused, ..Work::new("one", Kind::Transaction) };
+    world.submit(0, &work);
+    world.run_until("the prepare", |world| !world.servers[1].prepared().is_empty());
+    world.run_until("the abort", |world| world.servers[1].prepared().is_empty());
+    world.stall(0, true);
+    let found = world.describe(1, &work.id);
+    let request = world.answer(&found).unwrap().unwrap().stored.request;
+    let (server, host) = (Arc::clone(&world.servers[1]), Arc::clone(&world.process(0).host));
+    let store = StoreName::new(server.name).unwrap();
+    let fences = Arc::default();
+    let call = PrepareCall { request, store, timeout: MOMENT, attachment: None, fences };
+    world.run_for(MOMENT);
+    Connection { server, host }.prepare(call, Reply::new(drop));
+    world.run_until("the takeover", |world| world.driven(1).contains(&work.id));
+    assert_eq!(world.servers[1].prepared(), std::slice::from_ref(&work.id));
+    world.stall(0, false);
+}
+
+#[test]
+fn a_replaced_process_rolls_back_a_prepare_that_arrived_after_its_abort() {
+    script(2, prepare_after_the_abort);
+    let report = simulate(0, (Some(Bug::KeepsLatePrepare), false), |world| {
+        (0..2).for_each(|index| world.start(index));
+        world.run_for(MOMENT);
+        prepare_after_the_abort(world);
+    });
+    assert!(report.failure.is_some_and(|it| it.contains("does not end without faults")));
 }
 
 #[test]
