@@ -461,9 +461,10 @@ def _is_logged(file: str, keys: list[str]) -> bool:
 def _close(client: Any) -> None:
     if hasattr(client, "close"):
         client.close()
-    # Chroma's HTTP client leaves its connections open.
-    if (session := getattr(getattr(client, "_server", None), "_session", None)) is not None:
-        session.close()
+    # Chroma's HTTP client leaves its connections open, and so does the admin client inside it.
+    for part in (client, getattr(client, "_admin_client", None)):
+        if (session := getattr(getattr(part, "_server", None), "_session", None)) is not None:
+            session.close()
 
 
 def _filter(where: Mapping[str, Any]) -> Any:
