@@ -57,6 +57,7 @@ test:
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects
 test-long: export UNANIMITY_TEST_LONG := 1
+test-long: export PYTEST_TIMEOUT := 1800
 test-long:
 	.ci/install long
 	$(MAKE) build-tests

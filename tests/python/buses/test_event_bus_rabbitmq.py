@@ -14,6 +14,7 @@ import random
 import re
 import signal
 import subprocess
+import sys
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ import suite
 from boundary.programs import run as run_program
 from boundary.programs import start
 from event_bus_backends import PATIENCE, Inbox, bus_source, event, make_bus
-from rabbitmq_server import RabbitMqServer, why_no_rabbitmq
+from rabbitmq_server import RabbitMqServer
 from suite import ROOT
 from test_event_bus_shared import STREAMS, WORKER, in_order, until_handled
 from unanimity import ConfigError, EventBusError, RabbitMqEventBus
@@ -73,8 +74,10 @@ def test_a_value_of_an_unknown_class_arrives_in_its_plain_form() -> None:
     assert decoded(json.dumps(body).encode()) == expected
 
 
-@pytest.mark.skipif(why_no_rabbitmq() != "aiormq is not installed", reason="it is installed")
-def test_a_missing_client_is_reported_with_the_install_command() -> None:
+def test_a_missing_client_is_reported_with_the_install_command(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(sys.modules, "aiormq", None)
     with pytest.raises(ImportError, match=r"pip install 'unanimity\[rabbitmq\]'"):
         RabbitMqEventBus("amqp://127.0.0.1")
 
@@ -192,7 +195,8 @@ def test_kills_lose_no_event_and_streams_keep_their_order(tmp_path: Path) -> Non
                 await asyncio.sleep(chance.uniform(0, 0.2))
 
         workers = [begin() for _ in range(3)]
-        async with RabbitMqEventBus(server.url, publish_seconds=PATIENCE) as bus:
+        outage = server.start_seconds + PATIENCE
+        async with RabbitMqEventBus(server.url, publish_seconds=outage) as bus:
             streams = (publish(bus, f"s{number}") for number in range(STREAMS))
             publishing = asyncio.gather(*streams)
             for kill in range(5):

@@ -282,7 +282,8 @@ def test_a_group_cannot_mix_all_types_with_a_single_type(
 def test_a_server_that_is_killed_and_started_again_loses_nothing(broker: Broker) -> None:
     async def scenario() -> None:
         inbox, alone = Inbox(), Inbox()
-        async with broker.bus(redelivery_seconds=1.0, publish_seconds=60.0) as bus:
+        outage = broker.server.start_seconds + PATIENCE
+        async with broker.bus(redelivery_seconds=1.0, publish_seconds=outage) as bus:
             await bus.subscribe("*", inbox, group="workers")
             await bus.subscribe("*", alone)
 

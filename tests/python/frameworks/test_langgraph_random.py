@@ -18,7 +18,6 @@ from unanimity import PostgresStore, SqliteStore, sync
 
 @pytest.mark.filterwarnings("ignore:`durability` has no effect")
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-@pytest.mark.timeout(sized(gate=300, long=1800))
 def test_random_graphs_match_the_reference(
     kind: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -33,7 +32,6 @@ def test_random_graphs_match_the_reference(
             random_graphs.compare(one, memory)
 
 
-@pytest.mark.timeout(sized(gate=300, long=1800))
 def test_random_graphs_match_the_reference_after_kills(tmp_path: Path) -> None:
     arguments = ["kill", str(seed() * 1000), str(sized(gate=1, long=60)), str(tmp_path)]
     ended = subprocess.run(

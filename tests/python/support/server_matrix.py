@@ -119,7 +119,7 @@ ENTRIES = {
         ("rabbitmq-server=4",),
         ("buses/test_event_bus.py", "buses/test_event_bus_rabbitmq.py"),
         {"UNANIMITY_TEST_RABBITMQ": "bin/rabbitmq-server"},
-        "rabbitmq and not missing_client",
+        "rabbitmq",
         ("aiormq",),
     ),
     "mongodb": Entry(

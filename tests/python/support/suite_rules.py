@@ -45,7 +45,23 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+class _InstantFailures:
+    """Prints each failure as it happens, since the summary of a long part may be an hour away."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        terminal = self._config.pluginmanager.get_plugin("terminalreporter")
+        if report.failed and terminal is not None:
+            errors = [line for line in report.longreprtext.splitlines() if line.startswith("E ")]
+            terminal.write_line("\n".join([f"\nfailed: {report.nodeid}", *errors[:10]]))
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--part") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(_InstantFailures(config))
     config.addinivalue_line("markers", "long(part='python'): runs only in `make test-long`")
     config.addinivalue_line("markers", "sampled(every): the gate runs one of so many cases")
 

@@ -102,7 +102,6 @@ def generated(rng: random.Random, depth: int) -> Any:
     return rng.choice([None, True, 1, 1.5, float("nan"), "s", "\xe9", b"b"] * 3 + ["\udc80"])
 
 
-@pytest.mark.timeout(sized(gate=300, long=1800))
 def test_the_fast_path_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed())
     annotations = [Any, dict, list[Any], list[float], list[Item], Item, dict[str, list[Size]]]

@@ -155,7 +155,6 @@ def plain_function() -> list[str]:
 
 @pytest.mark.parametrize("edits", [False, True])
 @pytest.mark.parametrize("workflow", [async_function, plain_function], ids=["async", "plain"])
-@pytest.mark.timeout(suite.sized(gate=300, long=1800))
 def test_random_functions_end_as_their_code_says(
     workflow: object, edits: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
