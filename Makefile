@@ -39,7 +39,8 @@ PYTHON_SOURCES := python/unanimity tests/python examples benches website packagi
 PYTEST_OPTIONS = -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=15
 STAGES = MAKE="$(MAKE)" .ci/stages
 
-.PHONY: help test test-long build-tests lint lint-rust lint-python test-rust test-python
+.PHONY: help test test-long lint lint-rust lint-python test-rust test-python
+.PHONY: build-tests build-rust-tests build-python-tests check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-upgrade long-servers
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
 .PHONY: fix quick python wheel demo released bench bench-peers bench-docs bench-growth bench-counts
@@ -53,7 +54,7 @@ help:
 test:
 	.ci/install gate
 	$(MAKE) build-tests
-	@$(STAGES) lint test-rust test-python
+	@$(STAGES) lint-rust lint-python test-rust test-python
 
 # make test-long        full matrices, fresh seeds, soak tests, browsers and more servers; PARTS="rust faults" selects
 test-long: export UNANIMITY_TEST_LONG := 1
@@ -64,12 +65,21 @@ test-long:
 	@$(STAGES) $(addprefix long-,$(PARTS))
 
 # Everything that compiles, so that the times of the stages are those of the tests.
+# The compiler uses only one core for much of its time, which leaves the other to Python.
 build-tests: python
+	$(MAKE) --jobs=2 --no-print-directory build-rust-tests build-python-tests
+
+build-rust-tests:
 	cargo nextest run $(ENGINE) --no-run
 	$(AS_MATURIN) cargo clippy --workspace --all-targets -- -D warnings
 
+# Collecting the tests once writes the bytecode that each test process would otherwise compile.
+# Errors of the collection are reported when the tests run.
+build-python-tests: check-types
+	-$(BIN)/pytest -q --collect-only >/dev/null
+
 lint:
-	$(MAKE) --jobs=2 --no-print-directory lint-python lint-rust
+	$(MAKE) --jobs=2 --no-print-directory check-types lint-python lint-rust
 
 lint-rust:
 	cargo fmt --all --check
@@ -78,6 +88,8 @@ lint-python:
 	$(BIN)/ruff check $(PYTHON_SOURCES)
 	$(BIN)/ruff format --check $(PYTHON_SOURCES)
 	$(BIN)/lint-imports --no-cache
+
+check-types:
 	$(BIN)/mypy --strict python/unanimity
 	MYPYPATH=benches:tests/python/support $(BIN)/mypy --strict --explicit-package-bases benches
 	$(BIN)/python -m mypy.stubtest unanimity._engine --ignore-disjoint-bases

@@ -95,7 +95,7 @@ def test_a_service_starts_wherever_its_first_start_was_killed(kind: str, tmp_pat
     compile_ = ["cc", "-shared", "-fPIC", "-o", str(counter), "-x", "c", "-", "-ldl"]
     subprocess.run(compile_, input=COUNTER, text=True, check=True)
     settings = {"LD_PRELOAD": str(counter), "KIND": kind, "PORT": str(free_port())}
-    settings["STRIDE"] = sized(gate="3", long="1")
+    settings["STRIDE"] = sized(gate="5", long="1")
     with start(STARTS, tmp_path, **settings) as process:
         output, complaints = process.communicate(timeout=600)
     assert process.returncode == 0, complaints

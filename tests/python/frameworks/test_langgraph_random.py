@@ -32,6 +32,7 @@ def test_random_graphs_match_the_reference(
             random_graphs.compare(one, memory)
 
 
+@pytest.mark.long
 def test_random_graphs_match_the_reference_after_kills(tmp_path: Path) -> None:
     arguments = ["kill", str(seed() * 1000), str(sized(gate=1, long=60)), str(tmp_path)]
     ended = subprocess.run(

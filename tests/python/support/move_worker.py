@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -74,6 +75,7 @@ class Worker:
         first = len(words_in(self._asked))
         self._new = (f"{name}-{number}" for number in itertools.count(first))
         self._has_moved = False
+        self._parent = os.getppid()
         stores = {"rows": PostgresStore(rows, "rows"), "files": FileStore(folder / "files")}
         self._service = service_on(journal, stores)
 
@@ -85,6 +87,8 @@ class Worker:
 
     async def _call(self, service: CoordinationService) -> None:
         while not self._has_moved and (self._left or not self._stop.exists()):
+            if os.getppid() != self._parent:
+                return  # The test was interrupted.
             if self._left:
                 id = self._left.pop()
             else:

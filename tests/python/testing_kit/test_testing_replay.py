@@ -21,6 +21,7 @@ ASKS = [
 ]
 
 
+@pytest.mark.long
 def test_a_transaction_is_atomic_wherever_the_process_dies() -> None:
     report = replay(replay_shop.make_service, replay_shop.order, replay_shop.check)
     assert report.broken == []

@@ -153,6 +153,7 @@ def plain_function() -> list[str]:
     return sorted(perform_plainly(_running[0].worlds[durable.run_id()].deployed))
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("edits", [False, True])
 @pytest.mark.parametrize("workflow", [async_function, plain_function], ids=["async", "plain"])
 def test_random_functions_end_as_their_code_says(
