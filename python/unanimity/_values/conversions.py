@@ -101,7 +101,9 @@ class ConvertingReader(Reader):
             else:
                 if value is not NotImplemented:
                     return value
-        if failure is not None:
+        # Type checkers accept an int as a float, so it is valid even if it stays an int.
+        is_float = isinstance(record, int) and any(it.kind is float for it in hint.choices)
+        if failure is not None and not is_float:
             raise failure
         return NotImplemented
 

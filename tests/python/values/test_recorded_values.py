@@ -145,6 +145,13 @@ def test_the_value_decides_its_type_and_not_the_annotation(value: Any, annotatio
     assert fingerprint(round_trip(value, annotation)) == fingerprint(value)
 
 
+@pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS, EVENTS], ids=["workflows", "sagas", "events"])
+@pytest.mark.parametrize("other", [Tags, Color])
+def test_an_int_is_valid_for_a_union_with_float(codec: Codec, other: type) -> None:
+    for annotation in (list[float | other], list[other | float]):
+        assert fingerprint(round_trip([731], annotation, codec)) == fingerprint([731])
+
+
 def test_no_hook_of_a_class_runs_again() -> None:
     calls = []
 
