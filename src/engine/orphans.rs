@@ -112,6 +112,7 @@ impl Core {
                     if has_waited
                         && to_deliver(&stored) == Some(Decision::Abort)
                         && core.pauses.of(&name).is_none()
+                        && !Bug::KeepsPrepared.is_planted()
                         && !Bug::KeepsLatePrepare.is_planted() =>
                 {
                     Decision::Abort
