@@ -52,6 +52,9 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         // For a JSON column, a str is already JSON text.
         (Value::Text(_), _) | (_, Kind::Text | Kind::Binary) => plain(values::parameter(value)?),
         (_, Kind::Json) => Ok(Bound { value: json()?, cast: Some(Cast::Json) }),
+        // A number alone does not cause its column to be looked up. It must be sent the same way
+        // when another value does.
+        (Value::Int(_) | Value::Float(_), Kind::JsonText) => plain(values::parameter(value)?),
         (_, Kind::JsonText) => plain(json()?),
         (_, Kind::Other) => {
             let cast = values::decimal_text(value).and_then(decimal_type);

@@ -43,6 +43,7 @@ VALUES: dict[str, Callable[[random.Random], Any]] = {
     "dict": lambda rng: {"a": [rng.randrange(3), 0.5, None], "b": "\u4e2d"},
     "list": lambda rng: [rng.randrange(3), 7],
 }
+NUMBERS = (int, float, Decimal)
 JSON = "bool int large float decimal date uuid dict"
 # The types of columns, and the values that belong in each.
 COLUMNS = {
@@ -97,7 +98,8 @@ class Run:
         if self.kind == "postgres" and self.rng.random() < 0.7:
             self.both(f"ALTER TABLE t ALTER a TYPE {self.column} USING NULL")
         else:
-            self.both("ALTER TABLE t DROP COLUMN a")
+            # InnoDB would otherwise keep dropped columns, until a row exceeds its maximum size.
+            self.both("ALTER TABLE t DROP COLUMN a" + ", ALGORITHM=COPY" * (self.kind == "mysql"))
             self.both(f"ALTER TABLE t ADD COLUMN a {self.column}")
         if self.rng.random() < 0.2:
             self.both(f"ALTER TABLE t ADD COLUMN c{self.number} integer DEFAULT 3")
@@ -131,7 +133,7 @@ class Run:
 
     def for_driver(self, value: Any) -> Any:
         """Convert what the driver leaves to its user."""
-        if self.kind == "mysql" and not self.is_mysql and type(value) is int:
+        if self.kind == "mysql" and not self.is_mysql and type(value) in (int, float):
             # MariaDB's JSON is text, and a number is compared with it as in any text column.
             return value
         if self.column.startswith("json") and value is not None and not isinstance(value, str):
@@ -146,6 +148,9 @@ class Run:
     def reference(self, statement: str, value: Any, number: int) -> list[dict[str, Any]]:
         if self.is_mysql and self.column == "json" and not isinstance(value, (str, type(None))):
             statement = statement.replace("a = ?", "a = CAST(? AS JSON)")
+        if self.kind == "postgres" and self.column == "real" and type(value) in NUMBERS:
+            # As documented, the store rounds a number that is compared with a `real` column.
+            statement = statement.replace("a = ?", "a = CAST(? AS real)")
         forms = [self.for_driver(value)]
         if self.kind == "postgres":
             # psycopg declares a type for all but a str. The store leaves that to the column.

@@ -47,6 +47,23 @@ def test_a_json_column_takes_every_scalar(statement: str, database: Database) ->
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("number", [0, 2.0])
+def test_a_number_matches_the_same_json_whatever_the_other_parameters(
+    number: float, database: Database
+) -> None:
+    database.sql("CREATE TABLE t (doc json, day date)")
+    for doc in ("0", "2", "2.0", '"text"', "{}"):
+        database.sql("INSERT INTO t VALUES (?, '2030-01-02')", [doc])
+    query = "SELECT doc FROM t WHERE doc = ? AND day = ?"
+
+    async def scenario() -> None:
+        async with database.served() as served:
+            plain = await served.fetch(query, [number, "2030-01-02"])
+            assert plain and await served.fetch(query, [number, date(2030, 1, 2)]) == plain
+
+    asyncio.run(scenario())
+
+
 def test_a_value_next_to_json_is_no_json(database: Database) -> None:
     database.sql("CREATE TABLE t (doc json, code text COLLATE utf8mb4_bin)")
     code = UUID(int=7)
