@@ -184,7 +184,13 @@ class Simulation:
         if is_parked and not world.was_parked:
             assert world.deployed is not world.code, f"{id}: unchanged code: {run['message']}"
             self.misfits += 1
-        if is_parked:
+        # A process that closes while it catches up records its events, but not yet a new state.
+        # The later replays check that this code has matched.
+        has_caught_up = world.was_parked and progress[1] > world.progress[1]
+        if is_parked and has_caught_up:
+            assert progress[0] == world.progress[0], f"{id}: a parked run has made a call"
+            world.code = world.deployed
+        elif is_parked:
             assert progress == world.progress, f"{id}: code that does not match has made a call"
         elif progress != world.progress or world.is_finished:
             world.code = world.deployed
