@@ -49,12 +49,12 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         }
         (Value::Null | Value::Bytes(_), _) => plain(values::parameter(value)?),
         (_, Kind::Vector) => plain(MySqlValue::Bytes(vector(value)?)),
-        // For a JSON column, a str is already JSON text.
-        (Value::Text(_), _) | (_, Kind::Text | Kind::Binary) => plain(values::parameter(value)?),
+        // For a JSON column, a str is already JSON text. On MariaDB, a number alone does not cause
+        // its column to be looked up, so it must be sent the same way when another value does.
+        (Value::Text(_), _)
+        | (Value::Int(_) | Value::Float(_), Kind::JsonText)
+        | (_, Kind::Text | Kind::Binary) => plain(values::parameter(value)?),
         (_, Kind::Json) => Ok(Bound { value: json()?, cast: Some(Cast::Json) }),
-        // A number alone does not cause its column to be looked up. It must be sent the same way
-        // when another value does.
-        (Value::Int(_) | Value::Float(_), Kind::JsonText) => plain(values::parameter(value)?),
         (_, Kind::JsonText) => plain(json()?),
         (_, Kind::Other) => {
             let cast = values::decimal_text(value).and_then(decimal_type);
