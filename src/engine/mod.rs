@@ -89,6 +89,8 @@ pub use admission::too_large;
 pub use error::EngineError;
 pub use options::Options;
 pub use projections::ProjectionStatus;
+#[cfg(test)]
+pub(crate) use queries::LIST_WAIT;
 pub use runs::RunsAtRest;
 
 use std::sync::Arc;

@@ -25,7 +25,7 @@ use super::table::{Entry, unconfirmed_outcome};
 use super::{Coordinator, Found, Waiter};
 
 /// How long listing the active coordinations waits for the journal.
-const LIST_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const LIST_WAIT: Duration = Duration::from_secs(1);
 
 /// Builds a coordination's result from its state in the journal.
 pub(super) fn stored_result(stored: &StoredCoordination, outcome: Outcome) -> CoordinationResult {
@@ -272,7 +272,7 @@ impl EngineState {
 
     /// Lists the coordinations that this process drives, and its requests that are not repeats of
     /// another coordination. If the journal does not respond, the requests are omitted. A
-    /// coordination whose end record is in flight is listed unless the journal already has it.
+    /// coordination whose end record is in flight is listed unless the journal reports its end.
     pub(super) fn list_active(
         &mut self,
         core: &Core,

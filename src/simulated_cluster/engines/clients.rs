@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::engine::LIST_WAIT;
 use crate::engine::{Coordinator, EngineError, Found};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Decision};
@@ -99,6 +100,8 @@ impl World {
 
     /// Reports whether the process lists this id as active.
     pub(super) fn is_listed(&self, process: usize, id: &CoordinationId) -> Told<bool> {
+        let (network, asked) = (Arc::clone(&self.network), self.network.now());
+        let node = self.processes[process].as_ref().map(|it| Arc::clone(&it.node));
         self.call(
             (process, "list", id),
             |engine, id, reply| {
@@ -106,7 +109,12 @@ impl World {
                 engine
                     .active(reply.from_answer(move |ids: Result<_, EngineError>| ids.map(has_id)));
             },
-            |moment, is_listed| moment.listing(*is_listed),
+            move |moment, is_listed| {
+                // Without the journal, a process cannot know whether its end record has arrived.
+                let is_cut_off = node.is_some_and(|it| it.is_cut_off.is_on());
+                let is_unanswered = is_cut_off || network.now() >= asked + LIST_WAIT;
+                if is_unanswered { Ok(()) } else { moment.listing(*is_listed) }
+            },
         )
     }
 
