@@ -136,6 +136,9 @@ class Run:
         if self.kind == "mysql" and not self.is_mysql and type(value) in (int, float):
             # MariaDB's JSON is text, and a number is compared with it as in any text column.
             return value
+        if self.kind == "postgres" and self.column == "numeric" and isinstance(value, float):
+            # The store keeps every digit, whereas the server rounds a float8 to 15.
+            return Decimal(repr(value))
         if self.column.startswith("json") and value is not None and not isinstance(value, str):
             plain = json.loads(json.dumps(value, default=text_of))
             return Jsonb(plain) if self.kind == "postgres" else as_json(plain)
