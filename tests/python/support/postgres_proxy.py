@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any
 
 _CHUNK = 65_536
+_ACCEPT_ROUNDS = 8
 
 
 class PostgresProxy:
@@ -67,6 +68,13 @@ class PostgresProxy:
         return port
 
     async def _end(self) -> None:
+        # A connection that was just accepted takes several rounds of the loop to reach `_serve`,
+        # which then closes it. Closing the listener before that would leak it.
+        self.is_down = True
+        for server_socket in self._listener.sockets:
+            self._loop.remove_reader(server_socket.fileno())
+        for _ in range(_ACCEPT_ROUNDS):
+            await asyncio.sleep(0)
         self._listener.close()
         tasks = list(self._tasks)
         for task in tasks:
@@ -74,6 +82,8 @@ class PostgresProxy:
         await asyncio.gather(*tasks, return_exceptions=True)
         for _, _, up in self._held:
             up.close()
+        # Sockets need a round to close.
+        await asyncio.sleep(0)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -84,7 +94,12 @@ class PostgresProxy:
             writer.close()
             self._tasks.discard(task)
             return
-        server, up = await asyncio.open_connection("127.0.0.1", self._server_port)
+        try:
+            server, up = await asyncio.open_connection("127.0.0.1", self._server_port)
+        except (OSError, asyncio.CancelledError):
+            writer.close()
+            self._tasks.discard(task)
+            return
         back = asyncio.ensure_future(self._pump(server, writer))
         try:
             while data := await reader.read(_CHUNK):
