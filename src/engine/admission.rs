@@ -314,6 +314,13 @@ impl EngineState {
         self.begin_refused(core, key, "journal.deposed", message);
     }
 
+    /// Removes a request whose id belongs to a coordination that this process has just adopted. Its
+    /// callers get their response from the journal, like those of any repeated request.
+    pub(super) fn yield_to_adopted(&mut self, core: &Core, key: SlotKey) {
+        let message = "not started: an earlier request with this id is being recovered".to_owned();
+        self.begin_refused(core, key, "request.conflict", message);
+    }
+
     fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.release_unstarted(core, key);
         self.release_permit(core, key);

@@ -28,7 +28,7 @@ use super::table::{Entry, SlotKey};
 impl EngineState {
     /// Resumes coordinations that the journal has assigned to this process.
     pub(super) fn adopt(&mut self, core: &Core, open: Vec<OpenCoordination>, report: Collector) {
-        self.drop_readopted(core, &open);
+        self.make_room_for_adopted(core, &open);
         let keys: Vec<SlotKey> =
             open.into_iter().filter_map(|coordination| self.rebuild(core, coordination)).collect();
         // Register all of them before stepping any, because a step may finish one immediately.

@@ -8,11 +8,14 @@ use std::sync::Arc;
 
 use crate::journal::{JournalError, OpenCoordination, StoredCoordination};
 use crate::model::ids::CoordinationId;
+use crate::model::record::Record;
+use crate::model::request::CoordinationType;
 use crate::protocol::key_order::OrderingKey;
 
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::planted::Bug;
+use super::standing::Lookup;
 use super::table::{Entry, SlotKey};
 
 /// The places of replaced coordinations.
@@ -25,6 +28,11 @@ pub(super) struct KeptPlaces {
 
 fn is_queued(entry: &Entry) -> bool {
     entry.queued_keys.is_some() && entry.is_recorded()
+}
+
+fn is_ordered(open: &OpenCoordination) -> bool {
+    let Some((_, Record::Begin { request, .. })) = open.records.first() else { return false };
+    request.kind == CoordinationType::EventualConsistency
 }
 
 impl EngineState {
@@ -75,12 +83,18 @@ impl EngineState {
         self.read_queued_owners(core);
     }
 
-    /// Drops the earlier entries of coordinations that this process has adopted again, so that the
-    /// new ones are queued in the journal's order.
-    pub(super) fn drop_readopted(&mut self, core: &Core, open: &[OpenCoordination]) {
-        for OpenCoordination { id, epoch, .. } in open {
-            if let Some(key) = self.replaced_in_queue(id, *epoch) {
+    /// Drops the entries that have the ids of adopted coordinations, so that all of those are
+    /// queued together, in the journal's order.
+    pub(super) fn make_room_for_adopted(&mut self, core: &Core, open: &[OpenCoordination]) {
+        for adopted in open {
+            if let Some(key) = self.replaced_in_queue(&adopted.id, adopted.epoch) {
                 self.deposed(core, key);
+            } else if let Lookup::Waiting(key) | Lookup::Beginning(key) =
+                self.table.lookup(&adopted.id)
+                && is_ordered(adopted)
+                && !Bug::RepeatDelaysAdopted.is_planted()
+            {
+                self.yield_to_adopted(core, key);
             }
         }
     }

@@ -156,6 +156,28 @@ fn recovered_operations_are_queued_before_new_requests() {
 }
 
 #[test]
+fn a_repeated_request_does_not_change_the_order_of_recovered_operations() {
+    let play = |bug: Option<Bug>| {
+        move |world: &mut World, model: &Arc<Model>| {
+            bug.into_iter().for_each(Bug::plant);
+            world.servers[0].is_down.set(true);
+            submit(world, model, "first", Some("key"));
+            submit(world, model, "second", Some("key"));
+            world.run_for(MOMENT);
+            world.crash(0);
+            world.run_for(2 * LEASE);
+            world.servers[0].is_down.set(false);
+            world.start(0);
+            let repeated = submit(world, model, "first", Some("key"));
+            assert_eq!(world.kind_of(&repeated), OutcomeKind::Committed);
+        }
+    };
+    script(Protocol::Eventual, |_| {}, play(None)).unwrap();
+    let flawed = script(Protocol::Eventual, |_| {}, play(Some(Bug::RepeatDelaysAdopted)));
+    assert!(flawed.unwrap_err().starts_with("an operation overtakes first:0"));
+}
+
+#[test]
 fn recovered_transactions_are_locked_before_new_requests() {
     let play = |world: &mut World, model: &Arc<Model>| {
         submit(world, model, "old", Some("key"));
