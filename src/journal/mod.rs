@@ -482,8 +482,8 @@ pub trait Journal: Send + Sync {
     /// coordinations that this instance owns.
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>);
 
-    /// Returns the requests of all open coordinations except sleeping runs, regardless of owner.
-    /// The result reflects every record written by a dead process.
+    /// Returns the requests of all open coordinations except sleeping runs, regardless of owner and
+    /// newest first. The result reflects every record written by a dead process.
     fn open_requests(&self, reply: JournalReply<Vec<Arc<CoordinationRequest>>>) {
         let filter = HistoryFilter { open: true, limit: usize::MAX, ..HistoryFilter::default() };
         let requests = |found: Vec<StoredCoordination>| {

@@ -177,8 +177,8 @@ pub trait LockManager: Send + Sync {
     }
 
     /// Reacquires the locks of open coordinations, without a session, after
-    /// [`LockListener::table_lost`]. If another requester holds one of the locks, it keeps that
-    /// lock.
+    /// [`LockListener::table_lost`]. They are grouped by coordination, newest first. If another
+    /// requester holds one of the locks, it keeps that lock.
     fn restore(&self, _held: Vec<LockRequest>) {}
 
     /// Renews a lock's lease so that it expires `lease` from now. Replies false if the lock is not

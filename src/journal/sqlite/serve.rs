@@ -3,6 +3,7 @@
 //! Invariants: a response reflects every record queued before its request; long tasks run in
 //! batches, interleaved with commits.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -149,8 +150,9 @@ impl Writer {
 
     pub(super) fn open_requests(&mut self) -> Result<Vec<Arc<CoordinationRequest>>, JournalError> {
         self.catch_up().map_err(|error| error.at(&self.path))?;
-        let open = self.view.open();
-        Ok(open.map(|(_, cached)| Arc::clone(&cached.summary.get().request)).collect())
+        let mut open: Vec<_> = self.view.open().map(|(_, cached)| cached).collect();
+        open.sort_unstable_by_key(|cached| Reverse(cached.positions.first()));
+        Ok(open.iter().map(|cached| Arc::clone(&cached.summary.get().request)).collect())
     }
 
     pub(super) fn begin_read(&mut self) -> Result<Box<dyn WatchedRead>, JournalError> {

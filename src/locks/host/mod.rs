@@ -15,6 +15,7 @@
 mod client;
 mod directory;
 mod messages;
+mod restoring;
 mod server;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@
 //!   open coordinations, and every client has reported its locks or the grace period has expired.
 //!   Requests made by recovery do not wait for this.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -20,6 +20,7 @@ use tokio::time::{interval, sleep, timeout};
 
 use super::directory::{LockDirectory, Process, ServerRecord};
 use super::messages::{Answer, ClientMessage, Operation, Output, ServerMessage, VERSION};
+use super::restoring::missing_locks;
 use super::{is_set, messages};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
@@ -29,7 +30,7 @@ use crate::locks::local::LocalLockManager;
 use crate::locks::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockRequest, WaitId,
 };
-use crate::model::lock::{LockMode, RequesterId, ResourceId};
+use crate::model::lock::RequesterId;
 
 /// The grace period that a new server gives clients to reconnect.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
@@ -418,20 +419,8 @@ impl LockServer {
         let (sender, result) = std::sync::mpsc::channel();
         let answered = move |infos: Result<Vec<LockInfo>, LockError>| drop(sender.send(infos));
         self.local.status(None, Reply::new(answered));
-        let known: HashSet<(RequesterId, ResourceId, LockMode)> = result
-            .recv()
-            .unwrap_or(Ok(Vec::new()))
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|info| info.lock_id.is_some())
-            .map(|info| (info.requester, info.resource, info.mode))
-            .collect();
-        let is_missing = |request: &&LockRequest| {
-            let LockRequest { requester, resource, mode, .. } = request;
-            !known.contains(&(requester.clone(), resource.clone(), *mode))
-        };
-        let missing = held.iter().filter(is_missing);
-        let left = missing.filter_map(|request| {
+        let table = result.recv().unwrap_or(Ok(Vec::new())).unwrap_or_default();
+        let left = missing_locks(held, &table).into_iter().filter_map(|request| {
             Some((request.requester.clone(), self.local.try_acquire(request)?.lock_id))
         });
         self.orphan(left.collect());

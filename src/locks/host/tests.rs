@@ -170,6 +170,37 @@ fn a_new_server_grants_nothing_before_it_has_the_locks_of_open_coordinations() {
     waiting.recv_timeout(LONG).unwrap().unwrap();
 }
 
+/// The locks of a coordination, as its recovery requests them.
+fn locks_of(id: &str, resources: &[&str]) -> Vec<LockRequest> {
+    let lock = |resource: &&str| LockRequest {
+        coordination: Some(CoordinationId::new(id).unwrap()),
+        is_protected: true,
+        ..lock_request(resource, id, LONG)
+    };
+    resources.iter().map(lock).collect()
+}
+
+#[test]
+fn a_coordination_that_has_released_its_locks_gets_none_of_them_back() {
+    let world = World::new();
+    let (one, engine) = (world.manager(), Arc::new(Engine::default()));
+    one.listen(engine.clone());
+    // One has finished and is releasing its locks. The other was recovered before the restore.
+    for locks in [locks_of("ending", &["a"]), locks_of("oldest", &["e"])] {
+        acquire(&one, locks).1.recv_timeout(LONG).unwrap().unwrap();
+    }
+    let open: [(&str, &[&str]); 4] = [
+        ("newest", &["c", "e", "f"]),
+        ("before-ending", &["a", "b"]),
+        ("before-newest", &["c", "d"]),
+        ("oldest", &["e"]),
+    ];
+    one.restore(open.iter().flat_map(|(id, resources)| locks_of(id, resources)).collect());
+    let free = ["b", "c", "d", "f"].map(|resource| is_free(&one, resource));
+    assert_eq!(free, [true, false, true, false]);
+    assert_eq!(*engine.0.lock().unwrap(), [RequesterId::new("newest").unwrap()]);
+}
+
 #[test]
 fn what_a_dead_process_left_is_free_once_the_engine_says_so() {
     let world = World::new();

@@ -14,6 +14,7 @@ macro_rules! claims {
             several_coordinations_are_found_at_once_open_or_not,
             everything_comes_back_from_the_tables_as_it_was_in_memory,
             history_filters_and_lists_the_latest_first,
+            open_requests_are_listed_newest_first,
             unknown_ids_are_those_that_never_began,
             a_reader_is_told_what_was_delivered_meanwhile,
             retention_removes_what_ended_long_ago_and_never_what_is_open

@@ -253,6 +253,18 @@ pub(super) fn everything_comes_back_from_the_tables_as_it_was_in_memory(backend:
     assert_eq!(client.find("a"), Some(finished));
 }
 
+pub(super) fn open_requests_are_listed_newest_first(backend: &Backend) {
+    let client = backend.client();
+    client.whole("finished", 1_000, Decision::Commit);
+    let mut names = ["d", "a", "g", "c", "h", "b", "f", "e"];
+    for (at, name) in (2_000..).zip(names) {
+        client.put(forced(name, at, begin(&*client.journal, name)));
+    }
+    let open = wait(|reply| client.journal.open_requests(reply)).unwrap();
+    names.reverse();
+    assert_eq!(open.iter().map(|request| request.id.as_str()).collect::<Vec<_>>(), names);
+}
+
 pub(super) fn history_filters_and_lists_the_latest_first(backend: &Backend) {
     let client = backend.client();
     client.whole("committed", 1_000, Decision::Commit);
