@@ -470,6 +470,22 @@ async fn few_large_entries_are_compacted_too() {
     cluster.close().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
+    let cluster = Cluster::in_memory().of_three().await;
+    // Three heartbeat intervals for each entry.
+    *cluster.net.time_per_byte.lock().unwrap() = Duration::from_micros(3);
+    for (name, node) in &cluster.nodes {
+        let evidence = Value::Text("x".repeat(60_000).into());
+        let command = Command::Decide { id: id(name), decision: Commit, evidence };
+        propose(node, vec![command]).await.unwrap();
+    }
+    for (name, node) in &cluster.nodes {
+        assert_eq!(decided(node, name, Abort).await, Ok(Commit));
+    }
+    cluster.close().await;
+}
+
 /// A node becomes leader again after a snapshot replaced an entry from its earlier term.
 #[tokio::test(start_paused = true)]
 async fn issue_5_a_leader_whose_entry_was_replaced_by_a_snapshot_writes_when_it_leads_again() {

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::error::{
-    Fatal, InstallSnapshotError, NetworkError, RPCError, RaftError as OpenraftError, RemoteError,
-    ReplicationClosed, StreamingError, Unreachable,
+    Fatal, Infallible, InstallSnapshotError, NetworkError, RPCError, RaftError as OpenraftError,
+    RemoteError, ReplicationClosed, StreamingError, Unreachable,
 };
 use openraft::network::snapshot_transport::{Chunked, SnapshotTransport};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 
 use super::archive::ArchiveRows;
 use super::incarnation::Incarnation;
+use super::large_appends::LargeAppends;
 use super::message::{Answer, Request, Route};
 use super::state_machine::{Applied, needs_archive, pack_complete, run_blocking};
 use super::transport::{PeerAddress, Transport, TransportError};
@@ -122,12 +123,19 @@ impl RaftNetworkFactory<Types> for Peers {
     async fn new_client(&mut self, target: Number, node: &Member) -> Peer {
         let address =
             self.address_of(target, Some(node)).unwrap_or_else(|| PeerAddress::from(node));
-        Peer { peers: self.clone(), target, address, incarnation: node.incarnation }
+        let link = Link { peers: self.clone(), target, address, incarnation: node.incarnation };
+        Peer { link: Arc::new(link), large: LargeAppends::new() }
     }
 }
 
 /// Openraft's connection to one node.
 pub(super) struct Peer {
+    link: Arc<Link>,
+    large: LargeAppends<CallError<Infallible>>,
+}
+
+/// How to reach one node.
+struct Link {
     peers: Peers,
     target: Number,
     address: PeerAddress,
@@ -135,7 +143,7 @@ pub(super) struct Peer {
     incarnation: Option<Incarnation>,
 }
 
-impl Peer {
+impl Link {
     /// Sends the rows that the node's archive is missing. A node without an archive receives them
     /// in the snapshot.
     async fn send_archive(
@@ -196,13 +204,24 @@ fn send_part(sender: &mpsc::Sender<ArchiveRows>, part: ArchiveRows) -> bool {
 
 type CallError<E> = RPCError<Number, Member, OpenraftError<Number, E>>;
 
-impl Peer {
+impl Link {
+    async fn append(
+        self: Arc<Self>,
+        rpc: AppendEntriesRequest<Types>,
+        timeout: Duration,
+    ) -> Result<AppendEntriesResponse<Number>, CallError<Infallible>> {
+        match self.call(Request::Append(rpc), timeout).await? {
+            Answer::Append(result) => self.remote_result(result),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+
     async fn call<E: std::error::Error>(
         &self,
         request: Request,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<Answer, CallError<E>> {
-        let (to, timeout) = (&self.address, option.hard_ttl());
+        let to = &self.address;
         let called = self.peers.call_incarnation(to, self.incarnation, request, timeout).await;
         called.map_err(|error| match error {
             // After a timeout, openraft retries without a delay.
@@ -232,10 +251,9 @@ impl RaftNetwork<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Number>, RPCError<Number, Member, OpenraftError<Number>>>
     {
-        match self.call(Request::Append(rpc), &option).await? {
-            Answer::Append(result) => self.remote_result(result),
-            other => Err(unexpected_response(&other)),
-        }
+        let link = &self.link;
+        let send = |rpc, timeout| Arc::clone(link).append(rpc, timeout);
+        self.large.append(rpc, option.hard_ttl(), send).await
     }
 
     async fn install_snapshot(
@@ -243,8 +261,8 @@ impl RaftNetwork<Types> for Peer {
         rpc: InstallSnapshotRequest<Types>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<Number>, CallError<InstallSnapshotError>> {
-        match self.call(Request::Snapshot(rpc), &option).await? {
-            Answer::Snapshot(result) => self.remote_result(result),
+        match self.link.call(Request::Snapshot(rpc), option.hard_ttl()).await? {
+            Answer::Snapshot(result) => self.link.remote_result(result),
             other => Err(unexpected_response(&other)),
         }
     }
@@ -260,7 +278,7 @@ impl RaftNetwork<Types> for Peer {
         let mut cancel = Box::pin(cancel);
         let sent = tokio::select! {
             closed = &mut cancel => return Err(closed.into()),
-            sent = self.send_archive(&mut snapshot, &option) => sent,
+            sent = self.link.send_archive(&mut snapshot, &option) => sent,
         };
         sent.map_err(|reason| Unreachable::new(&AnyError::error(reason)))?;
         Chunked::send_snapshot(self, vote, snapshot, cancel, option).await
@@ -271,13 +289,13 @@ impl RaftNetwork<Types> for Peer {
         rpc: VoteRequest<Number>,
         option: RPCOption,
     ) -> Result<VoteResponse<Number>, RPCError<Number, Member, OpenraftError<Number>>> {
-        match self.call(Request::Vote(rpc), &option).await? {
-            Answer::Vote(result) => self.remote_result(result),
+        match self.link.call(Request::Vote(rpc), option.hard_ttl()).await? {
+            Answer::Vote(result) => self.link.remote_result(result),
             other => Err(unexpected_response(&other)),
         }
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.peers.retry_pause))
+        Backoff::new(std::iter::repeat(self.link.peers.retry_pause))
     }
 }

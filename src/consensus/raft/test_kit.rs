@@ -30,6 +30,8 @@ pub(super) const BOUND: Duration = Duration::from_secs(60);
 pub(super) struct Net {
     handlers: Mutex<BTreeMap<String, Arc<dyn Handler>>>,
     cut: Mutex<BTreeSet<(String, String)>>,
+    /// How long each byte of a request takes to arrive.
+    pub(super) time_per_byte: Mutex<Duration>,
 }
 
 impl Net {
@@ -68,7 +70,14 @@ impl Transport for Link {
             let unreachable = || TransportError::Unreachable(format!("{from} does not reach {to}"));
             let handler = net.handlers.lock().unwrap().get(&to).cloned();
             let handler = handler.filter(|_| !net.is_cut(&from, &to)).ok_or_else(unreachable)?;
-            let answer = timeout(bound, handler.handle(from.clone(), request)).await;
+            let delay = *net.time_per_byte.lock().unwrap() * u32::try_from(request.len()).unwrap();
+            let handled = async {
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                handler.handle(from.clone(), request).await
+            };
+            let answer = timeout(bound, handled).await;
             if net.is_cut(&from, &to) {
                 return Err(unreachable());
             }

@@ -265,7 +265,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 }
 
-fn payload_bytes(entry: &Entry) -> usize {
+pub(super) fn payload_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Payload::Entry(text)) => text.get().len(),
         _ => 0,
