@@ -8,11 +8,12 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack, closing
 from typing import Any
 
 from .._base.contexts import contextmanager
 from .._engine import LockFile, make_private_file, make_private_folder
+from .._exceptions import StoreError
 from .staging import TABLES, Staging
 
 _TABLES = TABLES.format(time="TEXT", large="INTEGER", options="WITHOUT ROWID")
@@ -55,10 +56,12 @@ class _SqliteStaging(Staging):
             try:
                 yield connection
                 self._persist()
+                connection.execute("COMMIT")
             except BaseException:
-                connection.execute("ROLLBACK")
+                # After some errors, such as a full disk, SQLite has already rolled back.
+                if connection.in_transaction:
+                    connection.execute("ROLLBACK")
                 raise
-            connection.execute("COMMIT")
 
     def _all(self, statement: str, *parameters: Any) -> list[tuple[Any, ...]]:
         with self._lock:
@@ -102,11 +105,19 @@ class FileStaging(_SqliteStaging):
 
     def _open(self) -> sqlite3.Connection:
         make_private_file(self._path)
-        connection = _connect(self._path)
-        make_private_folder(f"{self._path}{_LOCKS}", self._path)
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = FULL")
-        connection.executescript(_TABLES)
+        try:
+            with ExitStack() as on_failure:
+                connection = on_failure.enter_context(closing(_connect(self._path)))
+                make_private_folder(f"{self._path}{_LOCKS}", self._path)
+                connection.execute("PRAGMA journal_mode = WAL")
+                connection.execute("PRAGMA synchronous = FULL")
+                connection.executescript(_TABLES)
+                on_failure.pop_all()
+        except sqlite3.Error as error:
+            raise StoreError(
+                f"cannot open the staging area {self._path}: {error}; check that its disk has "
+                "free space, and that the path is a writable staging file"
+            ) from error
         return connection
 
 

@@ -29,6 +29,7 @@ from unanimity import (
     OperationRequest,
     OperationResult,
     PrepareRequest,
+    StoreError,
 )
 from unanimity._stores import FencingToken
 from unanimity._stores.staging import holder_of_step
@@ -80,6 +81,30 @@ def test_it_keeps_every_duty_with_its_staging_area_in_postgres(
 def test_without_a_place_for_its_staging_area_it_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="pass a path as staging, or implement load_staging"):
         Folder(str(tmp_path), None)
+
+
+@pytest.mark.parametrize("obstacle", ["folder", "text"])
+def test_a_staging_file_that_cannot_be_opened_is_named(tmp_path: Path, obstacle: str) -> None:
+    if obstacle == "folder":
+        (tmp_path / "staging.db").mkdir()
+    else:
+        (tmp_path / "staging.db").write_text("not a database\n" * 100)
+    with pytest.raises(StoreError, match=r"cannot open the staging area .*staging\.db: "):
+        Folder(str(tmp_path))
+
+
+def test_a_full_staging_area_says_so_and_works_again_with_free_space(tmp_path: Path) -> None:
+    async def work() -> None:
+        store = Folder(str(tmp_path))
+        connection = store._staging._connection
+        connection.execute("PRAGMA max_page_count = 1")
+        with pytest.raises(sqlite3.OperationalError, match="full"):
+            await vote(store, "t", put("a", "x" * 100_000))
+        connection.execute("PRAGMA max_page_count = 100000")
+        assert (await store.abort_transaction("t")).status == "SUCCESS"
+        assert await vote(store, "u", put("a", "x" * 100_000)) == "COMMIT"
+
+    asyncio.run(work())
 
 
 def test_a_failed_save_stages_nothing(tmp_path: Path) -> None:
