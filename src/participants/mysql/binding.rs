@@ -23,6 +23,7 @@ const SCALE_MAX: i64 = 30;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Cast {
     Json,
+    Double,
     Decimal {
         precision: i64,
         scale: i64,
@@ -56,7 +57,10 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
         | (_, Kind::Text | Kind::Binary) => plain(values::parameter(value)?),
         (_, Kind::Json) => Ok(Bound { value: json()?, cast: Some(Cast::Json) }),
         (_, Kind::JsonText) => plain(json()?),
-        (_, Kind::Other) => {
+        (Value::Float(_), Kind::Date) => {
+            Ok(Bound { value: values::parameter(value)?, cast: Some(Cast::Double) })
+        }
+        (_, Kind::Date | Kind::Other) => {
             let cast = values::decimal_text(value).and_then(decimal_type);
             Ok(Bound { value: values::parameter(value)?, cast })
         }
@@ -79,6 +83,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
         // The leading space separates the cast from a preceding word, as in `SELECT?`.
         match cast {
             Cast::Json => text.push_str(" CAST(? AS JSON)"),
+            Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
             Cast::Decimal { precision, scale } => {
                 // Writing to a String cannot fail.

@@ -31,6 +31,8 @@ pub(super) enum Kind {
     Text,
     /// Like `Text`, for a binary column.
     Binary,
+    /// A date, with or without a time. MySQL converts a float to it without the usual checks.
+    Date,
     #[default]
     Other,
 }
@@ -73,10 +75,16 @@ pub(super) fn of_parameters(statement: &str, parameters: &[Column]) -> Vec<Kind>
             Kind::Json if slot.is_ranged => Kind::Other,
             // MySQL also falls back to text when it cannot infer a type.
             Kind::Text | Kind::Binary if slot.column.is_none() => Kind::Other,
+            _ if has_date(parameter) => Kind::Date,
             kind => kind,
         }
     });
     kinds.collect()
+}
+
+fn has_date(column: &Column) -> bool {
+    use ColumnType::{MYSQL_TYPE_DATE, MYSQL_TYPE_DATETIME, MYSQL_TYPE_TIMESTAMP};
+    matches!(column.column_type(), MYSQL_TYPE_DATE | MYSQL_TYPE_DATETIME | MYSQL_TYPE_TIMESTAMP)
 }
 
 /// Derives the kinds on MariaDB. The server is only queried if the encoding of some value depends

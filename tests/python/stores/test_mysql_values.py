@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from datetime import date
 from decimal import Decimal
@@ -12,7 +13,7 @@ import numpy
 import pytest
 
 from mariadb_server import MariaDbServer
-from sql_databases import Database
+from sql_databases import DRIVER_ERRORS, Database
 from unanimity import StoreError, TransactionAborted
 from unanimity.stores import MySqlStore
 
@@ -110,6 +111,23 @@ def test_a_decimal_is_a_number_except_for_a_text_column(database: Database) -> N
                 await served.execute("step", "DELETE FROM t WHERE price = ?", [Decimal("NaN")])
 
     asyncio.run(scenario())
+
+
+def test_a_float_is_a_date_only_if_it_is_one_for_the_driver(database: Database) -> None:
+    database.sql("CREATE TABLE t (id integer, day date)")
+    insert = "INSERT INTO t VALUES (?, ?)"
+
+    async def scenario() -> None:
+        async with database.served() as served:
+            for number in (121.65, 20300102.0, 20300102.5, 0.1):
+                with contextlib.suppress(*DRIVER_ERRORS):
+                    database.sql(insert, [1, number])
+                with contextlib.suppress(TransactionAborted):
+                    await served.execute("transaction", insert, [2, number])
+
+    asyncio.run(scenario())
+    theirs, ours = (database.sql("SELECT day FROM t WHERE id = ?", [id]) for id in (1, 2))
+    assert ours == theirs and {"day": date(2030, 1, 2)} in ours
 
 
 def test_tls_modes_may_be_spelled_as_mysql_does(mariadb: MariaDbServer) -> None:
