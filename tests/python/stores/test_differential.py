@@ -110,12 +110,22 @@ class Run:
         while True:
             name = self.rng.choice(fitting if self.rng.random() < chance_to_fit else list(VALUES))
             if name in fitting or not self.differs_by_design(name):
-                return VALUES[name](self.rng), name in fitting
+                value = VALUES[name](self.rng)
+                if not self.is_unreadable(name, value):
+                    return value, name in fitting
+
+    def is_unreadable(self, name: str, value: Any) -> bool:
+        """Whether PostgreSQL may take the value for a date after 9999, which Python lacks."""
+        is_date = self.kind == "postgres" and self.column.startswith(("date", "timestamp"))
+        return is_date and name == "int" and value >= 10**8
 
     def differs_by_design(self, name: str) -> bool:
         """Whether the page on values describes another conversion than the driver's."""
         if self.column.startswith("json"):
             return name in ("bytes", "timedelta")
+        if self.is_mysql and self.column == "time(6)" and name == "uuid":
+            # MySQL rejects a literal that only starts like a time, but truncates such a parameter.
+            return True
         return (
             name
             in {
@@ -142,6 +152,10 @@ class Run:
         if self.column.startswith("json") and value is not None and not isinstance(value, str):
             plain = json.loads(json.dumps(value, default=text_of))
             return Jsonb(plain) if self.kind == "postgres" else as_json(plain)
+        is_text = self.column.startswith(("var", "text", "blob"))
+        if self.kind == "mysql" and is_text and isinstance(value, Decimal):
+            # As documented, the store compares it as text, whereas a literal is a number.
+            return str(value)
         if self.kind == "mysql" and isinstance(value, (dict, list)):
             return as_json(value)
         if self.kind == "sqlite" and isinstance(value, (Decimal, UUID, date, time)):
@@ -154,6 +168,9 @@ class Run:
         if self.kind == "postgres" and self.column == "real" and type(value) in NUMBERS:
             # As documented, the store rounds a number that is compared with a `real` column.
             statement = statement.replace("a = ?", "a = CAST(? AS real)")
+        if self.kind == "mysql" and isinstance(value, bytes):
+            # PyMySQL writes a hexadecimal literal, which a numeric column would read as a number.
+            statement = statement.replace("?", "CAST(? AS BINARY)", 1)
         forms = [self.for_driver(value)]
         if self.kind == "postgres":
             # psycopg declares a type for all but a str. The store leaves that to the column.
