@@ -158,6 +158,8 @@ fn a_thousand_expired_or_cancelled_waits_leave_no_node() {
                     assert_eq!(caller.release(&grant.lock_id, name), Ok(true));
                 }
                 Err(LockError::Timeout { .. } | LockError::Cancelled) => {}
+                // The wait expired before the server's first response, and must leave no node too.
+                Err(LockError::Unavailable { message, .. }) if message.ends_with("in time") => {}
                 Err(other) => panic!("{other}"),
             }
         }
