@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::journal::JournalError;
-use crate::locks::{Grant, LockRequest, RequesterId};
+use crate::locks::{Grant, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 
@@ -141,8 +141,12 @@ impl Core {
         });
     }
 
-    fn held_by(&self, request: &Arc<CoordinationRequest>) -> Vec<LockRequest> {
+    fn held_by(&self, request: &Arc<CoordinationRequest>) -> Vec<OpenLock> {
         let planned = self.planned_locks(request);
-        planned.iter().map(|lock| self.lock_request(&request.id, lock)).collect()
+        let locks = planned.iter().map(|lock| OpenLock {
+            request: self.lock_request(&request.id, lock),
+            is_borrowed: request.is_held_by_caller(lock.resource.as_str()),
+        });
+        locks.collect()
     }
 }

@@ -132,6 +132,15 @@ impl<T> Lost for Result<T, LockError> {
     }
 }
 
+/// A lock of a coordination that is open in the journal.
+#[derive(Clone, Debug)]
+pub struct OpenLock {
+    /// The request that restores the lock.
+    pub request: LockRequest,
+    /// Whether the coordination ran under its caller's lock, which others may have used too.
+    pub is_borrowed: bool,
+}
+
 /// A lock manager. The module documentation lists the duties of an implementation.
 pub trait LockManager: Send + Sync {
     /// Whether the locks are visible to other processes. If so, stores check fencing tokens to
@@ -179,7 +188,7 @@ pub trait LockManager: Send + Sync {
     /// Reacquires the locks of open coordinations, without a session, after
     /// [`LockListener::table_lost`]. They are grouped by coordination, newest first. If another
     /// requester holds one of the locks, it keeps that lock.
-    fn restore(&self, _held: Vec<LockRequest>) {}
+    fn restore(&self, _held: Vec<OpenLock>) {}
 
     /// Renews a lock's lease so that it expires `lease` from now. Replies false if the lock is not
     /// held.

@@ -33,7 +33,7 @@ use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
-    LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
+    LockRequest, OpenLock, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use crate::base::reply::Lost;
 use crate::model::lock::LockMode;
@@ -141,7 +141,7 @@ impl LockManager for HostLockManager {
         }
     }
 
-    fn restore(&self, held: Vec<LockRequest>) {
+    fn restore(&self, held: Vec<OpenLock>) {
         if let Some(server) = self.shared.server() {
             server.restore(&held);
         }

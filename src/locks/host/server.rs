@@ -28,7 +28,8 @@ use crate::base::system::{LocalListener, LocalStream};
 use crate::db::lock_file::{self, LockFile};
 use crate::locks::local::LocalLockManager;
 use crate::locks::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockRequest, WaitId,
+    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockRequest, OpenLock,
+    WaitId,
 };
 use crate::model::lock::RequesterId;
 
@@ -415,7 +416,7 @@ impl LockServer {
     }
 
     /// Restores the locks of open coordinations that no live process has reported.
-    pub(super) fn restore(self: &Arc<Self>, held: &[LockRequest]) {
+    pub(super) fn restore(self: &Arc<Self>, held: &[OpenLock]) {
         let (sender, result) = std::sync::mpsc::channel();
         let answered = move |infos: Result<Vec<LockInfo>, LockError>| drop(sender.send(infos));
         self.local.status(None, Reply::new(answered));

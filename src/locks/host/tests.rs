@@ -159,7 +159,7 @@ fn a_new_server_grants_nothing_before_it_has_the_locks_of_open_coordinations() {
     let id = CoordinationId::new("c-1").unwrap();
     let held = LockRequest { coordination: Some(id), ..lock_request("a", "c-1", LONG) };
     let held = LockRequest { is_protected: true, ..held };
-    one.restore(vec![held.clone()]);
+    one.restore(vec![OpenLock { request: held.clone(), is_borrowed: false }]);
     also.recv_timeout(LONG).unwrap().unwrap();
     assert!(waiting.recv_timeout(Duration::from_millis(50)).is_err(), "c-1 is open");
     assert_eq!(*engine.0.lock().unwrap(), [RequesterId::new("c-1").unwrap()]);
@@ -180,6 +180,26 @@ fn locks_of(id: &str, resources: &[&str]) -> Vec<LockRequest> {
     resources.iter().map(lock).collect()
 }
 
+/// Restores the locks of coordinations, which are listed newest first.
+fn restore(manager: &HostLockManager, open: &[(&str, &[&str])], borrowed: &str) {
+    let locks = open
+        .iter()
+        .flat_map(|(id, resources)| locks_of(id, resources))
+        .map(|request| OpenLock { is_borrowed: request.resource.as_str() == borrowed, request });
+    manager.restore(locks.collect());
+}
+
+#[test]
+fn coordinations_that_borrowed_the_same_lock_get_their_other_locks_back() {
+    let world = World::new();
+    let one = world.manager();
+    one.listen(Arc::new(Engine::default()));
+    let (_, started) = acquire(&one, vec![lock_request("other", "x", LONG)]);
+    restore(&one, &[("newer", &["a", "b"]), ("older", &["a", "c"])], "a");
+    started.recv_timeout(LONG).unwrap().unwrap();
+    assert_eq!(["a", "b", "c"].map(|resource| is_free(&one, resource)), [false; 3]);
+}
+
 #[test]
 fn a_coordination_that_has_released_its_locks_gets_none_of_them_back() {
     let world = World::new();
@@ -195,7 +215,7 @@ fn a_coordination_that_has_released_its_locks_gets_none_of_them_back() {
         ("before-newest", &["c", "d"]),
         ("oldest", &["e"]),
     ];
-    one.restore(open.iter().flat_map(|(id, resources)| locks_of(id, resources)).collect());
+    restore(&one, &open, "");
     let free = ["b", "c", "d", "f"].map(|resource| is_free(&one, resource));
     assert_eq!(free, [true, false, true, false]);
     assert_eq!(*engine.0.lock().unwrap(), [RequesterId::new("newest").unwrap()]);
