@@ -1,8 +1,8 @@
 //! Cleans up dead sessions and expired leases, and detects deadlocks.
 //!
-//! Every manager does this while one of its requests is waiting, and occasionally otherwise. A new
-//! wait is first checked on its own. All queues are read only if another requester is waiting for
-//! the new waiter elsewhere.
+//! Every manager does this while one of its requests is waiting or its engines have orphaned locks,
+//! and occasionally otherwise. A new wait is first checked on its own. All queues are read only if
+//! another requester is waiting for the new waiter elsewhere.
 //!
 //! Invariants: only one detector runs at a time, and it sees what the previous one rejected, so
 //! each cycle has one victim. A session is ended immediately only if its process is known to have
@@ -92,7 +92,9 @@ async fn run_due(
     let is_full = is_due(schedule.swept_fully, full_interval);
     let next_lease = if has_waiting { next_lease(connection).await? } else { None };
     let is_lease_over = next_lease.is_some_and(|next| next.is_zero());
-    if is_full || is_lease_over || has_waiting && is_due(schedule.swept, interval) {
+    // An engine may ignore a notification, for example while it still runs the coordination.
+    let is_urgent = has_waiting || inner.has_orphaned.load(Ordering::Relaxed);
+    if is_full || is_lease_over || is_urgent && is_due(schedule.swept, interval) {
         sweep(inner, connection, session, is_full).await?;
         notify_orphaned(inner, connection).await?;
         schedule.swept = Some(Instant::now());
@@ -164,15 +166,18 @@ async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<
         return Ok(());
     }
     let rows = connection.query(ORPHANED, &[]).await?;
+    let mut has_orphaned = false;
     for listener in inner.listeners().iter().filter(|_| !rows.is_empty()) {
         let Some(tag) = listener.journal().map(|journal| journal_tag(&journal)) else { continue };
         let own = rows.iter().filter(|row| row.get::<_, &str>(1) == tag);
         let left: Vec<RequesterId> =
             own.filter_map(|row| RequesterId::new(row.get(0)).ok()).collect();
         if !left.is_empty() {
+            has_orphaned = true;
             listener.left(&left);
         }
     }
+    inner.has_orphaned.store(has_orphaned, Ordering::Relaxed);
     Ok(())
 }
 

@@ -65,7 +65,7 @@ pub struct PostgresLockOptions {
     pub detects: bool,
     /// The maximum number of connections for requests and releases. Notifications, deadlock
     /// detection and heartbeats each use one more. Connections are opened on demand, and all are
-    /// closed when there are no locks or requests.
+    /// closed when there are no locks, requests or orphaned locks of this process's journals.
     pub connections: usize,
 }
 

@@ -54,6 +54,8 @@ pub(super) struct Inner {
     pub(super) wait_began: Notify,
     /// Whether this release's lock functions are installed in the database.
     pub(super) has_functions: AtomicBool,
+    /// Whether the last sweep found orphaned locks that belong to a listener's journal.
+    pub(super) has_orphaned: AtomicBool,
 }
 
 impl Inner {
@@ -79,6 +81,7 @@ impl Inner {
             timer_wake: Notify::new(),
             wait_began: Notify::new(),
             has_functions: AtomicBool::new(false),
+            has_orphaned: AtomicBool::new(false),
         })
     }
 
@@ -120,11 +123,14 @@ impl Inner {
         }
     }
 
-    /// Whether this process has no locks, no waits and no queued commands.
+    /// Whether this process has no locks, no waits, no queued commands, and no orphaned locks to
+    /// report.
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state();
         let has_claims = !state.waits.is_empty() || !state.held.is_empty();
-        !has_claims && self.queues.iter().all(CommandQueue::is_empty)
+        !has_claims
+            && !self.has_orphaned.load(Ordering::Relaxed)
+            && self.queues.iter().all(CommandQueue::is_empty)
     }
 
     /// Completes once the manager has been idle for between `time` and twice `time`.

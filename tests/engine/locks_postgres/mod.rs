@@ -8,6 +8,7 @@ mod deadlocks;
 mod deaths;
 mod endings;
 mod long_queues;
+mod orphans;
 mod rate;
 mod rules;
 mod suspensions;

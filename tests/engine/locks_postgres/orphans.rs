@@ -1,0 +1,63 @@
+//! Tests the locks that an ended session leaves to a coordination.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use unanimity::locks::LockMode::Exclusive;
+use unanimity::locks::postgres::PostgresLockOptions;
+use unanimity::locks::{Deadlock, LockId, LockListener, LockManager, LockRequest, RequesterId};
+use unanimity::model::ids::ClusterId;
+
+use super::{PATIENCE, Process, TestDatabase, answer, request, requester};
+
+fn journal() -> ClusterId {
+    ClusterId::new("journal").unwrap()
+}
+
+/// Stands for an engine that receives notifications and does not act on them.
+struct Engine(Sender<Vec<RequesterId>>);
+
+impl LockListener for Engine {
+    fn lost(&self, _lock_id: &LockId, _requester: &RequesterId, _reason: &str) {}
+
+    fn deadlock(&self, _deadlock: &Deadlock) {}
+
+    fn journal(&self) -> Option<ClusterId> {
+        Some(journal())
+    }
+
+    fn left(&self, left: &[RequesterId]) {
+        // The test may have finished.
+        self.0.send(left.to_vec()).unwrap_or_default();
+    }
+}
+
+#[test]
+fn locks_postgres_an_otherwise_idle_manager_reports_orphaned_locks_until_they_are_released() {
+    let database = TestDatabase::open();
+    let dead = database.manager();
+    let orphan = LockRequest { journal: Some(journal()), ..request("r", Exclusive, "dead") };
+    dead.acquire(orphan).unwrap();
+    // Its session ends as if its heartbeats had stopped.
+    database.cluster.run(&database.database, "DELETE FROM lock_sessions");
+    drop(dead);
+
+    let options = PostgresLockOptions {
+        session_timeout: PATIENCE * 20,
+        detection_interval: Duration::from_millis(250),
+        ..PostgresLockOptions::default()
+    };
+    let survivor = Process::on(&database.dsn(), options);
+    let (sender, notifications) = channel();
+    survivor.manager.listen(Arc::new(Engine(sender)));
+    survivor.status(None);
+
+    // Together they take longer than an idle manager keeps its session.
+    for _ in 0..18 {
+        assert_eq!(answer(&notifications), [requester("dead")]);
+    }
+    survivor.manager.release_orphaned(&requester("dead"));
+    database.wait_for("orphaned locks", "distributed_locks", 0);
+    database.wait_for("sessions", "lock_sessions WHERE session_id <> 0", 0);
+}
