@@ -121,6 +121,11 @@ impl LocalLockManager {
         self.shared.try_many(requests).ok().flatten()
     }
 
+    /// The holders and waiters of one resource, or of all.
+    pub fn status_now(&self, resource: Option<&ResourceId>) -> Vec<LockInfo> {
+        self.shared.lock().table.status(resource)
+    }
+
     /// Releases a lock. Returns false if this requester does not hold it.
     pub fn release_now(&self, lock_id: &LockId, requester: &RequesterId) -> bool {
         self.shared
@@ -407,8 +412,7 @@ impl LockManager for LocalLockManager {
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {
-        let infos = self.shared.lock().table.status(resource.as_ref());
-        reply.send(Ok(infos));
+        reply.send(Ok(self.status_now(resource.as_ref())));
     }
 
     fn wait_for_graph(&self, reply: LockReply<WaitForGraph>) {

@@ -32,11 +32,15 @@ struct LargeAppend<E> {
 }
 
 impl<E> LargeAppend<E> {
-    /// Waits for the response, which is returned only once.
+    /// Waits for the response, which is returned only once. There is none if the runtime is
+    /// shutting down.
     async fn response(&mut self) -> Option<Result<Response, E>> {
         let response = self.sending.as_mut()?.await;
         self.sending = None;
-        response.ok()
+        match response {
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            response => response.ok(),
+        }
     }
 }
 
@@ -94,7 +98,7 @@ impl<E: Send + 'static> LargeAppends<E> {
                 self.0 = None;
                 response
             }
-            // The runtime is shutting down. Otherwise the caller's timeout leads to a retry.
+            // The runtime is shutting down, and will drop the caller too.
             None => std::future::pending().await,
         }
     }

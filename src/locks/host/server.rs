@@ -417,10 +417,7 @@ impl LockServer {
 
     /// Restores the locks of open coordinations that no live process has reported.
     pub(super) fn restore(self: &Arc<Self>, held: &[OpenLock]) {
-        let (sender, result) = std::sync::mpsc::channel();
-        let answered = move |infos: Result<Vec<LockInfo>, LockError>| drop(sender.send(infos));
-        self.local.status(None, Reply::new(answered));
-        let table = result.recv().unwrap_or(Ok(Vec::new())).unwrap_or_default();
+        let table = self.local.status_now(None);
         let left = missing_locks(held, &table).into_iter().filter_map(|request| {
             Some((request.requester.clone(), self.local.try_acquire(request)?.lock_id))
         });
