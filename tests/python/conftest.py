@@ -29,6 +29,8 @@ _LONGEST = (
     *("test_crash_matrix", "test_workflows_processes", "test_move", "test_every_journal"),
     *("test_crash_steps", "test_refusals", "test_config_keys", "test_testing_kit"),
 )
+# These subjects have only short files.
+_LAST = ("monitoring", "configuration", "api")
 
 
 def pytest_configure() -> None:
@@ -50,9 +52,9 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put the longest files first."""
+    """Put the longest files first, and short ones last."""
     rank = {name: number for number, name in enumerate(_LONGEST)}
-    items.sort(key=lambda item: rank.get(item.path.stem, len(rank)))
+    items.sort(key=lambda it: (rank.get(it.path.stem, len(rank)), it.path.parent.name in _LAST))
 
 
 def pytest_collection_finish() -> None:
@@ -70,14 +72,15 @@ def ledgers() -> dict[str, Ledger]:
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresCluster]:
     """A real server shared by tests that do not stop it; each creates its own database."""
-    with PostgresCluster() as cluster:
+    # Autovacuum would keep visiting the databases of all finished tests.
+    with PostgresCluster(autovacuum="off") as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def unprepared() -> Iterator[PostgresCluster]:
     """A real server without prepared transactions, shared by tests that do not stop it."""
-    with PostgresCluster(max_prepared_transactions=0) as cluster:
+    with PostgresCluster(max_prepared_transactions=0, autovacuum="off") as cluster:
         yield cluster
 
 

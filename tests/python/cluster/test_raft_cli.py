@@ -240,6 +240,7 @@ class Machine:
         return self._log.read_text()
 
 
+@pytest.mark.long
 def test_nodes_tell_probes_metrics_and_alerts_of_a_killed_one(tmp_path: Path) -> None:
     names = [f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
     a, b, c = machines = [Machine(tmp_path / name[0], name[0], names) for name in names]

@@ -73,7 +73,13 @@ def running(journal: Path) -> Iterator[RunningService]:
         yield service
 
 
-@pytest.fixture(params=["its own service", "another service", "the command"])
+@pytest.fixture(
+    params=[
+        "its own service",
+        pytest.param("another service", marks=pytest.mark.long),
+        "the command",
+    ]
+)
 def ask(request: pytest.FixtureRequest, running: RunningService, journal: Path) -> Iterator[Ask]:
     """The console of each kind of process."""
     with ExitStack() as stack:

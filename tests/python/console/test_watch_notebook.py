@@ -51,6 +51,7 @@ def run(client: Any, code: str) -> list[Any]:
     return told
 
 
+@pytest.mark.long
 def test_an_output_changes_in_its_place_until_the_cell_is_interrupted(kernel: Any) -> None:
     manager, client = kernel
     run(client, _BEGIN)

@@ -87,6 +87,7 @@ def test_every_program_prints_what_is_shown(
     assert shown and done.stdout == shown
 
 
+@pytest.mark.long
 def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
     for page in PAGES:
         write_files(page, tmp_path)

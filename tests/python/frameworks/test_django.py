@@ -363,6 +363,7 @@ class Order(models.Model):
 }
 
 
+@pytest.mark.long
 def test_the_files_of_the_page_pass_their_tests_in_djangos_own_runner(
     tmp_path: Path, unprepared: PostgresCluster
 ) -> None:

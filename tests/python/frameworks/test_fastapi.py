@@ -32,6 +32,7 @@ from unanimity.stores import MemoryStore, RedisStore
 from web_orders import ask, order_while_killing
 
 
+@pytest.mark.long
 def test_its_program_prints_what_is_shown(tmp_path: Path) -> None:
     """Also covers a second TestClient, and plain `def` endpoints."""
     text = (ROOT / "docs" / "how-to" / "fastapi.md").read_text(encoding="utf-8")

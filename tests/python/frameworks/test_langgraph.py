@@ -261,6 +261,7 @@ def test_a_memory_is_needed(tmp_path: Path) -> None:
         LangGraphStore(FileStore(tmp_path))  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 def test_the_program_of_the_page_prints_what_it_shows(tmp_path: Path) -> None:
     page = ROOT / "docs/how-to/agent-frameworks.md"
     [(program, shown)] = programs_of(page.read_text(encoding="utf-8"))

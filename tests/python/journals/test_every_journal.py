@@ -16,6 +16,7 @@ import pytest
 from cli_journals import run, wait_until_recorded
 from postgres_cluster import PostgresCluster
 from server_places import free_ports
+from suite import sized
 from unanimity import (
     CoordinationRequest,
     CoordinationService,
@@ -25,7 +26,7 @@ from unanimity import (
 )
 from unanimity.stores import FileStore, SqliteStore
 
-KINDS = ("file", "postgres", "cluster")
+KINDS = sized(gate=("file", "postgres"), long=("file", "postgres", "cluster"))
 SECRET = "the secret of a cluster of one node"
 KEYS = ("rows=facts.id", "files=facts/{}.txt")
 # Fields that depend on the time, the process or the location.

@@ -16,9 +16,7 @@ from uuid import uuid4
 
 import pytest
 
-pytest.importorskip("qdrant_client")
 pytest.importorskip("numpy")
-from qdrant_client import QdrantClient, models
 
 from unanimity import CoordinationService, InvalidRequest, MemoryStore, SqliteStore
 from unanimity._memory import adoption
@@ -61,6 +59,9 @@ def old_application(folder: Path) -> None:
         connection.execute("CREATE TABLE notes (name TEXT PRIMARY KEY, body TEXT, extra TEXT)")
         rows = [(f"note {n}", "x" * n, json.dumps({"n": n})) for n in range(ROWS)]
         connection.executemany("INSERT INTO notes VALUES (?, ?, ?)", rows)
+    # The import takes seconds, which every test process would spend while it collects this file.
+    from qdrant_client import QdrantClient, models
+
     with closing(QdrantClient(path=str(folder / "qdrant"))) as client:
         size = models.VectorParams(size=2, distance=models.Distance.COSINE)
         client.create_collection("notes", vectors_config=size)

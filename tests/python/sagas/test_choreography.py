@@ -81,6 +81,7 @@ def lines(folder: Path, name: str) -> list[list[str]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
+@pytest.mark.long
 def test_the_example_tells_its_story(tmp_path: Path) -> None:
     ran = subprocess.run(
         [sys.executable, str(EXAMPLE), str(tmp_path)],

@@ -146,6 +146,7 @@ def test_without_its_client_a_store_says_which_extra_has_it(
         QdrantStore("http://localhost:6333", "texts", staging="staging.db")
 
 
+@pytest.mark.long
 def test_the_program_of_the_page_prints_what_it_shows(tmp_path: Path) -> None:
     pytest.importorskip("qdrant_client")
     for program, shown in programs_of(PAGE.read_text()):

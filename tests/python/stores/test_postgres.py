@@ -114,7 +114,7 @@ async def goes_on_when_the_setting_changes(make: Make, server: PostgresCluster) 
     ]
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long
 @pytest.mark.parametrize("server", ["postgres", "unprepared"])
 def test_the_postgres_example_runs_twice_on_any_server(
     request: pytest.FixtureRequest, server: str, tmp_path: Path

@@ -23,6 +23,8 @@ from hypothesis.extra import numpy as arrays
 from psycopg.types.range import DateRange
 from sqlalchemy.dialects import postgresql
 
+from suite import sized
+
 
 class Colour(enum.Enum):
     """An enum whose values are strings, a number and a tuple."""
@@ -180,7 +182,7 @@ def draw_values() -> list[Any]:
     """Return all examples and a few drawn values, for tests in which each value is expensive."""
     drawn: list[Any] = []
 
-    @settings(max_examples=25, database=None, deadline=None, print_blob=True)
+    @settings(max_examples=sized(gate=8, long=25), database=None, deadline=None, print_blob=True)
     @given(VALUES)
     def draw(value: Any) -> None:
         drawn.append(value)

@@ -54,7 +54,7 @@ from unanimity.stores import MemoryStore, SqliteStore
 Make = Callable[..., CoordinationService]
 
 
-@settings(max_examples=sized(gate=40, long=150), deadline=None, print_blob=True)
+@settings(max_examples=sized(gate=25, long=150), deadline=None, print_blob=True)
 @given(VALUES)
 def test_every_value_comes_out_as_it_went_in(value: Any) -> None:
     text = values_to_json(value, "it")

@@ -20,7 +20,7 @@ from simulated_workflows import JUMP_SECONDS, Simulation, World
 from unanimity import durable, sync
 
 # A simulation has this many runs. The long suite tries 10,000 in total, for the four kinds.
-FUNCTIONS = suite.sized(gate=30, long=50)
+FUNCTIONS = suite.sized(gate=20, long=50)
 SIMULATIONS = suite.sized(gate=1, long=50)
 LIVES = 8
 SLEEP_SECONDS, LIMIT_SECONDS = 0.6 * JUMP_SECONDS, 0.8 * JUMP_SECONDS
