@@ -2,6 +2,8 @@
 //! a server kill midway. The Python API is tested in `tests/python`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -164,6 +166,47 @@ fn nats_keeps_streams_in_order_and_parks_what_fails() {
     one.close();
     other.close();
     assert_eq!(answer(|reply| one.publish(event(0, 0), reply)), Err(EventBusError::Closed));
+}
+
+/// Forwards one connection, and changes the reply subject of its first request for a batch, so
+/// that no response arrives. Returns the URL, and a receiver that reports the change.
+fn lose_first_batch(url: &str) -> (String, Receiver<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let own_url = format!("nats://{}", listener.local_addr().unwrap());
+    let mut server = TcpStream::connect(url.trim_start_matches("nats://")).unwrap();
+    let (sender, changed) = channel();
+    std::thread::spawn(move || {
+        let (client, _) = listener.accept().unwrap();
+        let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        let mut sender = Some(sender);
+        for mut line in BufReader::new(client).lines().map_while(Result::ok) {
+            if let Some(sender) = sender.take_if(|_| line.contains("CONSUMER.MSG.NEXT")) {
+                line = line.replace("_INBOX", "_LOST");
+                sender.send(()).unwrap();
+            }
+            if server.write_all(format!("{line}\r\n").as_bytes()).is_err() {
+                return;
+            }
+        }
+    });
+    (own_url, changed)
+}
+
+#[test]
+fn nats_lists_parked_events_although_a_batch_gets_no_response() {
+    let Some(server) = NatsServer::start() else { return };
+    let runtime = runtime();
+    let direct = bus(&server, &runtime);
+    let _seen = subscribe(&direct, Some("group"), Some("s0-0000"));
+    answer(|reply| direct.publish(event(0, 0), reply)).unwrap();
+    while answer(|reply| direct.parked(10, reply)).unwrap().is_empty() {}
+
+    let (url, changed) = lose_first_batch(&server.url());
+    let unlucky = NatsEventBus::new(options(&url), runtime.handle().clone()).unwrap();
+    let parked = answer(|reply| unlucky.parked(10, reply)).unwrap();
+    assert_eq!(parked.iter().map(|it| it.event.id.as_str()).collect::<Vec<_>>(), ["s0-0000"]);
+    changed.try_recv().expect("the first batch was lost");
 }
 
 #[test]

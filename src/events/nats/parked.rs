@@ -8,18 +8,21 @@ use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer};
 use async_nats::jetstream::stream::RawMessageErrorKind;
 use futures_util::StreamExt as _;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::super::{BusEvent, EventBusError, ParkedEvent};
 use super::names::{Names, decode, encode, entry, message_id};
 use super::publish::{HEADERS_MAX, Outgoing};
-use super::server::Server;
+use super::server::{RESPONSE_TIMEOUT, Server};
 use crate::base::clock;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
 /// The maximum length of the error message, which must fit in one NATS message with the event.
 const MESSAGE_CHARACTERS_MAX: usize = 2_000;
+/// How often a listing is started when the server leaves one of its batches unfinished.
+const LIST_ATTEMPTS: usize = 3;
+const CANNOT_LIST: &str = "cannot list parked events";
 
 /// A parked event, with the type that its group subscribed to.
 pub(super) struct Record {
@@ -89,8 +92,21 @@ pub(super) fn record(
 
 /// Lists parked events, oldest first.
 pub(super) async fn list(server: &Server, limit: usize) -> Result<Vec<ParkedEvent>, EventBusError> {
-    let unavailable =
-        |error: &dyn std::fmt::Display| server.unavailable("cannot list parked events", error);
+    for _ in 0..LIST_ATTEMPTS {
+        if let Some(found) = try_list(server, limit).await? {
+            return Ok(found);
+        }
+    }
+    Err(server.unavailable(CANNOT_LIST, &"timed out"))
+}
+
+/// Lists parked events with a new consumer. Returns `None` if a batch stalls; the consumer is then
+/// useless, because it does not redeliver the messages that may have been lost.
+async fn try_list(
+    server: &Server,
+    limit: usize,
+) -> Result<Option<Vec<ParkedEvent>>, EventBusError> {
+    let unavailable = |error: &dyn std::fmt::Display| server.unavailable(CANNOT_LIST, error);
     let config = PullConfig {
         deliver_policy: DeliverPolicy::All,
         ack_policy: AckPolicy::None,
@@ -106,7 +122,10 @@ pub(super) async fn list(server: &Server, limit: usize) -> Result<Vec<ParkedEven
         let batch = consumer.fetch().max_messages(batch_max).messages().await;
         let mut batch = batch.map_err(|error| unavailable(&error))?;
         let mut count = 0;
-        while let Some(message) = batch.next().await {
+        loop {
+            // The driver has no timeout for a batch. The server deletes an abandoned consumer.
+            let Ok(next) = timeout(RESPONSE_TIMEOUT, batch.next()).await else { return Ok(None) };
+            let Some(message) = next else { break };
             count += 1;
             let message = message.map_err(|error| unavailable(&error))?;
             found.extend(Record::from_payload(&message.payload).map(|record| record.parked));
@@ -117,7 +136,7 @@ pub(super) async fn list(server: &Server, limit: usize) -> Result<Vec<ParkedEven
     }
     found.truncate(limit);
     let _ = server.parked.delete_consumer(&consumer.cached_info().name).await;
-    Ok(found)
+    Ok(Some(found))
 }
 
 /// Republishes a parked event, for its group only. Returns false if it is not parked.
