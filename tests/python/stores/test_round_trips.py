@@ -207,6 +207,9 @@ def test_an_outbox_in_postgresql_takes_two_round_trips_for_what_was_written(
                 await writer.execute(write, '["data"]', json.dumps([operation]))
                 while await writer.fetchval("SELECT count(*) FROM unanimity_outbox"):
                     await asyncio.sleep(0.01)
+                # A row is deleted when its request is recorded, which may be before it is applied.
+                while await store.get(str(number)) is None:
+                    await asyncio.sleep(0.01)
                 assert await store.get(str(number)) == 1
 
             found = await least(counter, deliver)
