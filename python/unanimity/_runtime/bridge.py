@@ -132,8 +132,13 @@ class Runners:
         watch(loop, self.bridge.fileno(), self._on_wakeup)
 
     def _on_wakeup(self) -> None:
-        if self.bridge.woken():
-            self._start_runner()
+        try:
+            if self.bridge.woken():
+                self._start_runner()
+        except (KeyboardInterrupt, SystemExit):
+            # No runner may have started, so the queue must be signalled again.
+            self.bridge.runner_ended()
+            raise
 
     def _start_runner(self) -> None:
         """Wake an idle runner, or start one."""
@@ -157,12 +162,12 @@ class Runners:
         return task
 
     def _runner_ended(self, task: asyncio.Task[None]) -> None:
+        # The runner may have been cancelled before it picked up the calls it was started for.
+        self.bridge.runner_ended()
         self._tasks.discard(task)
         if not task.cancelled():
             # Retrieve the exception so that it is not logged. It was already raised in the loop.
             task.exception()
-        # The runner may have been cancelled before it picked up the calls it was started for.
-        self.bridge.runner_ended()
 
     async def _runner(self) -> None:
         """Execute calls sequentially. Exits when enough other runners are idle.
@@ -170,13 +175,16 @@ class Runners:
         While a store is suspended, its call costs only this frame and a `_SuspendedCall`.
         """
         next_call, until = self.bridge.next_call, monotonic() + PORTION_SECONDS
+        wakeup: asyncio.Future[None] | None = None
         try:
             while True:
                 call = next_call()
                 if call is None:
                     if len(self._idle) >= _IDLE_RUNNERS_MAX:
                         return
-                    await self._next_wakeup()
+                    wakeup = self._loop.create_future()
+                    self._idle.append(wakeup)
+                    await wakeup
                     until = monotonic() + PORTION_SECONDS
                     continue
                 token = call[0]
@@ -206,12 +214,10 @@ class Runners:
         except (KeyboardInterrupt, SystemExit):
             # The signal may have arrived after a call was dequeued but before it started.
             self.bridge.runner_dies()
+            if wakeup is not None:
+                # A runner that has exited must not be chosen for the next call.
+                wakeup.cancel()
             raise
-
-    def _next_wakeup(self) -> asyncio.Future[None]:
-        wakeup: asyncio.Future[None] = self._loop.create_future()
-        self._idle.append(wakeup)
-        return wakeup
 
     def _begin(
         self,

@@ -62,32 +62,69 @@ def test_ctrl_c_behaves_as_in_plain_asyncio_and_recovery_finishes(
     assert (code, output, complaints) == (0, f"a {end}\nb {end}\n", "")
 
 
+INTERRUPTS = """
+import collections, inspect, warnings, unanimity
+OURS = (os.path.dirname(unanimity.__file__), inspect.getfile(Ledger))
+# Python drops a new coroutine if the signal arrives as the call that created it returns.
+warnings.filterwarnings("ignore", "coroutine 'Ledger.*' was never awaited")
+hits, is_complete = collections.Counter(), False
+
+def interrupt_at_next_point(times):
+    checks = 0
+    def profile(frame, event, argument):
+        global is_complete
+        nonlocal checks
+        code = frame.f_code
+        # Python checks for signals when a function starts and when a native call returns.
+        can_resume = code.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR)
+        is_check = event == "c_return" or (event == "call" and not can_resume)
+        if is_check and code.co_filename.startswith(OURS):
+            point, checks = (code, frame.f_lasti), checks + 1
+            is_complete = checks > 5_000
+            if hits[point] < times or is_complete:
+                hits[point] += 1
+                sys.setprofile(None)
+                gc.enable()
+                signal.raise_signal(signal.SIGINT)
+    # Python ignores an exception in a finalizer.
+    gc.disable()
+    sys.setprofile(profile)
+"""
+
+
 def test_ctrl_c_without_asyncios_own_handler_stops_the_loop_at_once(tmp_path: Path) -> None:
-    source = """
-    async def main():
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        stores = {"left": Ledger("left"), "right": Ledger("right")}
-        async def work(name):
-            for number in range(1_000_000):
-                await service.coordinate_transaction(put(f"{name}-{number}"))
-        async with CoordinationService(stores) as service:
-            workers = [asyncio.ensure_future(work(n)) for n in range(20)]
-            print("pending", flush=True)
+    # The program interrupts itself at each point of the package and its stores. It avoids asyncio's
+    # own code, where a KeyboardInterrupt can lose a task's wake-up and hang any program.
+    source = f"""
+async def main(round):
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    stores = dict(left=Ledger("left"), right=Ledger("right"))
+    async def work(name):
+        for number in range(1_000_000):
+            await service.coordinate_transaction(put("%d-%d-%d" % (round, name, number)))
+    async with CoordinationService(stores) as service:
+        workers = [asyncio.ensure_future(work(n)) for n in range(3)]
+        interrupt_at_next_point({sized(gate=2, long=10)})
+        try:
             await asyncio.wait(workers)
+        finally:
+            last = await service.coordinate_transaction(put("last-%d" % round))
+            if not last.success:
+                os.write(1, b"failed ")
+while not is_complete:
     try:
-        asyncio.run(main())
+        asyncio.run(main(hits.total()))
+        sys.exit("the interrupt was lost")
     except KeyboardInterrupt:
-        print("interrupted", flush=True)
-    """
-    for number in range(sized(gate=2, long=8)):
-        with start(source, tmp_path / str(number)) as process:
-            line_of(process, "pending")
-            process.send_signal(signal.SIGINT)
-            output, complaints = process.communicate(timeout=PATIENCE)
-        assert (process.returncode, output.split()) == (0, ["interrupted"]), complaints
-        # asyncio reports the task that the interrupt hits. These messages would be our fault.
-        for complaint in ("was destroyed", "Exception ignored", "_runtime/bridge.py"):
-            assert complaint not in complaints, complaints
+        pass
+print(*(code.co_name for code, _ in hits))
+"""
+    code, output, complaints = run(INTERRUPTS + source, tmp_path)
+    assert code == 0 and "failed" not in output.split(), complaints
+    assert {"_on_wakeup", "_start_runner", "_runner", "_submit"} <= set(output.split())
+    # asyncio reports the task that the interrupt hits. These messages would be our fault.
+    for complaint in ("was destroyed", "Exception ignored", "_runtime/bridge.py"):
+        assert complaint not in complaints, complaints
 
 
 def test_a_sigterm_without_a_handler_kills_and_recovery_finishes(tmp_path: Path) -> None:
