@@ -93,6 +93,8 @@ struct Opening {
     missing: usize,
     /// Whether the locks of the journal's open coordinations have been restored.
     is_restored: bool,
+    /// Whether the conditions were met, and a thread has begun to run the deferred requests.
+    has_begun: bool,
 }
 
 /// Orphaned locks, which coordinations still hold after their process exited.
@@ -135,7 +137,7 @@ impl LockServer {
             local,
             is_open: AtomicBool::new(false),
             deferred: Mutex::default(),
-            opening: Mutex::new(Opening { missing: others + 1, is_restored }),
+            opening: Mutex::new(Opening { missing: others + 1, is_restored, has_begun: false }),
             left: Mutex::default(),
             has_orphaned: AtomicBool::new(false),
             own: listener,
@@ -180,13 +182,21 @@ impl LockServer {
         let mut opening = lock(&self.opening);
         change(&mut opening);
         let is_complete = opening.missing == 0 && opening.is_restored;
-        drop(opening);
-        if !is_complete || self.is_open.swap(true, Ordering::AcqRel) {
+        if !is_complete || std::mem::replace(&mut opening.has_begun, true) {
             return;
         }
-        let deferred = std::mem::take(&mut *lock(&self.deferred));
-        for acquire in deferred {
-            acquire(self);
+        drop(opening);
+        // New requests are deferred until none is left, so that they cannot overtake earlier ones.
+        loop {
+            let mut deferred = lock(&self.deferred);
+            if deferred.is_empty() {
+                return self.is_open.store(true, Ordering::Release);
+            }
+            let requests = std::mem::take(&mut *deferred);
+            drop(deferred);
+            for acquire in requests {
+                acquire(self);
+            }
         }
     }
 

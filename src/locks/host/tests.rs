@@ -269,3 +269,40 @@ fn an_unusable_lock_file_is_named() {
     let refusal = answer.recv_timeout(LONG).unwrap().unwrap_err().to_string();
     assert!(refusal.contains("j.db-log/locks: it is a symbolic link"), "{refusal}");
 }
+
+/// Keeps a new server from granting locks until `restore` is called.
+struct SlowEngine;
+
+impl LockListener for SlowEngine {
+    fn lost(&self, _: &LockId, _: &RequesterId, _: &str) {}
+
+    fn deadlock(&self, _: &Deadlock) {}
+
+    fn table_lost(&self) -> bool {
+        true
+    }
+}
+
+#[test]
+fn a_request_that_arrives_while_the_server_opens_does_not_overtake_earlier_ones() {
+    let world = World::new();
+    let manager = Arc::new(world.manager());
+    manager.listen(Arc::new(SlowEngine));
+    let (sender, answers) = channel();
+    let same_manager = Arc::clone(&manager);
+    let request_third = Reply::new(move |first: Result<Vec<Grant>, LockError>| {
+        let (_, third) = acquire(&same_manager, vec![lock_request("hot", "third", LONG)]);
+        drop(sender.send((first, third)));
+    });
+    manager.acquire_many(vec![lock_request("hot", "first", LONG)], request_third);
+    let (_, second) = acquire(&manager, vec![lock_request("hot", "second", LONG)]);
+    assert!(answers.try_recv().is_err(), "the server is not open yet");
+
+    manager.restore(Vec::new());
+    let (first, third) = answers.recv_timeout(LONG).unwrap();
+    assert!(release(&manager, &first.unwrap()[0].lock_id, "first"));
+    assert!(third.try_recv().is_err(), "the third request has overtaken the second");
+    let second = second.recv_timeout(LONG).unwrap().unwrap();
+    assert!(release(&manager, &second[0].lock_id, "second"));
+    assert!(third.recv_timeout(LONG).unwrap().is_ok());
+}
