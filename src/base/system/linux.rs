@@ -47,10 +47,25 @@ pub fn is_stopped(process: u32) -> bool {
     matches!(after_name(&status).split_whitespace().next(), Some("T" | "t"))
 }
 
+const LOCK_LIST_READS: usize = 8;
+
 /// Returns the process that holds a whole-file lock on this file. `None` if that cannot be
 /// determined, for example because it runs in another container.
 pub fn holder_of(file: &FileStat) -> Option<u32> {
-    let locks = fs::read_to_string("/proc/locks").ok()?;
+    // The kernel lists one page of locks at a time, and skips a line if an earlier lock is released
+    // in between. Large reads make that rare, and each attempt starts its pages at another line.
+    (0..LOCK_LIST_READS).find_map(|attempt| {
+        let (mut list, mut locks) = (File::open("/proc/locks").ok()?, Vec::new());
+        let (mut buffer, mut size) = (vec![0; 1 << 16], 4096 - 500 * attempt);
+        while let length @ 1.. = io::Read::read(&mut list, &mut buffer[..size]).ok()? {
+            locks.extend_from_slice(&buffer[..length]);
+            size = buffer.len();
+        }
+        holder_in(&String::from_utf8_lossy(&locks), file)
+    })
+}
+
+fn holder_in(locks: &str, file: &FileStat) -> Option<u32> {
     let ending = format!(":{}", file.id.number);
     locks.lines().find_map(|line| {
         // `1: FLOCK ADVISORY WRITE <process> <device>:<file> 0 EOF`. A waiter's line has an arrow

@@ -55,6 +55,30 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")]
+    fn the_holder_of_a_lock_is_found_while_other_locks_change() {
+        use std::sync::atomic::{AtomicBool, Ordering};
+        let folder = tempfile::tempdir().unwrap();
+        let path = |number: u32| folder.path().join(number.to_string());
+        let files: Vec<File> = (0..110).map(|number| File::create(path(number)).unwrap()).collect();
+        let ((held, changing), is_done) = (files.split_at(100), AtomicBool::new(false));
+        held.iter().try_for_each(File::lock).unwrap();
+        let missed = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    changing.iter().try_for_each(File::lock).unwrap();
+                    changing.iter().try_for_each(File::unlock).unwrap();
+                }
+            });
+            let holders = (0..500).map(|number| holder_of(&stat(&path(number % 100)).unwrap()));
+            let missed = holders.filter(Option::is_none).count();
+            is_done.store(true, Ordering::Relaxed);
+            missed
+        });
+        assert_eq!(missed, 0);
+    }
+
+    #[test]
     fn a_file_has_one_id_by_all_of_its_names() {
         let folder = tempfile::tempdir().unwrap();
         let name = |name| folder.path().join(name);
