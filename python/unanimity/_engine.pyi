@@ -77,6 +77,15 @@ __all__ = [
     "Rows",
     "Activation",
     "CANCEL_TOPIC",
+    "CALL_KEY",
+    "COMPACT_TOPIC",
+    "KEYS_PREFIX",
+    "NEVER_BEGAN",
+    "OPTIONS_KEY",
+    "QUEUE_WORKFLOW",
+    "SCHEDULE_WORKFLOW",
+    "schedule_id",
+    "schedule_in",
     "LABELS_KEY",
     "Policy",
     "RETRY_TOPIC",
@@ -436,6 +445,13 @@ def plain_copy(value: Any) -> Any: ...
 # Workflows. Times are in microseconds since the Unix epoch. An outcome is a dict with the key
 # "value", "error" (plus "refused" if the call had no effect) or "stopped". A method that takes
 # `bytes_max` raises InvalidRequest, without responding, if a value cannot be recorded.
+CALL_KEY: str
+COMPACT_TOPIC: str
+KEYS_PREFIX: str
+NEVER_BEGAN: str
+OPTIONS_KEY: str
+QUEUE_WORKFLOW: str
+SCHEDULE_WORKFLOW: str
 CANCEL_TOPIC: str
 RETRY_TOPIC: str
 
@@ -455,13 +471,16 @@ class Policy:
         has_own_delays: bool = False,
         code: str = "unknown",
         compensation_code: str = "unknown",
+        queue: str | None = None,
     ) -> Policy: ...
+    def with_key(self, key: str) -> Policy: ...
+    def with_id(self, id: str) -> Policy: ...
 
 # Jobs: ("start",), ("replay", history), ("convert",), ("result", at, path, outcome),
 # ("message", at, (id, topic, value, at)) and ("time", at).
 # Commands: ("result", at, path), ("message", at, id), ("time", at), ("ended", at),
 # ("schedule", path, policy, arguments, undoing), ("resume", path, policy), ("abandon", path),
-# ("compensate", paths) and ("patch", name).
+# ("compensate", paths), ("patch", name) and ("publish", stream, value).
 # Converted entries: ("scheduled", at, call, path, policy, arguments, undoing, undoes,
 # is_after_pivot), ("failed", at, call, attempt, message), ("parked", at, call),
 # ("child", at, call), ("completed", at, call, attempts, outcome), ("patched", at, name),
@@ -481,6 +500,8 @@ class Activation:
     def context(self) -> Context | None: ...
     # The function's arguments, and the run's start time.
     def input(self) -> tuple[dict[str, Any], int]: ...
+    @property
+    def options(self) -> str | None: ...
     def jobs(self) -> list[tuple[Any, ...]]: ...
     def waiting(
         self,
@@ -495,6 +516,13 @@ class Activation:
         self,
         commands: list[tuple[Any, ...]],
         outcome: dict[str, Any],
+        unread: dict[str, int],
+        bytes_max: int,
+    ) -> None: ...
+    def continued(
+        self,
+        commands: list[tuple[Any, ...]],
+        arguments: object,
         unread: dict[str, int],
         bytes_max: int,
     ) -> None: ...
@@ -518,6 +546,12 @@ class Task:
     def attempt(self) -> int: ...
     @property
     def crashes(self) -> int: ...
+    @property
+    def generation(self) -> int: ...
+    @property
+    def is_rated(self) -> bool: ...
+    @property
+    def has_chosen_id(self) -> bool: ...
     @property
     def path(self) -> str: ...
     @property
@@ -547,6 +581,14 @@ class RunHistory:
     def is_recorded(self) -> bool: ...
     @property
     def is_aborted(self) -> bool: ...
+    @property
+    def generation(self) -> int: ...
+    @property
+    def began_at(self) -> int | None: ...
+    # None in the first generation.
+    def arguments(self) -> dict[str, Any] | None: ...
+    # The number of values in each stream.
+    def streams(self) -> dict[str, int]: ...
     def calls(self) -> list[RecordedCall]: ...
     def patches(self) -> list[str]: ...
     # The kind, the time, and the path of the call or the id of the message.
@@ -588,6 +630,11 @@ class RecordedCall:
     def undoing(self) -> list[dict[str, Any]] | None: ...
     def outcome(self) -> dict[str, Any] | None: ...
 
+def schedule_id(name: str) -> str: ...
+
+# `text` is the result of `read_run`. The result is JSON.
+def schedule_in(text: str) -> str | None: ...
+
 @final
 class Runs:
     # The maximum sizes of a call's arguments and of its result.
@@ -605,6 +652,21 @@ class Runs:
     def read(self, id: str, future: Future[str | None]) -> None: ...
     # The keys of a filter: store, states, labels, texts, before_time, before_id and limit.
     def list(self, filter: dict[str, Any], future: Future[Rows]) -> None: ...
+    # A command is "pause", "resume", "delete", or a tuple of a plan, arguments and metadata.
+    def command_schedule(self, name: str, command: object, future: Future[bool]) -> None: ...
+    def run_schedule_now(self, name: str, future: Future[str]) -> None: ...
+    def attempt_began(self, task: Task) -> None: ...
+    def publish(self, task: Task, stream: str, value: object) -> None: ...
+    # `start` is the first batch, and the position after which to read, or None for the last value.
+    def read_stream(
+        self,
+        id: str,
+        stream: str,
+        start: tuple[int, int | None],
+        future: Future[dict[str, Any] | None],
+    ) -> None: ...
+    def watch(self, id: str, future: Future[None]) -> None: ...
+    def wake_watchers(self, id: str) -> None: ...
     def wake_function(self, token: int) -> None: ...
     def wake_for_older_release(self, id: str, future: Future[None]) -> None: ...
     # The result is whether every run is waiting, and when the first is due.

@@ -21,30 +21,39 @@ from __future__ import annotations
 import asyncio
 import logging
 import random as _random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import Token
 from datetime import datetime, timedelta, timezone
 from functools import partial
 from types import TracebackType
-from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID
 
 from ._base.log import logger as named_logger
-from ._exceptions import ConfigError, InvalidUse
+from ._exceptions import InvalidUse
+from ._workflows import fan_out, streams
+from ._workflows.closures import call_closure
 from ._workflows.definitions import (
     CallKind,
     StepFunction,
     StepOptions,
     WorkflowFunction,
     check_compensation,
+    step_options,
 )
 from ._workflows.description import WorkflowDescription, WorkflowMessage, WorkflowStep
+from ._workflows.dispatchers import QueueSummary, ScheduleSummary
 from ._workflows.errors import StepFailed, WorkflowCancelled
+from ._workflows.fan_out import ChildRun
 from ._workflows.handle import WorkflowRun
 from ._workflows.keys import CURRENT_KEY, run_of_key
 from ._workflows.listing import WorkflowSummary
+from ._workflows.queues import Queue
 from ._workflows.retries import Backoff, RetryAfter
 from ._workflows.run import current_run, run_here
+from ._workflows.run_options import RunOptions
+from ._workflows.schedules import Schedule
+from ._workflows.streams import StreamItem
 from ._workflows.transactions import TransactionBlock
 from ._workflows.turns import BLOCKS, awaited
 
@@ -58,8 +67,19 @@ __all__ = [
     "StepFailed",
     "WorkflowCancelled",
     "WorkflowRun",
+    "ChildRun",
+    "Queue",
+    "QueueSummary",
+    "Schedule",
+    "ScheduleSummary",
+    "StreamItem",
+    "call",
+    "continue_as_new",
+    "publish",
+    "start_child",
     "idempotency_key",
     "logger",
+    "map",
     "now",
     "patched",
     "random",
@@ -74,6 +94,7 @@ __all__ = [
 ]
 
 _Parameters = ParamSpec("_Parameters")
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
@@ -96,17 +117,38 @@ def workflow(
 ) -> WorkflowFunction[_Parameters, _Result]: ...
 @overload
 def workflow(
-    *, name: str | None = None
+    *,
+    name: str | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
+    debounce_seconds: float | timedelta | None = None,
+    debounce_max_seconds: float | timedelta | None = None,
+    replace: bool = False,
 ) -> Callable[
     [Callable[_Parameters, Awaitable[_Result]]], WorkflowFunction[_Parameters, _Result]
 ]: ...
-def workflow(function: Any = None, /, *, name: str | None = None) -> Any:
+def workflow(
+    function: Any = None,
+    /,
+    *,
+    name: str | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
+    debounce_seconds: float | timedelta | None = None,
+    debounce_max_seconds: float | timedelta | None = None,
+    replace: bool = False,
+) -> Any:
     """Decorate an `async def` function as a workflow.
 
     Register it with a service through `workflows=[...]`, and start it with
     `service.start_workflow`. Code outside steps runs again on every replay. It must have no side
     effects, and may depend only on the arguments, the results of steps and the functions of this
     module.
+
+    Runs wait for a slot in `queue`. `key` names the parameter that identifies a tenant or a
+    subject. With `debounce_seconds`, the starts of one key become one run, which begins when none
+    has arrived for that long, or `debounce_max_seconds` after the first. With `replace`, a start
+    cancels the open run of its key.
 
     Examples:
         >>> from unanimity import durable
@@ -121,9 +163,10 @@ def workflow(function: Any = None, /, *, name: str | None = None) -> Any:
         >>> await run.result()
         'hello ann'
     """
+    options = RunOptions(queue, key, debounce_seconds, debounce_max_seconds, replace)
     if function is None:
-        return lambda given: WorkflowFunction(given, name)
-    return WorkflowFunction(function, name)
+        return lambda given: WorkflowFunction(given, name, options)
+    return WorkflowFunction(function, name, options)
 
 
 @overload
@@ -143,6 +186,8 @@ def step(
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
     backoff: Backoff | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
 ) -> _StepDecorator: ...
 def step(
     function: Any = None,
@@ -156,6 +201,8 @@ def step(
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
     backoff: Backoff | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
 ) -> Any:
     """Decorate an async or a synchronous function as a step, which a workflow awaits.
 
@@ -169,6 +216,9 @@ def step(
     for which it has parameters, and `result`, which is None if the outcome is unknown. Nothing is
     compensated after a `pivot` has succeeded. A `read_only` step, such as a call to a model, may be
     called with different arguments on replay.
+
+    Each attempt waits for a slot in `queue`. `key` names a parameter; without it, the step has the
+    key of its run.
 
     Examples:
         >>> from unanimity import durable
@@ -189,15 +239,16 @@ def step(
         give back the lamp
         no courier
     """
-    if max_retries is not None and (type(max_retries) is not int or max_retries < 0):
-        raise ConfigError(f"max_retries must be a non-negative integer, got {max_retries!r}")
-    kinds = permanent if isinstance(permanent, tuple) else (permanent,)
-    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise ConfigError(f"permanent must be a tuple of exception classes, got {permanent!r}")
-    if backoff is not None and not isinstance(backoff, Backoff):
-        raise ConfigError(f"backoff must be a durable.Backoff, got {backoff!r}")
-    options = StepOptions(
-        compensation, pivot, read_only, max_retries, timeout_seconds, tuple(kinds), backoff=backoff
+    options = step_options(
+        max_retries,
+        permanent,
+        backoff,
+        compensation=compensation,
+        is_pivot=pivot,
+        is_read_only=read_only,
+        timeout_seconds=timeout_seconds,
+        queue=queue,
+        key=key,
     )
 
     def make(given: Any) -> StepFunction[Any, Any]:
@@ -206,6 +257,158 @@ def step(
         return StepFunction(given, options, name)
 
     return make if function is None else make(function)
+
+
+def call(
+    name: str,
+    function: Callable[[], Any],
+    *,
+    max_retries: int | None = None,
+    timeout_seconds: float | None = None,
+    permanent: tuple[type[BaseException], ...] = (),
+    backoff: Backoff | None = None,
+    queue: Queue | None = None,
+) -> Coroutine[Any, Any, Any]:
+    """Call a function without arguments as a step, and record only `name` and the result.
+
+    The function may be a closure over values that cannot be recorded. It has no compensation. The
+    options are those of `step`.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def shout(text: str) -> str:
+        ...     return await durable.call("upper", lambda: text.upper())
+        >>> run = await memory_service(workflows=[shout]).start_workflow(shout, "hello")
+        >>> await run.result()
+        'HELLO'
+    """
+    options = step_options(
+        max_retries, permanent, backoff, timeout_seconds=timeout_seconds, queue=queue
+    )
+    return call_closure(name, function, options)
+
+
+@overload
+def map(
+    function: Callable[[_Item], Awaitable[_Result]],
+    items: Iterable[_Item],
+    *,
+    window: int | None = None,
+    return_exceptions: Literal[False] = False,
+) -> Awaitable[list[_Result]]: ...
+@overload
+def map(
+    function: Callable[[_Item], Awaitable[_Result]],
+    items: Iterable[_Item],
+    *,
+    window: int | None = None,
+    return_exceptions: bool,
+) -> Awaitable[list[_Result | Exception]]: ...
+def map(
+    function: Any, items: Any, *, window: int | None = None, return_exceptions: bool = False
+) -> Any:
+    """Call a step or a child workflow for each item, and return the results in the items' order.
+
+    At most `window` calls are open at a time. The first error cancels the open calls, and is raised
+    when they have been compensated. With `return_exceptions`, errors are returned as results.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def count(text: str) -> int:
+        ...     return len(text)
+        >>> @durable.workflow
+        ... async def total(texts: list[str]) -> list[int]:
+        ...     return await durable.map(count, texts, window=2)
+        >>> service = memory_service(workflows=[count, total])
+        >>> await (await service.start_workflow(total, ["a", "bb", "ccc"])).result()
+        [1, 2, 3]
+    """
+    return _in_run("map", fan_out.map_calls, function, list(items), window, return_exceptions)
+
+
+def start_child(
+    workflow: WorkflowFunction[_Parameters, _Result],
+    /,
+    *args: _Parameters.args,
+    **kwargs: _Parameters.kwargs,
+) -> Awaitable[ChildRun[_Result]]:
+    """Start a child workflow, and return its handle without waiting for its result.
+
+    Choose its id with `workflow.options(id=...)`. A child that is still open when its parent
+    returns is cancelled.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def double(number: int) -> int:
+        ...     return 2 * number
+        >>> @durable.workflow
+        ... async def parent() -> int:
+        ...     child = await durable.start_child(double, 4)
+        ...     return await child.result()
+        >>> await (await memory_service(workflows=[double, parent]).start_workflow(parent)).result()
+        8
+    """
+    return _in_run("start_child", fan_out.start_child, workflow, args, kwargs)
+
+
+def continue_as_new(
+    workflow: WorkflowFunction[_Parameters, Any],
+    /,
+    *args: _Parameters.args,
+    **kwargs: _Parameters.kwargs,
+) -> Awaitable[NoReturn]:
+    """Call the current workflow again with these arguments and an empty history. Does not return.
+
+    The run keeps its id, unread messages, labels, streams and queue slot. Its earlier steps can no
+    longer be compensated. Raises `InvalidUse` if a step or a child is still open.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def countdown(left: int) -> str:
+        ...     if left:
+        ...         await durable.continue_as_new(countdown, left - 1)
+        ...     return "done"
+        >>> run = await memory_service(workflows=[countdown]).start_workflow(countdown, 3)
+        >>> await run.result()
+        'done'
+    """
+    run = current_run("durable.continue_as_new()")
+    own = run.workflow
+    if not isinstance(workflow, WorkflowFunction) or workflow.name != own.name:
+        raise InvalidUse(
+            f"a run of {own.name}() can continue only as {own.name}(), got {workflow!r}; start "
+            "another workflow with tx.start_workflow(...) in a durable.transaction()"
+        )
+    return _in_run("continue_as_new", run.continue_as_new, own.shape.bind(args, kwargs, own.name))
+
+
+def _in_run(name: str, function: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
+    """Call an async function on the run's loop. A missing `await` parks the run."""
+    run = current_run(f"durable.{name}()")
+    return cast("Awaitable[Any]", awaited(lambda: run.tracked(name, function(*arguments))))
+
+
+def publish(stream: str, value: Any) -> Awaitable[None]:
+    """Append a value to a stream of the current run, from the workflow or from one of its steps.
+
+    Any process can read it with `WorkflowRun.follow` or `latest` once it is on disk. The caller
+    does not wait for that. In a synchronous function, omit the `await`.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def ingest() -> None:
+        ...     await durable.publish("progress", 100)
+        >>> run = await memory_service(workflows=[ingest]).start_workflow(ingest)
+        >>> await run.result()
+        >>> await run.latest("progress", int)
+        100
+    """
+    return streams.publish(stream, value)
 
 
 def transaction(

@@ -434,6 +434,12 @@ impl AnswerSink for JournalListener {
         }
     }
 
+    fn published(&self, run: &CoordinationId) {
+        if let Some(core) = self.0.upgrade() {
+            core.runs.watchers.wake(run);
+        }
+    }
+
     fn health_changed(&self, error: Option<JournalError>) {
         if let Some(core) = self.0.upgrade() {
             core.journal_health.set_reported(error.as_ref());

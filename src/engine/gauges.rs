@@ -21,8 +21,14 @@ use super::error::EngineError;
 use super::table::Entry;
 
 /// The states that a run can have while a process drives it.
-const RUN_STATES: [RunState; 5] =
-    [RunState::Running, RunState::Waiting, RunState::Retrying, RunState::Parked, RunState::Undoing];
+const RUN_STATES: [RunState; 6] = [
+    RunState::Running,
+    RunState::Waiting,
+    RunState::Retrying,
+    RunState::Parked,
+    RunState::Undoing,
+    RunState::Queued,
+];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Gauges {
@@ -79,6 +85,9 @@ fn progress_of(entry: &Entry) -> Progress {
 
 impl Gauges {
     fn count(&mut self, entry: &Entry) {
+        if entry.machine.is_dispatcher() {
+            return;
+        }
         match progress_of(entry) {
             Progress::Queued => self.queued += 1,
             Progress::PendingRecord | Progress::Run => {}

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
-use crate::protocol::workflow::Workflow;
+use crate::protocol::workflow::RunMachine;
 
 use super::core::Core;
 use super::drive::EngineState;
@@ -114,7 +114,7 @@ impl EngineState {
             let keys = entry.queued_keys.as_deref().unwrap_or_default();
             entry.machine.is_held()
                 && !self.key_order.has_follower(key, keys)
-                && entry.machine.run().is_none_or(Workflow::is_idle)
+                && entry.machine.run().is_none_or(RunMachine::is_idle)
                 && entry.pending_record.is_none()
                 && entry.pending_effects.is_empty()
         })

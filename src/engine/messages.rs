@@ -10,7 +10,9 @@ use std::time::Duration;
 use crate::base::reply::Reply;
 use crate::journal::runs::RunSupport;
 use crate::journal::{Answer, Append, JournalError};
+use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::notes::SCHEDULE_KEY;
 use crate::model::outcome::Decision;
 use crate::model::record::{Durability, Record};
 use crate::model::run::{Message as RunMessage, MessageBody};
@@ -55,6 +57,11 @@ impl Senders {
         if let Some((_, reply)) = self.waiting.remove(&token) {
             reply.send(match answer {
                 Answer::Recorded => Ok(true),
+                // A schedule has repeated the start of its run.
+                Answer::Exists(run) => {
+                    Ok(run.completed_at.is_none()
+                        && run.request.metadata.get(SCHEDULE_KEY).is_some())
+                }
                 Answer::Failed(error) | Answer::Unconfirmed(error) => Err(error.into()),
                 _ => Ok(false),
             });
@@ -98,18 +105,6 @@ impl EngineState {
         self.senders.waiting.insert(append.token, (core.clock.now() + SEND_WAIT, reply));
         self.outgoing.push(append);
     }
-
-    /// Notifies the parent of a run. The run's end record follows, and brings it to the disk.
-    pub(super) fn send_to_parent(
-        &mut self,
-        core: &Core,
-        parent: CoordinationId,
-        message: Arc<RunMessage>,
-        reply: SendReply,
-    ) {
-        let append = append_of(0, parent, core.clock.now(), message);
-        self.send(core, Append { durability: Durability::Accepted, ..append }, reply);
-    }
 }
 
 impl Core {
@@ -117,6 +112,7 @@ impl Core {
     pub(super) fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
         let message = Arc::new(RunMessage { id, sent_at: self.run_time(), body });
         let append = append_of(0, run, self.clock.now(), message);
+        let reply = self.redirected(&append, reply);
         let runs = match self.runs_port() {
             Ok(runs) if runs.is_enabled() => return self.post(Message::Send(append, reply)),
             Ok(runs) => runs,
@@ -145,7 +141,7 @@ impl Core {
                 (Ok(true), Command::Abort { reply, .. }) => reply.send(Ok(true)),
                 (Ok(_), command) => core.respond_about_run(run, command),
             });
-        if is_valid {
+        if is_valid && dispatcher::kind_of(&id).is_none() {
             self.send(id, Text::default(), MessageBody::Abort { reason }, respond);
         } else {
             respond.send(Ok(false));

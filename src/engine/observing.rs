@@ -164,7 +164,7 @@ impl Core {
 
     /// Reports that a coordination is taking its first step in this process.
     pub(super) fn observe_begin(&self, entry: &Entry) {
-        if self.is_observed() {
+        if self.is_observed() && !entry.machine.is_dispatcher() {
             let request = entry.machine.request();
             let act = Activity::Began { request, is_resumed: entry.locks.is_resumed };
             let now = self.clock.now();
@@ -174,7 +174,7 @@ impl Core {
 
     /// Reports the end of a coordination, unless it never started.
     pub(super) fn observe_end(&self, entry: &Entry) {
-        if self.is_observed() && entry.is_begun {
+        if self.is_observed() && entry.is_begun && !entry.machine.is_dispatcher() {
             let request = entry.machine.request();
             let outcome = entry.machine.outcome();
             let (is_resumed, is_workflow_run) = (entry.locks.is_resumed, request.is_workflow_run());
@@ -186,7 +186,7 @@ impl Core {
 
     /// Reports the journal's response to an awaited record.
     pub(super) fn observe_record(&self, entry: &Entry, awaited: &PendingRecord, answer: &Answer) {
-        if self.is_observed() {
+        if self.is_observed() && !entry.machine.is_dispatcher() {
             let request = entry.machine.request();
             let act = Activity::Record { kind: awaited.kind };
             let message = answer_message(answer);

@@ -19,6 +19,7 @@ use crate::protocol::lock_plan::PlannedLock;
 use crate::protocol::retry::Backoff;
 use crate::protocol::saga::{self, Saga};
 use crate::protocol::two_phase::{self, ParticipantPlan, TwoPhase};
+use crate::protocol::workflow::dispatch::Dispatcher;
 use crate::protocol::workflow::{Settings, Workflow};
 use crate::protocol::{Assignment, Coordination};
 
@@ -48,10 +49,10 @@ impl Core {
         let assignment = self.assignment(request, self.ports.journal.instance().clone(), epoch);
         let now = self.clock.now();
         Ok(match request.kind {
-            _ if request.is_workflow_run() => {
-                let (settings, seed) = self.run_plan(request)?;
-                Coordination::Workflow(Box::new(Workflow::new(assignment, settings, seed, now)))
-            }
+            _ if request.is_workflow_run() => self
+                .run_machine(assignment, |it, settings, seed| {
+                    Workflow::new(it, settings, seed, now)
+                })?,
             CoordinationType::TwoPhaseCommit => {
                 let plan = self.two_phase_plan(request);
                 Coordination::TwoPhase(TwoPhase::new(assignment, plan, now))
@@ -88,11 +89,10 @@ impl Core {
         let assignment = self.assignment(request, open.owner.clone(), open.epoch);
         let records = &open.records;
         Ok(match request.kind {
-            _ if request.is_workflow_run() => {
-                let (settings, seed) = self.run_plan(request)?;
-                let machine = Workflow::from_records(assignment, settings, seed, records);
-                Coordination::Workflow(Box::new(machine))
-            }
+            _ if request.is_workflow_run() => self
+                .run_machine(assignment, |it, settings, seed| {
+                    Workflow::from_records(it, settings, seed, records)
+                })?,
             CoordinationType::TwoPhaseCommit => {
                 let plan = self.two_phase_plan(request);
                 Coordination::TwoPhase(TwoPhase::from_records(assignment, plan, records))
@@ -119,9 +119,23 @@ impl Core {
         })
     }
 
-    fn run_plan(&self, request: &CoordinationRequest) -> Result<(Settings, u64), Refusal> {
+    fn run_machine(
+        &self,
+        assignment: Assignment,
+        workflow: impl FnOnce(Assignment, Settings, u64) -> Workflow,
+    ) -> Result<Coordination, Refusal> {
         let refusal = |message| Refusal { code: "request.invalid", message };
-        Ok((self.run_settings(request).map_err(refusal)?, seed_of(&request.id)))
+        let request = &assignment.request;
+        let (settings, seed) = (self.run_settings(request).map_err(refusal)?, seed_of(&request.id));
+        if request.is_dispatcher() {
+            let machine = Dispatcher::new(assignment, settings, self.clock.now());
+            return Ok(Coordination::Dispatcher(Box::new(machine)));
+        }
+        let invalid = |error| refusal(format!("the options of the run are invalid: {error}"));
+        let options = request.run_options().map_err(invalid)?;
+        let queue = self.worker_of(request).and_then(|worker| worker.queue().cloned());
+        let machine = workflow(assignment, settings, seed).with_options(options, queue);
+        Ok(Coordination::Workflow(Box::new(machine)))
     }
 
     fn assignment(
@@ -145,7 +159,7 @@ impl Core {
     }
 
     fn check_stores(&self, request: &CoordinationRequest) -> Result<(), Refusal> {
-        if !request.needs_stores_here() {
+        if !request.needs_stores_here() || request.is_dispatcher() {
             return Ok(());
         }
         for store in &request.stores {

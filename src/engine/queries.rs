@@ -267,7 +267,8 @@ impl EngineState {
     }
 
     pub(super) fn driven_ids(&self) -> Vec<CoordinationId> {
-        self.table.recorded_entries().map(|entry| entry.id().clone()).collect()
+        let work = self.table.recorded_entries().filter(|entry| !entry.machine.is_dispatcher());
+        work.map(|entry| entry.id().clone()).collect()
     }
 
     /// Lists the coordinations that this process drives, and its requests that are not repeats of
@@ -279,7 +280,10 @@ impl EngineState {
         reply: Reply<Result<Vec<CoordinationId>, EngineError>>,
     ) {
         let mut active = self.driven_ids();
-        let requests = self.table.entries().filter(|entry| !entry.is_recorded());
+        let requests = self
+            .table
+            .entries()
+            .filter(|entry| !entry.is_recorded() && !entry.machine.is_dispatcher());
         let requests: Vec<CoordinationId> = requests.map(|entry| entry.id().clone()).collect();
         let is_ending = |entry: &&Entry| entry.pending_record.is_some_and(|record| record.is_end);
         let ending = self.table.recorded_entries().filter(is_ending).map(Entry::id);

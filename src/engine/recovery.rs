@@ -32,7 +32,13 @@ impl EngineState {
         let keys: Vec<SlotKey> =
             open.into_iter().filter_map(|coordination| self.rebuild(core, coordination)).collect();
         // Register all of them before stepping any, because a step may finish one immediately.
-        self.reports.collect(&self.table, &keys, report);
+        let is_work =
+            |key: &SlotKey| self.table.get(*key).is_some_and(|it| !it.machine.is_dispatcher());
+        self.reports.collect(
+            &self.table,
+            &keys.iter().copied().filter(is_work).collect::<Vec<_>>(),
+            report,
+        );
         for key in keys {
             if let Some(entry) = self.table.get_mut(key) {
                 entry.is_begun = true;
@@ -104,6 +110,7 @@ impl Core {
 
     fn adopt_orphans(&self, report: Collector) {
         self.keeps_sleepers.store(self.ports.journal.keeps_sleepers(), Ordering::Relaxed);
+        self.declare_queues();
         let reply = self.reply(move |core, open: Result<Vec<OpenCoordination>, _>| match open {
             Ok(open) => core.post(Message::Adopted { open, report }),
             Err(error) => {

@@ -3,7 +3,7 @@
 //! Invariants: this process neither adopts a run nor records one before the journal is enabled for
 //! runs. A run that a local caller is waiting for is not suspended.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,13 +13,16 @@ use crate::base::{clock, failpoint};
 use crate::journal::JournalError;
 use crate::journal::StoredCoordination;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
+use crate::model::dispatcher;
+use crate::model::history::CallNumber;
 use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::notes::OPTIONS_KEY;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
+use crate::protocol::Input;
 use crate::protocol::workflow::{Purpose, RunEffect, RunInput, Settings, Task, TaskAnswer};
-use crate::protocol::{Coordination, Input};
 
 use super::Coordinator;
 use super::calls::failpoint_subject;
@@ -27,6 +30,7 @@ use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::reports::Collector;
+use super::run_streams::Watchers;
 use super::table::{Entry, SlotKey};
 
 /// The difference between the wall clock and the engine's from which runs are told about it.
@@ -43,6 +47,11 @@ pub(super) struct RunShared {
     /// Whether an adoption for woken runs is in progress, and whether another must follow it.
     is_waking: AtomicBool,
     wakes_again: AtomicBool,
+    /// The number of such adoptions whose runs are not in the table yet.
+    adoptions: AtomicUsize,
+    /// Whether the queues of this process's workflows have received their limits.
+    pub(super) has_declared: AtomicBool,
+    pub(super) watchers: Watchers,
 }
 
 impl RunShared {
@@ -65,6 +74,7 @@ pub struct RunsAtRest {
 pub(super) enum RunRequest {
     MessageArrived(CoordinationId, u64),
     ReadRest(Reply<Result<RunsAtRest, EngineError>>),
+    AdoptionEnded,
     /// Give every run this input.
     Broadcast(RunInput),
     /// Call this once the queued records have gone to the journal.
@@ -105,7 +115,8 @@ impl Core {
         let has_runs = self.are_runs_enabled();
         let stores = self.ports.stores.iter();
         let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
-        stores.map(|(name, ..)| name.clone()).collect()
+        let dispatchers = dispatcher::stores().filter(|_| has_runs && self.has_workflows());
+        stores.map(|(name, ..)| name.clone()).chain(dispatchers).collect()
     }
 
     /// Enables the journal for runs if this process has workflows, and then calls `then`.
@@ -131,7 +142,7 @@ impl Core {
 
     /// The settings for a run's machine, or the reason why this process cannot start a run.
     pub(super) fn run_settings(&self, request: &CoordinationRequest) -> Result<Settings, String> {
-        if self.worker_of(request).is_none() {
+        if self.worker_of(request).is_none() && !request.is_dispatcher() {
             return Err(format!("store '{}' is not a workflow", request.stores[0]));
         }
         let runs = self.ports.journal.runs().ok_or_else(|| no_runs(None))?;
@@ -140,6 +151,10 @@ impl Core {
             lock(&self.runs.obstacle).as_ref().filter(|_| !can_record)
         {
             return Err(reason.clone());
+        }
+        if !can_record && request.metadata.get(OPTIONS_KEY).is_some() {
+            // An older release would ignore the options.
+            return Err(no_runs(lock(&self.runs.obstacle).as_ref()));
         }
         // Each process polls once per interval.
         let wake_lead_time = self.ports.options.recovery_interval * 2 + Duration::from_secs(1);
@@ -185,6 +200,7 @@ impl Core {
             return;
         }
         self.runs.wakes_again.store(false, Ordering::SeqCst);
+        self.runs.adoptions.fetch_add(1, Ordering::SeqCst);
         let reply = self.reply(|core, open: Result<_, JournalError>| {
             // After an error, the periodic recovery adopts them.
             if let Ok(open) = open {
@@ -194,11 +210,12 @@ impl Core {
             if core.runs.wakes_again.load(Ordering::SeqCst) {
                 core.adopt_woken();
             }
+            core.post(Message::Runs(RunRequest::AdoptionEnded));
         });
         self.ports.journal.adopt(self.adoptable_stores(), reply);
     }
 
-    fn run_reply<T: crate::base::reply::Lost>(
+    pub(super) fn run_reply<T: crate::base::reply::Lost>(
         &self,
         key: SlotKey,
         input: impl FnOnce(T) -> RunInput + Send + 'static,
@@ -237,7 +254,7 @@ impl Core {
 impl Entry {
     /// Tells a run's machine whether it may be suspended by its next step.
     pub(super) fn update_suspension(&mut self, core: &Core) {
-        if let Coordination::Workflow(run) = &mut self.machine {
+        if let Some(run) = self.machine.run_mut() {
             let is_kept = !self.end_waiters.is_empty() || !lock(&core.runs.skipped).is_zero();
             run.allow_suspension(!is_kept && core.keeps_sleepers.load(Ordering::Relaxed));
         }
@@ -248,32 +265,32 @@ impl EngineState {
     pub(super) fn run_effect(&mut self, core: &Core, key: SlotKey, effect: RunEffect) {
         let Some(entry) = self.table.get(key) else { return };
         let (request, token) = (entry.machine.request(), key.token());
-        let Some(worker) = core.worker_of(request) else { return };
         let run = || DrivenRun {
             token,
             request: Arc::clone(request),
             attachment: entry.attachment.clone(),
         };
-        match effect {
-            RunEffect::Activate(number, activation) => {
+        match (effect, core.worker_of(request)) {
+            (RunEffect::Read { messages_from, with_history }, _) => {
+                let query = RunQuery { messages_from, with_history, batches_from: 0 };
+                self.read_for(core, key, request.id.clone(), query);
+            }
+            (RunEffect::Send(outgoing), _) => self.send_all(core, key, outgoing),
+            (RunEffect::Confirm, _) => core.post_input(key, Input::Run(RunInput::Confirmed)),
+            (RunEffect::FindDead(instances), _) => core.find_dead(key, instances),
+            (RunEffect::Warn(message), _) => {
+                tracing::warn!(target: "unanimity::workflows", "{message}")
+            }
+            (RunEffect::Leave, _) => self.stop_driving(core, key),
+            (_, None) => {}
+            (RunEffect::Activate(number, activation), Some(worker)) => {
                 let reply = core.run_reply(key, move |reply| RunInput::Replied(number, reply));
                 worker.activate(run(), activation, reply);
             }
-            RunEffect::Work(task) => core.start_task(key, run(), worker, *task),
-            RunEffect::Interrupt(call) => worker.interrupt(token, call),
-            RunEffect::EndIsolation(call) => worker.end_isolation(token, call),
-            RunEffect::Evict => worker.evict(token),
-            RunEffect::Read { messages_from, with_history } => {
-                let id = request.id.clone();
-                self.read_for(core, key, id, RunQuery { messages_from, with_history });
-            }
-            RunEffect::Send(parent, message) => {
-                let reply = core
-                    .run_reply(key, |sent: Result<bool, EngineError>| RunInput::Sent(sent.is_ok()));
-                self.send_to_parent(core, parent, message, reply);
-            }
-            RunEffect::Warn(message) => tracing::warn!(target: "unanimity::workflows", "{message}"),
-            RunEffect::Leave => self.stop_driving(core, key),
+            (RunEffect::Work(task), Some(worker)) => core.start_task(key, run(), worker, *task),
+            (RunEffect::Interrupt(call), Some(worker)) => worker.interrupt(token, call),
+            (RunEffect::EndIsolation(call), Some(worker)) => worker.end_isolation(token, call),
+            (RunEffect::Evict, Some(worker)) => worker.evict(token),
         }
     }
 
@@ -307,7 +324,8 @@ impl EngineState {
                 self.step_run(core, &id, RunInput::Notified(count));
             }
             RunRequest::Broadcast(input) => self.step_all_runs(core, &input),
-            RunRequest::ReadRest(reply) => reply.send(Ok(self.runs_at_rest())),
+            RunRequest::AdoptionEnded => drop(core.runs.adoptions.fetch_sub(1, Ordering::SeqCst)),
+            RunRequest::ReadRest(reply) => reply.send(Ok(self.runs_at_rest(core))),
             RunRequest::AfterRecords(then) => {
                 self.flush(core);
                 then(core);
@@ -322,8 +340,9 @@ impl EngineState {
         }
     }
 
-    fn runs_at_rest(&self) -> RunsAtRest {
-        let mut rest = RunsAtRest { is_idle: !self.senders.is_waiting(), next_due: None };
+    fn runs_at_rest(&self, core: &Core) -> RunsAtRest {
+        let is_idle = !self.senders.is_waiting() && core.runs.adoptions.load(Ordering::SeqCst) == 0;
+        let mut rest = RunsAtRest { is_idle, next_due: None };
         for entry in self.table.entries() {
             if let Some(run) = entry.machine.run() {
                 rest.is_idle &= run.is_idle() && entry.pending_record.is_none();
@@ -368,13 +387,18 @@ impl Coordinator {
         });
     }
 
-    fn after_records(&self, then: impl FnOnce(&Core) + Send + 'static) {
+    pub(super) fn after_records(&self, then: impl FnOnce(&Core) + Send + 'static) {
         self.core.post(Message::Runs(RunRequest::AfterRecords(Box::new(then))));
     }
 
     /// Activates a run's function, because something outside the run has woken it.
     pub fn wake_function(&self, token: u64) {
         self.core.post_input(SlotKey::from_token(token), Input::Run(RunInput::Woken));
+    }
+
+    /// Reports that the function of a rated attempt is being called.
+    pub fn attempt_began(&self, token: u64, call: CallNumber) {
+        self.core.post_input(SlotKey::from_token(token), Input::Run(RunInput::Began(call)));
     }
 
     /// The time of runs.

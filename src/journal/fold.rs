@@ -98,8 +98,9 @@ fn apply_to_run(stored: &mut StoredCoordination, record: &Record) {
     let run = stored.run.get_or_insert_default();
     let mut decided = None;
     match record {
-        Record::History { number, status, .. } => {
-            (run.batches, run.status) = (run.batches.max(number + 1), Arc::clone(status));
+        Record::History { number, status, .. } if number + 1 >= run.batches => {
+            (run.batches, run.status) = (number + 1, Arc::clone(status));
+            run.messages = run.messages.max(status.kept.first_message);
             if let Some(step) = stored.steps.first_mut().filter(|_| stored.completed_at.is_none()) {
                 (step.state, step.attempts) = (StepState::Executing, 1);
                 step.started_at.get_or_insert(stored.created_at);

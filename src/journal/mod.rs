@@ -155,6 +155,9 @@ pub trait AnswerSink: Send + Sync {
     /// suspended, it can now be adopted. Runs of other processes may be reported too.
     fn message_arrived(&self, _run: &CoordinationId, _messages: u64, _is_suspended: bool) {}
 
+    /// Called when a workflow run of any process has published a value.
+    fn published(&self, _run: &CoordinationId) {}
+
     /// Called with `Some` when the journal can no longer write, and with `None` when it recovers.
     fn health_changed(&self, error: Option<JournalError>);
 }

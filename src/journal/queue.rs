@@ -205,6 +205,12 @@ impl Listener {
         }
     }
 
+    pub(super) fn published(&self, run: &CoordinationId) {
+        if let Some(sink) = self.get() {
+            sink.published(run);
+        }
+    }
+
     /// Fails the records that callers are waiting for.
     pub(super) fn fail(&self, appends: impl IntoIterator<Item = Append>, error: &JournalError) {
         let awaited = appends.into_iter().filter(|append| append.durability != Durability::Lazy);

@@ -4,11 +4,14 @@
 //! 1. It accepts a run's records by the rules of [`crate::protocol::workflow::admit`]. A message
 //!    needs no epoch, and gets the next number of its inbox.
 //! 2. It keeps a run's history and messages until the run is removed, and removes them with it.
+//!    It drops those that the run's status no longer keeps ([`Kept`]).
 //! 3. [`Journal::adopt`] takes over a suspended run once it is due or has a new message.
 //! 4. It reports each message through [`super::AnswerSink::message_arrived`]: to the sender's
 //!    process before it acknowledges the message, and to the run's owner as soon as it can.
 //! 5. It is enabled only while every live process can read a run's records. From then on, an older
 //!    release cannot open it.
+//! 6. It reports each batch with a published value to every process, and returns such a batch only
+//!    once it is on disk.
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use super::{HistoryFilter, Journal, JournalReply, StoredCoordination, Texts};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
-use crate::model::run::{RunLog, RunState};
+use crate::model::run::{Kept, RunLog, RunState};
 use crate::model::time::Timestamp;
 
 /// Whether a journal accepts the records of runs.
@@ -37,16 +40,18 @@ pub struct RunQuery {
     pub messages_from: u64,
     /// Whether to read the history.
     pub with_history: bool,
+    /// The number of the first batch of the history.
+    pub batches_from: u64,
 }
 
 impl RunQuery {
     /// All records.
-    pub const ALL: Self = Self { messages_from: 0, with_history: true };
+    pub const ALL: Self = Self { messages_from: 0, with_history: true, batches_from: 0 };
 
     /// Whether a record belongs to the result.
     pub(super) fn wants(self, record: &Record) -> bool {
         match record {
-            Record::History { .. } => self.with_history,
+            Record::History { number, .. } => self.with_history && *number >= self.batches_from,
             Record::Message { number, .. } => *number >= self.messages_from,
             _ => false,
         }
@@ -91,9 +96,12 @@ impl RunFilter {
 
     /// Whether every run that passes is open, and not suspended.
     pub(super) fn wants_only_awake(&self) -> bool {
-        use RunState::{Asleep, Completed, Failed};
+        use RunState::{Asleep, Completed, Failed, Joined, Queued};
         !self.states.is_empty()
-            && !self.states.iter().any(|it| matches!(it, Asleep | Completed | Failed))
+            && !self
+                .states
+                .iter()
+                .any(|it| matches!(it, Asleep | Completed | Failed | Joined | Queued))
     }
 
     /// Sorts the runs, and keeps the first page.
@@ -155,10 +163,21 @@ pub trait Runs: Journal {
 }
 
 impl StoredCoordination {
+    /// The records that a workflow run keeps.
+    pub(super) fn kept(&self) -> Kept {
+        self.run.as_ref().map(|run| run.status.kept).unwrap_or_default()
+    }
+
+    /// The run that a debounced run has joined.
+    pub fn joined(&self) -> Option<&CoordinationId> {
+        self.run.as_ref().filter(|run| run.is_sealed)?.status.joined.as_ref()
+    }
+
     /// The state of a workflow run.
     pub fn run_state(&self) -> RunState {
         let reported = self.run.as_ref().map_or(RunState::Running, |run| run.status.state);
         match reported {
+            _ if self.completed_at.is_some() && self.joined().is_some() => RunState::Joined,
             _ if self.state == TransactionState::Committed => RunState::Completed,
             _ if self.completed_at.is_some() => RunState::Failed,
             RunState::Running | RunState::Waiting if self.decision == Some(Decision::Abort) => {
@@ -183,13 +202,13 @@ pub(super) fn log_of(
     let mut log =
         RunLog { abort_reason: is_aborted.then(|| reason().to_owned()), ..RunLog::default() };
     let batches = if query.with_history { summary.batches } else { 0 };
-    let mut next_message = query.messages_from;
+    let mut next_batch = query.batches_from.max(stored.kept().first_batch);
+    let mut next_message = query.messages_from.max(stored.kept().first_message);
     for record in records {
         match record {
-            Record::History { number, entries, .. }
-                if number == log.batches.len() as u64 && number < batches =>
-            {
+            Record::History { number, entries, .. } if number == next_batch && number < batches => {
                 log.batches.push(entries);
+                next_batch += 1;
             }
             Record::Message { number, message }
                 if number == next_message && number < summary.messages =>
@@ -200,13 +219,11 @@ pub(super) fn log_of(
             _ => {}
         }
     }
-    if (log.batches.len() as u64) < batches || next_message < summary.messages {
+    if next_batch < batches || next_message < summary.messages {
         return Err(format!(
             "the run '{}' has {} of its {batches} history records, and {next_message} of its {} \
              messages",
-            stored.request.id,
-            log.batches.len(),
-            summary.messages
+            stored.request.id, next_batch, summary.messages
         ));
     }
     Ok(RunLog { summary, ..log })
@@ -220,6 +237,12 @@ pub(super) fn key_of(record: &Record) -> Option<(&'static str, i64)> {
         }
         _ => None,
     }
+}
+
+/// Each kind in `workflow_records`, with the number below which its records are dropped.
+pub(super) fn first_keys(kept: Kept) -> [(&'static str, i64); 2] {
+    [("history", kept.first_batch), ("message", kept.first_message)]
+        .map(|(kind, number)| (kind, i64::try_from(number).unwrap_or(i64::MAX)))
 }
 
 /// Gives a message the next number of its run's inbox.

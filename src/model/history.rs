@@ -9,13 +9,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::InstanceId;
+use super::ids::{CoordinationId, InstanceId};
+use super::queue::{QueueEntry, Stage, Ticket, TicketNumber};
 use super::run::Message;
+use super::schedule::{ScheduleCommand, ScheduleState};
 use super::time::Timestamp;
 use super::value::{Text, Value};
 
 /// The version of this format. It also versions the behaviour of a replay.
-pub const HISTORY_VERSION: u32 = 1;
+pub const HISTORY_VERSION: u32 = 2;
 
 /// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
 pub type CallNumber = u32;
@@ -118,6 +120,9 @@ pub struct Target {
     /// Whether it has a compensation.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_compensable: bool,
+    /// The id that the function has chosen for a child workflow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<CoordinationId>,
 }
 
 /// A scheduled call.
@@ -224,6 +229,35 @@ pub enum Event {
     FunctionEnded,
 }
 
+/// A value in one of a run's streams.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Publication {
+    /// The name of the stream.
+    pub stream: Text,
+    /// The position in the stream, starting at 1.
+    pub position: u64,
+    /// The value.
+    pub value: Value,
+    /// The call that has published it, with its name and attempt. `None` for the function.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<(CallNumber, Text, u32)>,
+}
+
+/// The start of a run that has continued as new.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Generation {
+    /// The number of earlier generations.
+    pub number: u64,
+    /// When it began.
+    pub at: Timestamp,
+    /// The function's arguments.
+    pub arguments: Value,
+    /// The lowest number that a new ticket may have.
+    pub next_ticket: TicketNumber,
+    /// The ids of the latest messages that earlier generations have received, oldest first.
+    pub received: Vec<Text>,
+}
+
 /// An entry of a run's history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -314,13 +348,47 @@ pub enum Entry {
         /// The number of messages.
         messages: usize,
     },
-    /// A message that an earlier release stored. It precedes those in the inbox.
+    /// A message from an earlier release or generation. It precedes those in the inbox.
     Imported(Arc<Message>),
     /// The run is compensated without its function.
     Aborted {
         /// The message for the run's outcome.
         reason: String,
     },
+    /// Creates a ticket, or carries it over from the previous generation.
+    Ticket(Box<Ticket>),
+    /// A ticket has advanced, or its queue has been notified.
+    TicketMoved {
+        /// The ticket.
+        ticket: TicketNumber,
+        /// See [`Ticket::stage`].
+        stage: Stage,
+        /// See [`Ticket::is_reported`].
+        is_reported: bool,
+    },
+    /// The first attempt of a call waits for a slot, and is recorded like a later one.
+    Deferred {
+        /// The call.
+        call: CallNumber,
+    },
+    /// A run that had to wait may begin.
+    Admitted {
+        /// The function's first time.
+        at: Timestamp,
+    },
+    /// A debounced run ends without its function, because a later run does its work.
+    Joined(CoordinationId),
+    /// A value was appended to a stream.
+    Published(Arc<Publication>),
+    /// A value that an earlier generation has published.
+    Carried(Arc<Publication>),
+    /// The last of the entries with which a generation begins. Its batch drops the records of the
+    /// previous generation, whose state the other entries do not change.
+    Continued(Arc<Generation>),
+    /// A change of a queue.
+    Queue(Box<QueueEntry>),
+    /// The new state of a schedule.
+    Schedule(Box<ScheduleState>),
 }
 
 impl Entry {
@@ -345,6 +413,17 @@ impl Entry {
             }
             Self::AttemptFailed { message, .. } => 6 * message.len(),
             Self::Imported(message) => message.json_size_bound(),
+            Self::Published(it) | Self::Carried(it) => it.value.json_size_bound(),
+            Self::Continued(generation) => {
+                let ids = generation.received.iter().map(|id| 6 * id.len() + 3);
+                generation.arguments.json_size_bound() + ids.sum::<usize>()
+            }
+            Self::Ticket(_) | Self::Queue(_) => 2 * WITHOUT_VALUES,
+            Self::Schedule(state) => {
+                let definitions =
+                    state.definition.iter().chain(state.starting.iter().map(|it| &it.0));
+                definitions.map(|it| it.arguments.json_size_bound()).sum()
+            }
             _ => 0,
         };
         WITHOUT_VALUES + values
@@ -354,13 +433,14 @@ impl Entry {
 impl Message {
     /// An upper bound on the JSON length of the message's values.
     pub fn json_size_bound(&self) -> usize {
-        use super::run::MessageBody::{ChildEnded, Value};
+        use super::run::MessageBody::{ChildEnded, Schedule, Value};
         match &self.body {
             Value { value, .. }
             | ChildEnded {
                 completion: Completion::Returned(value) | Completion::Raised { error: value, .. },
                 ..
             } => value.json_size_bound(),
+            Schedule(ScheduleCommand::Define(it)) => it.arguments.json_size_bound(),
             _ => 0,
         }
     }

@@ -1,6 +1,7 @@
 //! Plain data types with serialization, validation and conversion. This is layer 0: every layer may
 //! use it, and it depends on no other.
 
+pub mod dispatcher;
 pub mod event;
 pub mod history;
 pub mod ids;
@@ -8,11 +9,13 @@ pub mod lock;
 pub mod notes;
 pub mod operation;
 pub mod outcome;
+pub mod queue;
 pub mod record;
 pub mod request;
 mod request_form;
 pub mod resource;
 pub mod run;
+pub mod schedule;
 pub mod size;
 pub mod sleep;
 pub mod step;

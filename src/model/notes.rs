@@ -10,6 +10,7 @@
 //! A waiting workflow run is neither stuck nor in doubt, and holds no permit.
 
 use super::ids::{CoordinationId, StoreName};
+use super::queue::RunOptions;
 use super::request::{CoordinationRequest, CoordinationType};
 use super::trace::is_trace_key;
 use super::value::Value;
@@ -35,6 +36,15 @@ pub const RUN_KEY: &str = "unanimity.run";
 /// The `metadata` key for the labels of a workflow run, a map of strings.
 pub const LABELS_KEY: &str = "unanimity.labels";
 
+/// The `metadata` key for the [`RunOptions`] of a workflow run, as JSON.
+pub const OPTIONS_KEY: &str = "unanimity.options";
+
+/// The `metadata` key for the number of the call that started a child with a chosen id.
+pub const CALL_KEY: &str = "unanimity.call";
+
+/// The `metadata` key for the name of the schedule that waits for this run to finish.
+pub const SCHEDULE_KEY: &str = "unanimity.schedule";
+
 /// The `metadata` key under which earlier releases stored the position of a call, and what the
 /// workflow function had received before it.
 pub const HISTORY_KEY: &str = "unanimity.told";
@@ -51,7 +61,7 @@ pub const WORKFLOWS_STORE: &str = "workflows";
 pub(super) fn is_internal_key(key: &str) -> bool {
     is_trace_key(key)
         || [LAST_RESOURCE_KEY, HELD_LOCKS_KEY, READ_LOCKS_KEY].contains(&key)
-        || [WORKFLOW_KEY, LABELS_KEY, HISTORY_KEY].contains(&key)
+        || [WORKFLOW_KEY, LABELS_KEY, OPTIONS_KEY, HISTORY_KEY].contains(&key)
 }
 
 impl CoordinationRequest {
@@ -76,6 +86,12 @@ impl CoordinationRequest {
         let run = self.metadata.get(RUN_KEY)?.as_text()?;
         let is_message = self.kind == CoordinationType::EventualConsistency;
         CoordinationId::new(run).ok().filter(|_| !is_message)
+    }
+
+    /// The options of a workflow run.
+    pub fn run_options(&self) -> serde_json::Result<RunOptions> {
+        let text = self.metadata.get(OPTIONS_KEY).and_then(Value::as_text);
+        text.map_or_else(|| Ok(RunOptions::default()), serde_json::from_str)
     }
 
     /// The labels of a workflow run.

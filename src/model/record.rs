@@ -11,7 +11,7 @@ use super::history::Entry;
 use super::ids::{InstanceId, StoreName};
 use super::outcome::{Decision, Outcome, Receipt, StoreSummary};
 use super::request::CoordinationRequest;
-use super::run::{Message, RunStatus};
+use super::run::{Kept, Message, RunStatus};
 use super::step::{StepSummary, Work};
 use super::time::Timestamp;
 use super::value::Value;
@@ -208,6 +208,20 @@ impl Record {
     pub fn is_of_run(&self) -> bool {
         use Record::{History, Message, Sealed, Suspended};
         matches!(self, History { .. } | Message { .. } | Suspended { .. } | Sealed { .. })
+    }
+
+    /// Whether this record adds a value to one of a run's streams.
+    pub fn publishes(&self) -> bool {
+        let is_value = |entry: &Entry| matches!(entry, Entry::Published(_) | Entry::Carried(_));
+        matches!(self, Self::History { entries, .. } if entries.iter().any(is_value))
+    }
+
+    /// For a batch of a run that has dropped records: those that it keeps.
+    pub fn kept(&self) -> Option<Kept> {
+        match self {
+            Self::History { status, .. } if !status.kept.is_all() => Some(status.kept),
+            _ => None,
+        }
     }
 
     /// An upper bound on the JSON length of the values that make a record large.

@@ -2,7 +2,7 @@
 //! journal derives from the run's records.
 //!
 //! Invariants: a run's messages are numbered from zero without gaps, and so are the batches of its
-//! history. A sealed run accepts no messages.
+//! history. Only the oldest of them are ever dropped ([`Kept`]). A sealed run accepts no messages.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -11,10 +11,15 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::history::{CallNumber, Completion, Entry};
-use super::ids::{CoordinationId, ID_CHARACTERS_MAX};
+use super::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId};
 use super::outcome::Decision;
+use super::queue::{Limits, Notice, QueueLoad, Report, TicketNumber};
+use super::schedule::ScheduleCommand;
 use super::time::Timestamp;
 use super::value::{Text, Value};
+
+/// The message id of every cancellation, so that a function is cancelled only once.
+pub const CANCEL_ID: &str = "unanimity.cancel";
 
 /// What a run is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -37,11 +42,15 @@ pub enum RunState {
     Completed,
     /// The run has finished without a result.
     Failed,
+    /// The run has not begun. It is waiting for a slot, or for its start time.
+    Queued,
+    /// The run was debounced, and a later run does its work.
+    Joined,
 }
 
 impl RunState {
     /// All states.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::Running,
         Self::Waiting,
         Self::Asleep,
@@ -50,6 +59,8 @@ impl RunState {
         Self::Undoing,
         Self::Completed,
         Self::Failed,
+        Self::Queued,
+        Self::Joined,
     ];
 
     /// The public name, as stored in the journal's index of runs.
@@ -63,6 +74,8 @@ impl RunState {
             Self::Undoing => "undoing",
             Self::Completed => "completed",
             Self::Failed => "failed",
+            Self::Queued => "queued",
+            Self::Joined => "joined",
         }
     }
 
@@ -87,6 +100,24 @@ pub struct ParkedCall {
     pub message: String,
     /// When the call was parked.
     pub at: Timestamp,
+}
+
+/// The oldest parts of a run that are still needed. The numbers never decrease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    /// The journal drops earlier batches.
+    pub first_batch: u64,
+    /// The journal drops earlier messages. This changes only together with `first_batch`.
+    pub first_message: u64,
+    /// The transactions and children of earlier calls may be removed, although the run is open.
+    pub first_call: CallNumber,
+}
+
+impl Kept {
+    /// Whether nothing has been dropped.
+    pub fn is_all(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// What the owner of a run has last reported about it.
@@ -120,6 +151,18 @@ pub struct RunStatus {
     /// For a finished run: each topic with the number of messages that were never received.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unread: Vec<(Text, u64)>,
+    /// The queue in which the run, or one of its steps, is waiting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue: Option<Text>,
+    /// The run that this one has joined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub joined: Option<CoordinationId>,
+    /// The records that are still needed.
+    #[serde(skip_serializing_if = "Kept::is_all")]
+    pub kept: Kept,
+    /// For the dispatcher of a queue: its load.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load: Option<Box<QueueLoad>>,
 }
 
 /// The state that the journal derives from a run's records.
@@ -193,6 +236,23 @@ pub enum MessageBody {
         /// The child's outcome.
         completion: Completion,
     },
+    /// A queue has decided about a ticket.
+    Notice {
+        /// The name of the queue.
+        queue: Text,
+        /// The ticket.
+        ticket: TicketNumber,
+        /// The decision.
+        notice: Notice,
+    },
+    /// For a queue: a ticket has advanced.
+    Report(Box<Report>),
+    /// For a queue: an instance has started, and its code declares these limits.
+    Declare(InstanceId, Limits),
+    /// For a schedule.
+    Schedule(ScheduleCommand),
+    /// Wakes a dispatcher, and makes it drop the records that it no longer needs.
+    Compact,
 }
 
 impl MessageBody {

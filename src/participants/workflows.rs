@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::Attachment;
 use crate::base::reply::{Lost, Reply};
 use crate::model::history::CallNumber;
+use crate::model::queue::QueueSpec;
 use crate::model::request::CoordinationRequest;
 use crate::protocol::workflow::{Activation, ActivationReply, Task, TaskAnswer};
 
@@ -25,6 +26,11 @@ pub struct DrivenRun {
 
 /// Runs the function of a workflow, and its calls.
 pub trait WorkflowWorker: Send + Sync {
+    /// The queue that the workflow's code declares for its runs.
+    fn queue(&self) -> Option<&QueueSpec> {
+        None
+    }
+
     /// Runs the function until it is idle.
     fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>);
 

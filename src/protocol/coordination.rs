@@ -11,7 +11,8 @@ use super::event_sourcing::EventSourcing;
 use super::eventual::Eventual;
 use super::saga::Saga;
 use super::two_phase::TwoPhase;
-use super::workflow::Workflow;
+use super::workflow::dispatch::Dispatcher;
+use super::workflow::{RunMachine, Workflow};
 
 /// The state machine of one coordination.
 #[derive(Clone, Debug)]
@@ -29,15 +30,32 @@ pub enum Coordination {
     Eventual(Box<Eventual>),
     /// A workflow run.
     Workflow(Box<Workflow>),
+    /// A queue or a schedule.
+    Dispatcher(Box<Dispatcher>),
 }
 
 impl Coordination {
-    /// The machine, if this is a workflow run.
-    pub fn run(&self) -> Option<&Workflow> {
+    /// The machine, if this is a workflow run or a dispatcher.
+    pub fn run(&self) -> Option<&dyn RunMachine> {
         match self {
-            Self::Workflow(machine) => Some(machine),
+            Self::Workflow(machine) => Some(&**machine),
+            Self::Dispatcher(machine) => Some(&**machine),
             _ => None,
         }
+    }
+
+    /// Like [`Self::run`], for changes.
+    pub fn run_mut(&mut self) -> Option<&mut dyn RunMachine> {
+        match self {
+            Self::Workflow(machine) => Some(&mut **machine),
+            Self::Dispatcher(machine) => Some(&mut **machine),
+            _ => None,
+        }
+    }
+
+    /// Whether this is a queue or a schedule, which is not reported as a coordination.
+    pub fn is_dispatcher(&self) -> bool {
+        matches!(self, Self::Dispatcher(_))
     }
 }
 
@@ -52,6 +70,7 @@ impl Deref for Coordination {
             Self::EventSourcing(machine) => &**machine,
             Self::Eventual(machine) => &**machine,
             Self::Workflow(machine) => &**machine,
+            Self::Dispatcher(machine) => &**machine,
         }
     }
 }
@@ -65,6 +84,7 @@ impl DerefMut for Coordination {
             Self::EventSourcing(machine) => &mut **machine,
             Self::Eventual(machine) => &mut **machine,
             Self::Workflow(machine) => &mut **machine,
+            Self::Dispatcher(machine) => &mut **machine,
         }
     }
 }

@@ -314,6 +314,7 @@ impl World {
             }
             Effect::Deadlock(_)
             | Effect::EventsAppended { .. }
+            | Effect::Published(_)
             | Effect::MessageArrived { .. }
             | Effect::SessionEnded { .. } => {}
         }

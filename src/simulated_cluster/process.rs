@@ -103,6 +103,7 @@ impl EffectListener {
             }
             Effect::Deadlock(_)
             | Effect::EventsAppended { .. }
+            | Effect::Published(_)
             | Effect::MessageArrived { .. }
             | Effect::SessionEnded { .. } => false,
         }

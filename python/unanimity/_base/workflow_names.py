@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from .._engine import RUN_KEY, WORKFLOW_KEY
+from .._engine import KEYS_PREFIX, QUEUE_WORKFLOW, RUN_KEY, SCHEDULE_WORKFLOW, WORKFLOW_KEY
 from .times import utc_time
 
 __all__ = [
+    "DISPATCHERS",
     "INBOX_STORE",
     "NEEDS_CODE",
     "NOBODY",
@@ -23,6 +24,8 @@ __all__ = [
     "workflows_in",
 ]
 
+DISPATCHERS = (QUEUE_WORKFLOW, SCHEDULE_WORKFLOW)
+"""The reserved workflows, as whose runs the journal stores queues and schedules."""
 INBOX_STORE = "workflows"
 """The participant through which transactions start runs and send messages."""
 NEEDS_CODE = "waits for other code: "
@@ -57,6 +60,13 @@ def activity_of(run: Mapping[str, Any]) -> str | None:
         return _sleep_of(run["owner"])
     calls = ", ".join(f"{name}()" for name in sorted(run["calls"]))
     until = None if run["due"] is None else f"{utc_time(run['due']):%Y-%m-%d %H:%M:%S}"
+    queue = run.get("queue")
+    if queue is not None and run["state"] != "parked" and not (run["state"] == "running" and calls):
+        if queue.startswith(KEYS_PREFIX):
+            return "waits for its debounce delay, or for the previous run of its key"
+        return f"waits for a slot in the queue '{queue}'"
+    if run["state"] == "queued":
+        return "is about to begin" if until is None else f"begins at {until} UTC"
     if run["state"] == "retrying" and calls:
         return f"retries {calls}" + ("" if until is None else f" at {until} UTC")
     if run["state"] == "parked":

@@ -10,7 +10,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from .._audit.service import AuditedService
 from .._base.arguments import checked_text
@@ -31,11 +31,15 @@ from .._types import (
 from .._workflows.signatures import checks_workflow_arguments
 
 if TYPE_CHECKING:
+    from datetime import timedelta, tzinfo
+
     from .._history.records import CoordinationRecord
     from .._workflows.definitions import WorkflowFunction
+    from .._workflows.dispatchers import QueueSummary, ScheduleSummary
     from .._workflows.handle import WorkflowRun
     from .._workflows.listing import WorkflowSummary
     from .._workflows.runtime import Workflows
+    from .._workflows.schedules import Schedule
 from typing import cast
 
 from .._coordination.service import DEFAULT_JOURNAL
@@ -227,6 +231,48 @@ class CoordinationService(AuditedService, ICoordinationService):
         from .._workflows.listing import list_runs, run_filter
 
         return list_runs(self, run_filter(workflow, state, labels))
+
+    async def schedule(
+        self,
+        workflow: WorkflowFunction[..., Any],
+        /,
+        *args: Any,
+        id: str,
+        cron: str | None = None,
+        every_seconds: float | timedelta | None = None,
+        zone: str | tzinfo | None = None,
+        missed: Literal["last", "all", "none"] = "last",
+        **kwargs: Any,
+    ) -> Schedule:
+        """Start runs at intervals, or by a cron expression in `zone` (UTC by default).
+
+        The workflow receives the scheduled time, followed by `args` and `kwargs`. `missed` says
+        which times still get a run if they pass while no process is running, or while the previous
+        run is open. Calling this again with the same `id` changes the definition.
+        """
+        from .._workflows.schedules import define, times_of
+
+        schedule, times = self.get_schedule(id), times_of(cron, every_seconds, zone)
+        await define(schedule, self._runs().checked(workflow), (args, kwargs), times, missed)
+        return schedule
+
+    def get_schedule(self, id: str) -> Schedule:
+        """Return a handle to the schedule with this id."""
+        from .._workflows.schedules import Schedule
+
+        return Schedule(self._runs(), id)
+
+    async def schedules(self) -> list[ScheduleSummary]:
+        """List the schedules in the journal with their next times, sorted by id."""
+        from .._workflows.dispatchers import list_schedules
+
+        return await list_schedules(self)
+
+    async def queues(self) -> list[QueueSummary]:
+        """List the queues in the journal with their loads and limits, sorted by name."""
+        from .._workflows.dispatchers import list_queues
+
+        return await list_queues(self)
 
     async def stuck(self, *, after_seconds: float = 30) -> StuckWork:
         """List stuck work with its cause and the suggested action, like `unanimity stuck`.

@@ -49,6 +49,7 @@ from .._stores.row_reads import RowSnapshot as _RowSnapshot
 from .._stores.staged_duties import StagedDuties as _StagedDuties
 from .._types import CoordinationContext, CoordinationRequest, CoordinationResult
 from .._workflows.handle import WorkflowRun as _WorkflowRun
+from .._workflows.schedules import Schedule as _Schedule
 from . import CoordinationService as _CoordinationService
 
 if TYPE_CHECKING:
@@ -436,6 +437,19 @@ class WorkflowRun(Blocking, async_class=_WorkflowRun):
     send = blocking(_WorkflowRun.send)
     cancel = blocking(_WorkflowRun.cancel)
     retry = blocking(_WorkflowRun.retry)
+    latest = blocking(cast("Any", _WorkflowRun.latest))
+    follow = iterating(cast("Any", _WorkflowRun.follow))
+
+
+class Schedule(Blocking, async_class=_Schedule):
+    """A handle to a schedule. Synchronous version of `unanimity.durable.Schedule`."""
+
+    id = Attribute[str]()
+    describe = blocking(_Schedule.describe)
+    pause = blocking(_Schedule.pause)
+    resume = blocking(_Schedule.resume)
+    run_now = blocking(_Schedule.run_now, WorkflowRun)
+    delete = blocking(_Schedule.delete)
 
 
 class CoordinationService(BlockingContext, async_class=_CoordinationService):
@@ -550,6 +564,10 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         blocking(cast("Any", _CoordinationService.start_workflow), WorkflowRun),
     )
     get_workflow = plain(_CoordinationService.get_workflow, WorkflowRun)
+    schedule = blocking(_CoordinationService.schedule, Schedule)
+    get_schedule = plain(_CoordinationService.get_schedule, Schedule)
+    schedules = blocking(_CoordinationService.schedules)
+    queues = blocking(_CoordinationService.queues)
     list_workflows = iterating(_CoordinationService.list_workflows)
     send = blocking(_CoordinationService.send)
 

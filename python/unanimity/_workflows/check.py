@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import WORKFLOW_KEY, waiting_words
+from .._engine import OPTIONS_KEY
 from .causes import is_mistake
 from .description import describe_with
 from .legacy import history_of
@@ -60,6 +61,7 @@ async def _problem_of(
     if record is None or history.is_aborted or record.decision == "ABORT":
         return None
     run = Run(workflow, run_id, int(record.metadata[WORKFLOW_KEY]), stores)
+    run.options = record.metadata.get(OPTIONS_KEY)
     arguments = record.operations[0]["arguments"]
     # Use a thread, because Python 3.14 does not allow a task to run inside another task.
     return await asyncio.to_thread(_problem_in_replay, run, arguments, history, row["topics"])

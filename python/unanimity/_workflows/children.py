@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from .._base.workflow_names import RUN_KEY
-from .._engine import CANCEL_TOPIC
+from .._engine import CALL_KEY, CANCEL_TOPIC
 from .._exceptions import InvalidRequest
 from .._types import Outcome
 from .causes import ABANDONED, id_is_taken
 from .definitions import WorkflowFunction
 from .legacy import outcome_of
+from .values import record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Task
@@ -22,6 +23,7 @@ __all__ = ["work_on_child"]
 async def work_on_child(worker: Worker, task: Task) -> None:
     """Start, cancel or abort the child of a task, and respond."""
     workflows, service = worker.workflows, worker.workflows.service
+    marks = {RUN_KEY: task.run_id, **({CALL_KEY: task.call} if task.has_chosen_id else {})}
     if task.purpose == "attempt":
         called = worker.target_of(task)
         try:
@@ -30,18 +32,21 @@ async def work_on_child(worker: Worker, task: Task) -> None:
             )
         except InvalidRequest as problem:
             return worker.hold(task, f"the child workflow cannot start: {problem}", problem)
-        labels = called.labels if isinstance(called, WorkflowFunction) else {}
+        arguments = task.arguments()
+        metadata = {**workflow.metadata(arguments), **marks}
         try:
-            started = await workflows.start(
-                workflow.name, task.arguments(), task.id, labels, task.run_id
-            )
+            started = await workflows.start(workflow.name, arguments, task.id, metadata)
             if started.outcome is Outcome.UNKNOWN:
                 return task.pending()
         except InvalidRequest as error:
             if error.code != "request.conflict":
                 raise
     child = await service._describe(task.id)
-    if child is None or child.metadata.get(RUN_KEY) != task.run_id:
+    if child is None or any(child.metadata.get(key) != mark for key, mark in marks.items()):
+        if task.purpose == "attempt" and task.has_chosen_id:
+            message = f"the id '{task.id}' is already in use; give the child {task.name}() another"
+            taken = InvalidRequest(message, code="request.conflict")
+            return task.completed({"error": record_of_error(taken)}, workflows.limits[1])
         if task.purpose == "attempt":
             raise id_is_taken(task.id)
         return task.completed({"stopped": ABANDONED}, workflows.limits[1])

@@ -12,13 +12,24 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
+from datetime import datetime
 from enum import Enum
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    TypeAlias,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from .._base.forks import cached_property
 from .._base.workflow_names import store_name
-from .._engine import Policy
+from .._engine import LABELS_KEY, OPTIONS_KEY, Policy
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._runtime.bridge import in_step_thread
 from .._stores import is_async
@@ -26,9 +37,13 @@ from .._values import module_of
 from .._values.annotations import signature_of
 from . import retries
 from .fingerprint import fingerprint
+from .inbox import checked_id
 from .labels import checked_labels
+from .methods import bind, bind_step, class_of, location_of
+from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
-from .run import run_here
+from .run import Run, run_here
+from .run_options import NO_OPTIONS, RunOptions, check_step_queue
 from .values import Shape
 
 if TYPE_CHECKING:
@@ -41,13 +56,16 @@ __all__ = [
     "WorkflowFunction",
     "checked_name",
     "compensation_arguments",
+    "for_call",
     "known_step",
     "look_like",
     "policy_of",
     "register",
+    "scope_of",
 ]
 
 _Parameters = ParamSpec("_Parameters")
+_Rest = ParamSpec("_Rest")
 _Result = TypeVar("_Result")
 
 _NAME_MAX = 64
@@ -76,6 +94,8 @@ class StepOptions:
     kind: CallKind = field(default=CallKind.STEP, kw_only=True)
     backoff: Backoff | None = field(default=None, kw_only=True)
     """None: the default back-off, and the engine's shorter one during an outage."""
+    queue: Queue | None = field(default=None, kw_only=True)
+    key: str | None = field(default=None, kw_only=True)
 
     @property
     def is_transaction(self) -> bool:
@@ -99,17 +119,20 @@ def known_step(name: str, module: str, workflow: str) -> Registered | None:
     for chosen in (found.get(module), found.get(workflow)):
         if chosen is not None:
             return chosen
-    one = alike or list(found.values())
+    # Methods compete only with those of a class with the same name.
+    kind = module.partition(":")[2]
+    one = alike or [it for other, it in found.items() if other.partition(":")[2] == kind]
+    one = one or ([] if kind else list(found.values()))
     return one[0] if len(one) == 1 else None
 
 
-def policy_of(step: Registered) -> Policy:
+def policy_of(step: Registered, location: str | None = None) -> Policy:
     """Describe a step or a transaction function for the state machine."""
     options, limit = step.options, step.options.max_retries
     backoff, compensation = options.backoff or retries.DEFAULT_BACKOFF, options.compensation
     return Policy(
         step.name,
-        step.module,
+        step.module if location is None else f"{step.module}@{location}",
         options.kind.value,
         is_read_only=options.is_read_only,
         is_pivot=options.is_pivot,
@@ -119,7 +142,29 @@ def policy_of(step: Registered) -> Policy:
         has_own_delays=options.backoff is not None,
         code=fingerprint(step.function),
         compensation_code=fingerprint(compensation or step.function),
+        queue=None if options.queue is None else options.queue._json(),
     )
+
+
+def for_call(step: Registered, run: Run, arguments: dict[str, Any]) -> Registered:
+    """Return a step whose policy has the key of this call, and the location of its object."""
+    options, policy = step.options, step.policy
+    if step.unbound is not None and (options.is_pivot or options.compensation is not None):
+        policy = policy_of(step.unbound, location_of(step, run.workflow))
+    if options.queue is not None:
+        key = options.key and digest_of_key(step.name, options.key, arguments)
+        check_step_queue(step.name, options.queue, key, run.options)
+        policy = policy.with_key(key) if key else policy
+    if policy is not step.policy:
+        step = copy(step)
+        step.policy = policy
+    return step
+
+
+def scope_of(function: Callable[..., Any]) -> str:
+    """Return the module, or the class, in which the name of a step must be unique."""
+    module, class_name = module_of(function.__module__), class_of(function)
+    return module if class_name is None else f"{module}:{class_name}"
 
 
 def register(step: Registered) -> None:
@@ -155,6 +200,8 @@ class StepFunction(Generic[_Parameters, _Result]):
 
     __name__: str
     undoing = None
+    unbound: Any = None
+    """For a method that is bound to its object: the step in the class."""
 
     def __init__(
         self,
@@ -166,8 +213,11 @@ class StepFunction(Generic[_Parameters, _Result]):
         self.function = function
         self.options = options
         self.name = checked_name(function, name)
-        self.module = module_of(function.__module__)
+        self.module, self.class_name = scope_of(function), class_of(function)
         self.shape = Shape(function)
+        check_queue_use(self.name, self.shape.names - {"self"}, options.queue, options.key)
+        if options.key is not None and options.queue is None:
+            raise ConfigError(f"the key of {self.name}() has no effect without a queue; add queue=")
         self.is_async = is_async(function)
         self._is_called_plainly = False
         register(self)
@@ -196,10 +246,10 @@ class StepFunction(Generic[_Parameters, _Result]):
             if self._is_called_plainly:
                 return self.function(*args, **kwargs)  # type: ignore[return-value]
             return self.run(*args, **kwargs)
-        if _STEPS[self.name][self.module] is not self:
+        if _STEPS[self.name][self.module] is not self and self.unbound is None:
             self._check_name()
         arguments = self.shape.bind(args, kwargs, self.name)
-        return run.later(self.name, arguments, self.options, self)
+        return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
 
     def _check_name(self) -> None:
         """Reject a step whose name refers to another function, which a restart would call."""
@@ -211,14 +261,15 @@ class StepFunction(Generic[_Parameters, _Result]):
                 "with @durable.step(name=...)"
             )
 
-    def __get__(self, instance: object, owner: type | None = None) -> StepFunction[Any, Any]:
-        """Reject use as a method, because the instance could not be recorded."""
-        if instance is not None:
-            raise InvalidUse(
-                f"{self.name}() is a method of {type(instance).__name__}; a step must be a "
-                "function, because its arguments are recorded"
-            )
-        return self
+    @overload
+    def __get__(self, instance: None, owner: type) -> StepFunction[_Parameters, _Result]: ...
+    @overload
+    def __get__(
+        self: StepFunction[Concatenate[Any, _Rest], _Result], instance: object, owner: type
+    ) -> StepFunction[_Rest, _Result]: ...
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Bind a method to its object."""
+        return bind_step(self, instance)
 
     async def run(self, *args: Any, **kwargs: Any) -> _Result:
         """Call the underlying function. A synchronous function runs in a thread."""
@@ -257,27 +308,87 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
 
     __name__: str
     undoing = None
+    unbound: Any = None
 
-    def __init__(self, function: Callable[_Parameters, Awaitable[_Result]], name: str | None):
+    def __init__(
+        self,
+        function: Callable[_Parameters, Awaitable[_Result]],
+        name: str | None,
+        run_options: RunOptions = NO_OPTIONS,
+    ):
         """Wrap the function. Instances are created by `@durable.workflow`."""
         self.function = function
         self.is_async = is_async(function)
-        self.name = checked_name(function, name)
-        self.store_name = store_name(self.name)
+        self._has_own_name, name = name is not None, checked_name(function, name)
         self.module = module_of(function.__module__)
+        self.class_name = class_of(function)
         self.shape = Shape(function)
         self.labels: dict[str, str] = {}
+        self.run_id: str | None = None
+        run_options.check(name, self.shape.names - {"self"})
+        self.run_options = NO_OPTIONS if run_options == NO_OPTIONS else run_options
         look_like(self, function)
-        self.policy = Policy(self.name, self.module, CallKind.CHILD.value)
+        self._set_name(name)
 
-    def options(self, *, labels: Mapping[str, str]) -> WorkflowFunction[_Parameters, _Result]:
+    def _set_name(self, name: str) -> None:
+        self.name, self.store_name = name, store_name(name)
+        self.policy = Policy(name, self.module, CallKind.CHILD.value)
+
+    @overload
+    def __get__(self, instance: None, owner: type) -> WorkflowFunction[_Parameters, _Result]: ...
+    @overload
+    def __get__(
+        self: WorkflowFunction[Concatenate[Any, _Rest], _Result], instance: object, owner: type
+    ) -> WorkflowFunction[_Rest, _Result]: ...
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Bind a method to its object, whose `durable_name` or class qualifies the name."""
+        if instance is None or self.class_name is None:
+            return self
+        bound, default = (
+            bind(self, instance),
+            None if self._has_own_name else type(instance).__name__,
+        )
+        if (prefix := getattr(instance, "durable_name", default)) is not None:
+            bound._set_name(checked_name(self.function, f"{prefix}.{self.name}"))
+        return bound
+
+    def options(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        priority: int | None = None,
+        start_at: datetime | None = None,
+        id: str | None = None,
+    ) -> WorkflowFunction[_Parameters, _Result]:
         """Return the same workflow with options for the runs that are started from it.
 
-        `labels` are names and values by which `list_workflows` finds a run.
+        `labels` are names and values by which `list_workflows` finds a run. Among the queued runs
+        of one key, the highest `priority` goes first. A run does not begin before `start_at`. `id`
+        is the id of the run, also for a child.
         """
         configured = copy(self)
-        configured.labels = checked_labels({**self.labels, **checked_labels(labels)})
+        if labels is not None:
+            configured.labels = checked_labels({**self.labels, **checked_labels(labels)})
+        configured.run_options = self.run_options.with_start(priority, start_at)
+        if id is not None:
+            configured.run_id = checked_id(id)
+            configured.policy = self.policy.with_id(id)
         return configured
+
+    def metadata(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Return the labels and options for the request of a run with these arguments."""
+        metadata: dict[str, Any] = {LABELS_KEY: self.labels} if self.labels else {}
+        if (options := self.run_options.recorded(self.name, arguments)) is not None:
+            metadata[OPTIONS_KEY] = options
+        return metadata
+
+    def as_child(self, run: Run, arguments: dict[str, Any]) -> WorkflowFunction[..., _Result]:
+        """Return the workflow as a child of this run. Raises `InvalidUse` if it cannot be one."""
+        if run.options is None and self.run_options is NO_OPTIONS:
+            return self
+        child = copy(self)
+        child.run_options = self.run_options.for_child(self.name, arguments, run.options)
+        return child
 
     def __call__(
         self, *args: _Parameters.args, **kwargs: _Parameters.kwargs
@@ -286,7 +397,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         run = run_here()
         if run is not None:
             arguments = self.shape.bind(args, kwargs, self.name)
-            return run.later(self.name, arguments, _CHILD, self)
+            return run.later(self.name, arguments, _CHILD, self.as_child(run, arguments))
         # A direct call would not survive a restart.
         raise InvalidUse(
             f"{self.name}() is a workflow and cannot be called directly; use await "
@@ -363,7 +474,8 @@ def check_compensation(
     With `skips_first`, the first parameter of both functions is a transaction.
     """
     known = {*list(signature_of(step).parameters)[skips_first:], "result"}
-    for name, parameter in list(signature_of(function).parameters.items())[skips_first:]:
+    skipped = skips_first and 1 + (class_of(function) is not None)
+    for name, parameter in list(signature_of(function).parameters.items())[skipped:]:
         is_free = parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
         if name not in known and not is_free and parameter.default is parameter.empty:
             raise ConfigError(
@@ -371,3 +483,17 @@ def check_compensation(
                 "which is not a parameter of the step; it can take only the step's parameters "
                 "and `result`"
             )
+
+
+def step_options(
+    max_retries: int | None, permanent: Any, backoff: Backoff | None, **others: Any
+) -> StepOptions:
+    """Validate the options of a step."""
+    if max_retries is not None and (type(max_retries) is not int or max_retries < 0):
+        raise ConfigError(f"max_retries must be a non-negative integer, got {max_retries!r}")
+    kinds = permanent if isinstance(permanent, tuple) else (permanent,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise ConfigError(f"permanent must be a tuple of exception classes, got {permanent!r}")
+    if backoff is not None and not isinstance(backoff, Backoff):
+        raise ConfigError(f"backoff must be a durable.Backoff, got {backoff!r}")
+    return StepOptions(max_retries=max_retries, permanent=tuple(kinds), backoff=backoff, **others)

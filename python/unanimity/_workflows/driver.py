@@ -161,6 +161,8 @@ class Driver:
         service = self._workflows.service
         run = self.run = Run(self.workflow, self.run_id, began_at, service.stores)
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
+        if (options := activation.options) is not None:
+            run.options = options
         if service._tracing is not None:
             run.traced = service._tracing.context_of_run(self.run_id, activation.context)
         if job[0] == "start":
@@ -178,7 +180,7 @@ class Driver:
                 if next(self._replaying, _END) is _END:
                     self._replaying = None
                     self._resume_calls(run)
-            elif self._jobs:
+            elif self._jobs and run.continuation is None:
                 self._deliver(run)
             elif self._respond(activation, run):
                 return
@@ -223,6 +225,9 @@ class Driver:
             raise ReplayMismatch(run.trouble)
         task = run.task
         assert task is not None, "the function was started"
+        if run.continuation is not None:
+            self._report_continuation(activation, run)
+            return True
         is_new, self._is_new = self._is_new, False
         if is_new and not (task.done() or run.open_calls):
             # Without an event, a replay could not tell that the function has come this far.
@@ -256,14 +261,20 @@ class Driver:
             raise ReplayMismatch(f"it cannot continue: {problem}") from problem
         self._activation = None
 
+    def _report_continuation(self, activation: Activation, run: Run) -> None:
+        run.check_no_open_calls()
+        _check_awaited(run.forgotten())
+        commands, bytes_max = self._take_commands(run), self._workflows.limits[0]
+        activation.continued(commands, run.continuation, run.unread(), bytes_max)
+        self._activation = None
+        self.evict()
+
     def _report_end(
         self, activation: Activation, run: Run, task: asyncio.Task[Any], error: BaseException | None
     ) -> None:
         forgotten, name = run.forgotten(), self.workflow.name
-        if forgotten is not None and not has_raised(task):
-            raise ReplayMismatch(
-                f"{forgotten}() was called but never awaited; add the missing `await`"
-            )
+        if not has_raised(task):
+            _check_awaited(forgotten)
         if error is not None:
             outcome = {"error": record_of_error(error)}
         else:
@@ -283,6 +294,9 @@ class Driver:
 
     def _take_commands(self, run: Run) -> list[tuple[Any, ...]]:
         commands, self._commands = self._commands, []
+        if run.published:
+            commands += run.published
+            run.published.clear()
         while run.new_patches:
             commands.append(("patch", run.new_patches.pop()))
         if run.to_undo:
@@ -316,6 +330,11 @@ class Driver:
             self.run_id, cause or TransactionFailed(str(mismatch)), is_final=is_past_pivot
         )
         activation.parked(str(mismatch), cause is not None)
+
+
+def _check_awaited(forgotten: str | None) -> None:
+    if forgotten is not None:
+        raise ReplayMismatch(f"{forgotten}() was called but never awaited; add the missing `await`")
 
 
 def _error_of(run: Run, task: asyncio.Task[Any]) -> BaseException | None:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
 from .._types import CoordinationResult, Outcome
 from .._values.hints import ANY
 from .._values.recording import WORKFLOWS
+from . import streams
 from .causes import PAUSE_SECONDS, is_journal_outage
 from .description import WorkflowDescription, describe_in
 from .errors import WorkflowCancelled
 from .legacy import outcome_of
+from .streams import StreamItem
 from .values import error_from_record
 
 if TYPE_CHECKING:
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = ["WorkflowRun"]
 
+_Value = TypeVar("_Value")
 _Result = TypeVar("_Result")
 
 
@@ -54,13 +58,17 @@ class WorkflowRun(Generic[_Result]):
         """
         service = self._workflows.service
         until = None if timeout is None else monotonic() + timeout
-        left = timeout
+        left, run_id = timeout, self.id
         while True:
             try:
-                ended, returned = await self._workflows.returned_by(self.id, left)
+                ended, returned = await self._workflows.returned_by(run_id, left)
                 if returned:
                     return cast(_Result, returned[0])
-                record = await service._describe(self.id)
+                record = await service._describe(run_id)
+                if record is not None and record._run is not None and record._run["joined"]:
+                    run_id = record._run["joined"]
+                    left = None if until is None else max(0.0, until - monotonic())
+                    continue
                 is_over = record is not None and record.completed_at is not None
                 outcome = await outcome_of(service._describe, record) if record and is_over else {}
             except asyncio.TimeoutError as error:
@@ -107,6 +115,34 @@ class WorkflowRun(Generic[_Result]):
         if record is None or record._run is None:
             raise InvalidRequest(f"there is no run '{self.id}'", code="request.not_found")
         return await describe_in(service, record)
+
+    @overload
+    async def latest(self, stream: str, kind: type[_Value]) -> _Value | None: ...
+    @overload
+    async def latest(self, stream: str, kind: Any = Any) -> Any: ...
+    async def latest(self, stream: str, kind: Any = Any) -> Any:
+        """Return the last value that the run has published to a stream, or None if there is none.
+
+        With `kind`, such as a dataclass, the value is converted to that type.
+        """
+        return await streams.latest(self._workflows, self.id, stream, kind)
+
+    @overload
+    def follow(
+        self, stream: str, kind: type[_Value], *, after: int | None = None
+    ) -> AsyncIterator[StreamItem[_Value]]: ...
+    @overload
+    def follow(
+        self, stream: str, kind: Any = Any, *, after: int | None = None
+    ) -> AsyncIterator[StreamItem[Any]]: ...
+    def follow(
+        self, stream: str, kind: Any = Any, *, after: int | None = None
+    ) -> AsyncIterator[StreamItem[Any]]:
+        """Iterate over the values of a stream, and wait for more until the run has finished.
+
+        To resume, pass the `position` of the last item that you have received as `after`.
+        """
+        return streams.follow(self._workflows, self.id, stream, kind, after)
 
     async def send(self, topic: str, value: Any = None, *, id: str | None = None) -> bool:
         """Send the run a message, like `CoordinationService.send`."""

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
 from .._base.workflow_names import INBOX_STORE
+from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
 from .._exceptions import InvalidRequest
 from .._stores import (
     AbortResult,
@@ -76,6 +77,8 @@ def checked_id(run_id: str) -> str:
             f"id must have at most {_ID_MAX} characters, got {len(text)}; use a hash of a longer "
             "name, and keep the name in a label"
         )
+    if text.startswith((f"{QUEUE_WORKFLOW}/", f"{SCHEDULE_WORKFLOW}/")):
+        raise InvalidRequest(f"the id '{text}' is reserved for queues and schedules; use another")
     return text
 
 
@@ -94,6 +97,8 @@ def operation_to_start(
     }
     if workflow.labels:
         fields["labels"] = workflow.labels
+    if (options := workflow.run_options.recorded(workflow.name, arguments)) is not None:
+        fields["options"] = options
     # The key is locked, so that two transactions cannot both find the id unused.
     return Inbox.store_name, "start", {**fields, "key": run_id}
 

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
-from .._base.workflow_names import NEEDS_CODE, activity_of, is_asleep, store_name
+from .._base.workflow_names import DISPATCHERS, NEEDS_CODE, activity_of, is_asleep, store_name
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._views.model import State, Table
@@ -23,6 +23,7 @@ __all__ = [
     "RUN_STATES",
     "WorkflowSummary",
     "find_runs",
+    "list_rows",
     "list_runs",
     "read_runs",
     "run_filter",
@@ -30,8 +31,17 @@ __all__ = [
     "summary_of",
 ]
 
-OPEN_STATES = ("running", "waiting", "asleep", "retrying", "parked", "orphaned", "undoing")
-RUN_STATES = (*OPEN_STATES, "completed", "failed")
+OPEN_STATES = (
+    "queued",
+    "running",
+    "waiting",
+    "asleep",
+    "retrying",
+    "parked",
+    "orphaned",
+    "undoing",
+)
+RUN_STATES = (*OPEN_STATES, "completed", "failed", "joined")
 # The journal's states in which a run is orphaned if its process has died.
 _OWNED_STATES = ("running", "waiting", "retrying", "undoing")
 _COLUMNS = ("run", "workflow", "state", "began", "took", "message")
@@ -76,6 +86,8 @@ def summary_of(row: Mapping[str, Any], alive: Collection[str] | None = None) -> 
         # An earlier release has only left a note.
         is_held = (message or "").startswith(NEEDS_CODE)
         state, message = ("parked", message) if is_held else (state, None)
+    if state == "joined":
+        message = f"joined the run '{row['joined']}'"
     is_owned = state in _OWNED_STATES and not is_asleep(row["owner"])
     if is_owned and alive is not None and row["owner"] not in alive:
         state, message = "orphaned", "no process owns it"
@@ -118,7 +130,7 @@ def read_runs(reader: HistoryReader, chosen: dict[str, Any]) -> Iterator[dict[st
     page: dict[str, Any] | None = chosen
     while page is not None:
         rows = reader.list_runs(page)
-        yield from rows
+        yield from _visible(page, rows)
         page = _next_page(page, rows)
 
 
@@ -136,13 +148,25 @@ async def list_runs(service: ServiceCore, chosen: dict[str, Any]) -> AsyncIterat
     if "orphaned" in wanted:
         status: Any = await service._call_coordinator(lambda it, future: it.journal_status(future))
         alive = status["instances_alive"]
+    async for row in list_rows(service, chosen):
+        run = summary_of(row, alive)
+        if not wanted or run.state in wanted:
+            yield run
+
+
+async def list_rows(service: ServiceCore, chosen: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    """Like `read_runs`, through a service."""
     page: dict[str, Any] | None = chosen
     while page is not None:
         rows = await _read_page(service, page)
-        for run in (summary_of(row, alive) for row in rows):
-            if not wanted or run.state in wanted:
-                yield run
+        for row in _visible(page, rows):
+            yield row
         page = _next_page(page, rows)
+
+
+def _visible(chosen: dict[str, Any], rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Omit queues and schedules, unless the filter names their reserved workflow."""
+    return [row for row in rows if chosen.get("store") or row["workflow"] not in DISPATCHERS]
 
 
 async def _read_page(service: ServiceCore, page: dict[str, Any]) -> list[dict[str, Any]]:

@@ -38,7 +38,10 @@ def replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterator
     run.is_replaying = bool(recorded or events)
     run.left = len(events)
     run.deliver_if_next = partial(_deliver_if_next, run, events, calls)
-    run.begin(arguments)
+    if history.began_at is not None:
+        run.now, run.generation = history.began_at / 1e6, history.generation
+    carried = history.arguments()
+    run.begin(arguments if carried is None else carried)
     yield
     while run.left:
         kind, at, subject = events[-run.left]

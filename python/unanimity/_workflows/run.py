@@ -24,11 +24,11 @@ from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._engine import CANCEL_TOPIC, Policy
+from .._engine import CANCEL_TOPIC, NEVER_BEGAN, Policy
 from .._exceptions import InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
-from .errors import StepFailed
+from .errors import StepFailed, WorkflowCancelled
 from .eviction import unwind
 from .loop import RunLoop, RunTask
 from .mailbox import Mailbox, Message
@@ -50,6 +50,7 @@ SHARED_PRIMITIVE = (
 )
 # Finished tasks are pruned when the list reaches this length.
 _TASKS_KEPT = 64
+_SETTLING_ROUNDS = 3
 _REFUSED_WITHOUT_YIELD = 10_000
 
 _RUN: ContextVar[Run | None] = ContextVar("unanimity_run", default=None)
@@ -107,9 +108,15 @@ class Run:
         *("id", "is_replaying", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
         *("loop", "new", "now", "on_thread", "open_calls", "patches", "roots", "stores", "task"),
         *("new_patches", "threads_working", "to_undo", "traced", "trouble", "workflow"),
+        "published",
     )
     _has_warned = False
     _refused_calls = 0
+    options: str | None = None
+    """The run's recorded options, as JSON."""
+    generation = 0
+    continuation: dict[str, Any] | None = None
+    """The arguments of the next generation, once the function has asked for one."""
 
     def __init__(
         self,
@@ -163,6 +170,8 @@ class Run:
         self.patches: dict[str, bool] = {}
         self.new_patches: list[str] = []
         """The patches that apply, and are not recorded yet."""
+        self.published: list[tuple[str, str, Any]] = []
+        """The commands for the values that the function has published."""
         self._finished: list[Call] = []
         self._made: dict[int, CoroutineType[Any, Any, Any]] = {}
         self._made_count = 0
@@ -176,7 +185,7 @@ class Run:
     @cached_property
     def random(self) -> random.Random:
         """A random number generator that yields the same sequence in every replay."""
-        return random.Random(f"{self.id} {self._began_at}")
+        return random.Random(f"{self.id} {self._began_at + self.generation}")
 
     @cached_property
     def mailbox(self) -> Mailbox:
@@ -235,7 +244,8 @@ class Run:
         Raises `ReplayMismatch`, and changes nothing, if the result does not have the expected type.
         """
         if "stopped" in recorded:
-            recorded = {"error": record_of_error(StepFailed(recorded["stopped"]))}
+            kind = WorkflowCancelled if recorded["stopped"].startswith(NEVER_BEGAN) else StepFailed
+            recorded = {"error": record_of_error(kind(recorded["stopped"]))}
         options, has_failed = call.options, "error" in recorded
         try:
             result = None if has_failed else call.work.result(recorded["value"])
@@ -380,10 +390,13 @@ class Run:
         turns = TURNS.get()
         if turns is not None:
             return turns.wait(partial(self.call, name, arguments, options, work))  # type: ignore[no-any-return]
-        count = self._made_count = self._made_count + 1
-        made: Any = self.call(name, arguments, options, work, count)
+        return self.tracked(name, self.call(name, arguments, options, work, self._made_count + 1))
+
+    def tracked(self, name: str, made: Any) -> Coroutine[Any, Any, Any]:
+        """Track a coroutine, so that `forgotten` finds it if it is never awaited."""
+        self._made_count += 1
         made.__name__ = made.__qualname__ = name
-        self._made[count] = made
+        self._made[self._made_count] = made
         return made  # type: ignore[no-any-return]
 
     def forgotten(self) -> str | None:
@@ -488,6 +501,27 @@ class Run:
         """
         count = self._rejected[topic] = self._rejected.get(topic, 0) + 1
         return not self.patched(f"unanimity.skipped {topic} {count}")
+
+    async def continue_as_new(self, arguments: dict[str, Any]) -> None:
+        """Ask for the next generation. The driver then evicts the function."""
+        # Tasks that were just created or cancelled must get to their calls first.
+        for _ in range(_SETTLING_ROUNDS):
+            await asyncio.sleep(0)
+        self.check_no_open_calls()
+        self.continuation = arguments
+        try:
+            await self.loop.create_future()
+        finally:
+            self.continuation = None
+
+    def check_no_open_calls(self) -> None:
+        """Raise `InvalidUse` if a call prevents the function from continuing as new."""
+        names = {f"{call.name}()" for call in self.calls.values() if not call.future.done()}
+        if names:
+            raise InvalidUse(
+                f"continue_as_new() was called while {', '.join(sorted(names))} had not finished; "
+                "await or cancel all steps and children first"
+            )
 
     def begin_block(self) -> int:
         """Begin a block whose steps are compensated together."""

@@ -15,8 +15,8 @@ from .._base.arguments import checked_text
 from .._base.forks import cached_property
 from .._base.ids import mint
 from .._base.log import logger
-from .._base.workflow_names import RUN_KEY, WORKFLOW_KEY, store_name
-from .._engine import CANCEL_TOPIC, LABELS_KEY, RETRY_TOPIC
+from .._base.workflow_names import WORKFLOW_KEY, store_name
+from .._engine import CANCEL_TOPIC, LABELS_KEY, OPTIONS_KEY, RETRY_TOPIC
 from .._exceptions import ConfigError, InvalidRequest, UnanimityError
 from .._runtime.cleanup import run_to_completion
 from .._runtime.steps import CURRENT
@@ -86,7 +86,7 @@ class Workflows:
         """The runs that the engine drives in this process."""
         self.mistakes = Mistakes(lambda: service._journal_location() is None, self._parent_of)
         self.settings = dict(SETTINGS)
-        self.is_closing = False
+        self.is_closing = self.has_skipped_time = False
         self._background: set[asyncio.Task[None]] = set()
         self._loop_watch: asyncio.Task[None] | None = None
 
@@ -148,10 +148,10 @@ class Workflows:
     ) -> WorkflowRun[Any]:
         """Start a run, or find the existing one with this id. Returns once it is recorded."""
         known = self.checked(workflow)
-        run_id = mint() if run_id is None else checked_id(run_id)
+        run_id = (known.run_id or mint()) if run_id is None else checked_id(run_id)
         arguments = known.shape.bind(args, kwargs, known.name)
         try:
-            await self.start(known.name, arguments, run_id, getattr(workflow, "labels", {}))
+            await self.start(known.name, arguments, run_id, known.metadata(arguments))
         except InvalidRequest as error:
             if error.code != "request.conflict" or not await self._has_run(
                 known, arguments, run_id
@@ -175,19 +175,14 @@ class Workflows:
         name: str,
         arguments: dict[str, Any],
         run_id: str,
-        labels: Mapping[str, str],
-        parent_id: str | None = None,
+        metadata: dict[str, Any],
     ) -> CoordinationResult:
         """Record a run with serialized arguments. The outcome is UNKNOWN unless it has finished."""
         if self.service._coordinator_if_ready() is None:
             await self.service._ready()
         store, kind = store_name(name), CoordinationType.SAGA_ORCHESTRATION
         operation = {"store": store, "type": name, "work": "run", "arguments": arguments}
-        metadata: dict[str, Any] = {WORKFLOW_KEY: self.runs.time()}
-        if labels:
-            metadata[LABELS_KEY] = labels
-        if parent_id is not None:
-            metadata[RUN_KEY] = parent_id
+        metadata = {WORKFLOW_KEY: self.runs.time(), **metadata}
         result = await self.submit(
             CoordinationRequest(run_id, kind, [store], [operation], _FOR_EVER, "session", metadata)
         )
@@ -211,7 +206,7 @@ class Workflows:
         return WorkflowRun(self, checked_text(run_id, "id"))
 
     def checked(self, workflow: Any) -> WorkflowFunction[..., Any]:
-        """Return the registered workflow for a function or a name, or raise `InvalidRequest`."""
+        """Return a registered workflow with its options, or raise `InvalidRequest`."""
         name = workflow.name if isinstance(workflow, WorkflowFunction) else workflow
         known = self.known.get(name) if isinstance(name, str) else None
         if known is None:
@@ -220,15 +215,21 @@ class Workflows:
                 f"the workflow {workflow!r} is not registered with the service (registered: "
                 f"{names}); add it to CoordinationService(..., workflows=[...])"
             )
-        is_other = (
-            isinstance(workflow, WorkflowFunction) and workflow.function is not known.function
-        )
-        if is_other and not is_same_definition(workflow.function, known.function):
+        if not isinstance(workflow, WorkflowFunction):
+            return known
+        if workflow.function == known.function:
+            return workflow
+        if workflow.unbound is not None:
+            raise InvalidRequest(
+                f"the workflow '{name}' is registered as a method of another object; register "
+                "this one too, and give each object a different attribute `durable_name`"
+            )
+        if not is_same_definition(workflow.function, known.function):
             raise InvalidRequest(
                 f"the workflow '{name}' was redefined after the service was created, and the "
                 "service would run the old code; create a new service with the new function"
             )
-        return known
+        return workflow
 
     def _context(self) -> Context:
         """Return the context for the requests of a run, which need no concurrency slot.
@@ -310,9 +311,7 @@ class Workflows:
         self, workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any], run_id: str
     ) -> tuple[str, str, dict[str, Any]]:
         """Return the operation with which a transaction starts a run of a registered workflow."""
-        known = self.checked(workflow)
-        labels = getattr(workflow, "labels", {})
-        return operation_to_start(known.options(labels=labels), args, kwargs, run_id)
+        return operation_to_start(self.checked(workflow), args, kwargs, run_id)
 
     async def problem_of(self, operation: dict[str, Any]) -> str | None:
         """Return why a transaction cannot send this message or start this run; None if it can."""
@@ -339,8 +338,11 @@ class Workflows:
         """Start a run or send a message on behalf of a committed transaction."""
         if operation["type"] == "start":
             try:
-                name, labels = operation["workflow"], operation.get("labels", {})
-                await self.start(name, operation["arguments"], operation["run"], labels)
+                fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options"}
+                metadata = {key: operation[it] for key, it in fields.items() if it in operation}
+                await self.start(
+                    operation["workflow"], operation["arguments"], operation["run"], metadata
+                )
             except InvalidRequest as refusal:
                 if refusal.code != "request.conflict":
                     raise
@@ -404,6 +406,6 @@ def _by_name(workflows: Iterable[Any]) -> dict[str, WorkflowFunction[..., Any]]:
         if known.setdefault(workflow.name, workflow) is not workflow:
             raise ConfigError(
                 f"two workflows have the name '{workflow.name}'; rename one of them with "
-                "@durable.workflow(name=...)"
+                "@durable.workflow(name=...), or give their objects an attribute `durable_name`"
             )
     return known

@@ -6,6 +6,8 @@ The state machine counts the attempts, and decides whether and when another foll
 from __future__ import annotations
 
 import asyncio
+from copy import copy
+from inspect import iscoroutine
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest, Permanent
@@ -45,6 +47,8 @@ async def attempt_step(worker: Worker, task: Task) -> None:
         result = None
         if is_compensation:
             await step.undo(task.arguments(), task.result())
+        elif task.is_rated:
+            result = await _limited(_reporting_start(worker, task, step), args, kwargs)
         elif step.is_async and step.options.timeout_seconds is None:
             result = await step.function(*args, **kwargs)
         else:
@@ -64,6 +68,20 @@ async def attempt_step(worker: Worker, task: Task) -> None:
     _complete(worker, task, {"value": value})
 
 
+def _reporting_start(
+    worker: Worker, task: Task, step: StepFunction[..., Any]
+) -> StepFunction[..., Any]:
+    """Return a step that tells its queue when it is called, after any wait for a thread."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        worker.workflows.runs.attempt_began(task)
+        return step.function(*args, **kwargs)
+
+    reporting = copy(step)
+    reporting.function = call
+    return reporting
+
+
 def _is_own(error: BaseException) -> bool:
     """Whether the step itself has raised an error that normally ends a task or the program."""
     if isinstance(error, asyncio.CancelledError):
@@ -77,13 +95,18 @@ def _is_own(error: BaseException) -> bool:
 
 async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a step that is synchronous or has a timeout."""
+    work = step.run(*args, **kwargs)
     if not step.is_async:
         # A thread cannot be interrupted, and nothing may follow before it has finished.
         with waiting_for_thread():
-            return await step.run(*args, **kwargs)
+            result = await work
+        if not iscoroutine(result):
+            return result
+        # A lambda that calls an async function.
+        work = result
     seconds = step.options.timeout_seconds
     try:
-        return await asyncio.wait_for(step.run(*args, **kwargs), seconds)
+        return await asyncio.wait_for(work, seconds)
     except asyncio.TimeoutError as error:
         if type(error) is not asyncio.TimeoutError or error.args:
             raise

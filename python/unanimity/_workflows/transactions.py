@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 from uuid import UUID
 
 from .._base.forks import cached_property
+from .._base.workflow_names import INBOX_STORE
 from .._engine import Policy
 from .._exceptions import InvalidRequest, InvalidUse
 from .._stores import is_async
 from .._stores.names import name_in, offered_by
 from .._stores.operations import add_to
 from .._types import CoordinationRequest, CoordinationType
-from .._values import module_of
 from .._values.hints import ANY
 from .._values.recording import WORKFLOWS
 from .._values.tags import untagged
@@ -31,11 +31,14 @@ from .definitions import (
     check_compensation,
     checked_name,
     compensation_arguments,
+    for_call,
     look_like,
     policy_of,
     register,
+    scope_of,
 )
 from .inbox import operation_to_send, operation_to_start
+from .methods import bind_step, class_of
 from .run import current_run, run_here
 from .turns import awaited, is_plain
 from .values import Shape, is_same
@@ -185,6 +188,9 @@ class _Block:
         return partial(add_all, arguments)
 
     def accepts(self, recorded: Any, called: Any) -> bool:
+        # The limits of a workflow that the block starts may have changed since.
+        if is_same(_without_options(recorded), _without_options(called)):
+            return True
         # Earlier releases recorded sets as lists, and messages without their types.
         if untagged(recorded) is not recorded:
             return False
@@ -195,6 +201,15 @@ class _Block:
 
     def result(self, recorded: Any) -> Any:
         return recorded
+
+
+def _without_options(operations: Any) -> Any:
+    def is_start(it: dict[str, Any]) -> bool:
+        return (it.get("store"), it.get("type")) == (INBOX_STORE, "start")
+
+    if not isinstance(operations, list):
+        return operations
+    return [{**it, "options": None} if is_start(it) else it for it in operations]
 
 
 async def add_all(operations: list[dict[str, Any]], tx: Transaction) -> None:
@@ -218,6 +233,7 @@ class TransactionFunction(Generic[_Parameters, _Result]):
 
     __name__: str
     undoing = None
+    unbound: Any = None
 
     def __init__(
         self,
@@ -230,7 +246,7 @@ class TransactionFunction(Generic[_Parameters, _Result]):
         self.options = options
         self.name = checked_name(function, name)
         self.shape = Shape(function, skips_first=True)
-        self.module = module_of(function.__module__)
+        self.module, self.class_name = scope_of(function), class_of(function)
         if options.compensation is not None:
             check_compensation(options.compensation, function, skips_first=True)
             register(self)
@@ -247,7 +263,13 @@ class TransactionFunction(Generic[_Parameters, _Result]):
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...))"
             )
         arguments = self.shape.bind(args, kwargs, self.name)
-        return run.later(self.name, arguments, self.options, self)
+        return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
+
+    def __get__(
+        self, instance: object, owner: type | None = None
+    ) -> TransactionFunction[..., _Result]:
+        """Bind a method to its object."""
+        return bind_step(self, instance)  # type: ignore[no-any-return]
 
     @cached_property
     def policy(self) -> Policy:

@@ -59,12 +59,12 @@ def unchecked_message(record: Any, kind: Any) -> Any:
 class Shape:
     """The parameters and the result of a function, with their annotations."""
 
-    def __init__(self, function: Callable[..., Any], *, skips_first: bool = False) -> None:
+    def __init__(self, function: Callable[..., Any], *, skips_first: int = 0) -> None:
         """Read the signature now, and the annotations when they are needed."""
-        self._function = function
+        self._function, self._skipped = function, skips_first
         found = signature_of(function)
         if skips_first:
-            found = found.replace(parameters=list(found.parameters.values())[1:])
+            found = found.replace(parameters=list(found.parameters.values())[skips_first:])
         self._signature = found
         binder = Binder(found)
         self._named, self._simple = binder.named, binder.simple
@@ -73,6 +73,11 @@ class Shape:
     def _hints(self) -> dict[str, Hint]:
         hints = hints_of(self._function)
         return {name: hints.get(name, ANY) for name in (*self._signature.parameters, "return")}
+
+    @cached_property
+    def of_method(self) -> Shape:
+        """The shape of the same function once it is bound to an object."""
+        return Shape(self._function, skips_first=self._skipped + 1)
 
     @property
     def names(self) -> frozenset[str]:

@@ -19,8 +19,9 @@ from .children import work_on_child
 from .definitions import known_step
 from .driver import Driver
 from .isolation import Isolation
-from .keys import CURRENT_KEY, key_of
+from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
+from .methods import bind_step, object_at
 from .steps import attempt_step
 from .transaction_attempts import work_on_transaction
 
@@ -47,6 +48,8 @@ class Worker:
         """Attach the worker to the service that `workflows` belongs to."""
         self.workflow = workflow
         self.workflows = workflows
+        queue = workflow.run_options.queue
+        self.queue = None if queue is None else queue._json()
         self._drivers: dict[int, Driver] = {}
         # The tasks of each run, by call, each with its kind.
         self._running: dict[int, dict[int, tuple[RunningStep, str]]] = {}
@@ -123,7 +126,8 @@ class Worker:
         tasks[call] = step, kind
         # Each task has its own context.
         CURRENT.set(step)
-        CURRENT_KEY.set(key_of(task.run_id, task.path))
+        CURRENT_KEY.set(key_of(task.run_id, task.path, task.generation))
+        CURRENT_TASK.set((self.workflows, task))
         tracing = self.workflows.service._tracing
         try:
             if tracing is None:
@@ -168,7 +172,13 @@ class Worker:
         """Return the code of a call, as the function has called it or else by its name."""
         driver = self._drivers.get(task.token)
         found = None if driver is None else driver.targets.get(task.path)
-        return found or known_step(task.name, task.module, self.workflow.module)
+        if found is not None:
+            return found
+        scope, _, location = task.module.partition("@")
+        if not location:
+            return known_step(task.name, scope, self.workflow.module)
+        step, instance = known_step(task.name, scope, scope), object_at(location, self.workflow)
+        return None if step is None or instance is None else bind_step(step, instance)
 
     def hold(
         self, task: Task, message: str, error: BaseException | None = None, *, is_bug: bool = False

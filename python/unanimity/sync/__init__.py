@@ -66,6 +66,9 @@ from .._service.blocking import (
     RowSnapshot as RowSnapshot,
 )
 from .._service.blocking import (
+    Schedule as Schedule,
+)
+from .._service.blocking import (
     ServiceLock as ServiceLock,
 )
 from .._service.blocking import (

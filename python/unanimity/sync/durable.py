@@ -17,20 +17,22 @@ A workflow runs in a dedicated thread, which it releases during long waits. Step
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast, overload
+from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from .. import durable as _durable
+from .._exceptions import InvalidUse
 from .._workflows.definitions import StepFunction, WorkflowFunction
-from .._workflows.run import current_run
-from .._workflows.turns import awaited
 from ..durable import (
     Backoff,
+    ChildRun,
+    Queue,
+    QueueSummary,
     RetryAfter,
+    ScheduleSummary,
     StepFailed,
+    StreamItem,
     WorkflowCancelled,
     WorkflowDescription,
     WorkflowMessage,
@@ -56,6 +58,15 @@ __all__ = [
     "WorkflowSummary",
     "StepFailed",
     "WorkflowCancelled",
+    "ChildRun",
+    "Queue",
+    "QueueSummary",
+    "ScheduleSummary",
+    "StreamItem",
+    "call",
+    "continue_as_new",
+    "publish",
+    "start_child",
     "idempotency_key",
     "logger",
     "map",
@@ -83,11 +94,35 @@ def workflow(
 ) -> WorkflowFunction[_Parameters, _Result]: ...
 @overload
 def workflow(
-    *, name: str | None = None
+    *,
+    name: str | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
+    debounce_seconds: float | timedelta | None = None,
+    debounce_max_seconds: float | timedelta | None = None,
+    replace: bool = False,
 ) -> Callable[[Callable[_Parameters, _Result]], WorkflowFunction[_Parameters, _Result]]: ...
-def workflow(function: Any = None, /, *, name: str | None = None) -> Any:
+def workflow(
+    function: Any = None,
+    /,
+    *,
+    name: str | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
+    debounce_seconds: float | timedelta | None = None,
+    debounce_max_seconds: float | timedelta | None = None,
+    replace: bool = False,
+) -> Any:
     """Decorate a synchronous function as a workflow, like `unanimity.durable.workflow`."""
-    return _durable.workflow(function) if function is not None else _durable.workflow(name=name)
+    make = _durable.workflow(
+        name=name,
+        queue=queue,
+        key=key,
+        debounce_seconds=debounce_seconds,
+        debounce_max_seconds=debounce_max_seconds,
+        replace=replace,
+    )
+    return make if function is None else make(function)
 
 
 @overload
@@ -103,6 +138,8 @@ def step(
     permanent: tuple[type[BaseException], ...] = (),
     name: str | None = None,
     backoff: Backoff | None = None,
+    queue: Queue | None = None,
+    key: str | None = None,
 ) -> Callable[[Callable[_Parameters, _Result]], Callable[_Parameters, _Result]]: ...
 def step(function: Any = None, /, **options: Any) -> Any:
     """Decorate a synchronous function as a step, like `unanimity.durable.step`."""
@@ -127,12 +164,46 @@ def receive(
     return _durable.receive(topic, kind, timeout_seconds=timeout_seconds)
 
 
-def map(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
-    """Call a step or a child workflow for all items concurrently, and return the results."""
-    current_run("durable.map()")
-    calls: list[Callable[[], Any]] = [partial(function, item) for item in items]
+def map(
+    function: Callable[[_Item], _Result],
+    items: Iterable[_Item],
+    *,
+    window: int | None = None,
+    return_exceptions: bool = False,
+) -> list[_Result]:
+    """Call a step or a child workflow for each item concurrently, like `unanimity.durable.map`."""
+    results = _durable.map(
+        cast("Any", function), items, window=window, return_exceptions=return_exceptions
+    )
+    return cast("list[_Result]", results)
 
-    async def all_of() -> list[Any]:
-        return list(await asyncio.gather(*(call() for call in calls)))
 
-    return cast("list[_Result]", awaited(all_of))
+def call(name: str, function: Callable[[], _Result], **options: Any) -> _Result:
+    """Call a function without arguments as a step, like `unanimity.durable.call`."""
+    return cast("_Result", _durable.call(name, function, **options))
+
+
+def start_child(
+    workflow: WorkflowFunction[_Parameters, Any],
+    /,
+    *args: _Parameters.args,
+    **kwargs: _Parameters.kwargs,
+) -> Any:
+    """Start a child workflow, and return a `ChildRun` whose methods need no `await`."""
+    return _durable.start_child(workflow, *args, **kwargs)
+
+
+def continue_as_new(
+    workflow: WorkflowFunction[_Parameters, Any],
+    /,
+    *args: _Parameters.args,
+    **kwargs: _Parameters.kwargs,
+) -> NoReturn:
+    """Call the current workflow again with these arguments and an empty history."""
+    _durable.continue_as_new(workflow, *args, **kwargs)
+    raise InvalidUse("an `async` workflow must use `await unanimity.durable.continue_as_new(...)`")
+
+
+def publish(stream: str, value: Any) -> None:
+    """Append a value to a stream of the current run, like `unanimity.durable.publish`."""
+    _durable.publish(stream, value)

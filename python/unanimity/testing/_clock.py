@@ -48,6 +48,8 @@ def skip_time(service: Any, seconds: float) -> Any:
 
 
 async def _skip_time(service: CoordinationService, seconds: float) -> None:
+    from .._workflows.dispatchers import wake_for_test
+
     workflows = cast("Workflows | None", Internals(service).workflows)
     if workflows is None:
         raise InvalidUse("the service has no workflows; register them with workflows=[...]")
@@ -55,6 +57,9 @@ async def _skip_time(service: CoordinationService, seconds: float) -> None:
     runs = workflows.runs
     # From now on no run is suspended, which would hide its timer.
     runs.skip_time(1)
+    if not workflows.has_skipped_time:
+        workflows.has_skipped_time = True
+        await wake_for_test(workflows)
     # Count from when the runs are waiting, so that a sleep of this length ends.
     due = await _next_due(workflows)
     end = runs.time() + round(seconds * 1e6)

@@ -34,16 +34,21 @@ const RETRY_WAIT: Duration = Duration::from_millis(100);
 /// The number of rows fetched per page in a text search.
 const ROWS_PER_PAGE: usize = 1000;
 
-/// `{kinds}` is replaced by [`Removable::condition`]. Coordinations started by a workflow run
-/// (`RUN//3`) are kept until the run has finished.
+/// Coordinations started by a workflow run (`RUN//3`) are kept until the run has finished, or has
+/// continued as new. The summary is searched as a string, because JSON operators reject NUL.
+const IS_NEEDED: &str = "EXISTS (SELECT 1 FROM coordination_transactions run \
+     WHERE run.coordination_id IN (split_part(ended.coordination_id, '//', 1), \
+         split_part(ended.coordination_id, '///', 1) || '/', \
+         substring(ended.coordination_id FROM '^(.*)//')) \
+     AND run.completed_at IS NULL \
+     AND (substring(substr(ended.coordination_id, length(run.coordination_id) + 3) \
+             FROM '^[0-9]+')::numeric \
+         < substring(run.steps_summary::text FROM '\"first_call\":([0-9]+)')::numeric) \
+         IS NOT TRUE)";
+
+/// `{kinds}` is replaced by [`Removable::condition`], and `{is_needed}` by [`IS_NEEDED`].
 const REMOVE: &str = "WITH old AS (SELECT coordination_id FROM coordination_transactions ended \
-         WHERE created_at < $1 AND completed_at < $1 \
-         AND {kinds} \
-         AND NOT EXISTS (SELECT 1 FROM coordination_transactions run \
-             WHERE run.coordination_id IN (split_part(ended.coordination_id, '//', 1), \
-                 split_part(ended.coordination_id, '///', 1) || '/', \
-             substring(ended.coordination_id FROM '^(.*)//')) \
-             AND run.completed_at IS NULL) \
+         WHERE created_at < $1 AND completed_at < $1 AND NOT {is_needed} AND {kinds} \
          ORDER BY created_at LIMIT $2 \
          FOR UPDATE SKIP LOCKED), \
      operations AS (DELETE FROM coordination_operations o USING old \
@@ -60,13 +65,7 @@ const SERVER_FACTS: &str = "SELECT * FROM (VALUES \
      ('clock', extract(epoch FROM clock_timestamp())::text)) AS facts (name, value)";
 
 const COUNT_ENDED: &str = "SELECT count(*) FROM coordination_transactions ended \
-     WHERE created_at < $1 AND completed_at < $1 \
-     AND {kinds} \
-     AND NOT EXISTS (SELECT 1 FROM coordination_transactions run \
-         WHERE run.coordination_id IN (split_part(ended.coordination_id, '//', 1), \
-             split_part(ended.coordination_id, '///', 1) || '/', \
-             substring(ended.coordination_id FROM '^(.*)//')) \
-         AND run.completed_at IS NULL)";
+     WHERE created_at < $1 AND completed_at < $1 AND NOT {is_needed} AND {kinds}";
 
 /// Serves requests, each on a separate connection.
 pub(super) struct Reader<'a> {
@@ -362,7 +361,8 @@ async fn count_ended(
     cutoff: Timestamptz,
     removable: &Removable,
 ) -> Result<u64> {
-    let sql = COUNT_ENDED.replace("{kinds}", &removable.condition());
+    let sql =
+        COUNT_ENDED.replace("{is_needed}", IS_NEEDED).replace("{kinds}", &removable.condition());
     let rows = connection.query(&sql, &[&cutoff]).await?;
     let count: i64 = first(&rows)?;
     Ok(u64::try_from(count).unwrap_or(0))
@@ -386,7 +386,7 @@ async fn remove(
         )
     };
     let sql = REMOVE.replace("{runs}", &tables.iter().map(delete).collect::<String>());
-    let sql = sql.replace("{kinds}", &removable.condition());
+    let sql = sql.replace("{is_needed}", IS_NEEDED).replace("{kinds}", &removable.condition());
     let rows = connection.query(&sql, &[&cutoff, &portion]).await?;
     let count: i64 = first(&rows)?;
     Ok(u64::try_from(count).unwrap_or(0))

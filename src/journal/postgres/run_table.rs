@@ -23,8 +23,10 @@ use crate::model::time::Timestamp;
 pub(super) const TABLES: [&str; 3] = ["workflow_records", "workflow_runs", "workflow_labels"];
 /// The channel on which a message for another process's run is announced.
 pub(super) const CHANNEL: &str = "unanimity_runs";
+/// The prefix of the notification that a run has published a value.
+const PUBLISHED: &str = "published:";
 /// The number of parameters of [`write_sql`].
-pub(super) const PARAMETERS: usize = 15;
+pub(super) const PARAMETERS: usize = 18;
 /// The number of records read per query in a text search.
 const RECORDS_PER_PAGE: i64 = 500;
 
@@ -42,10 +44,13 @@ pub(super) fn write_sql(before: usize) -> (String, String) {
          runs AS (INSERT INTO workflow_runs SELECT id, workflow, state, at, due::timestamptz \
              FROM unnest({}) AS new(id, workflow, state, at, due) ON CONFLICT (run_id) \
              DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at), \
-         labels AS (INSERT INTO workflow_labels SELECT * FROM unnest({}) ON CONFLICT DO NOTHING) ",
+         labels AS (INSERT INTO workflow_labels SELECT * FROM unnest({}) ON CONFLICT DO NOTHING), \
+         trimmed AS (DELETE FROM workflow_records r USING unnest({}) AS kept(id, kind, first) \
+             WHERE r.run_id = kept.id AND r.kind = kept.kind AND r.number < kept.first) ",
         arrays(1, &["text", "text", "bigint", "timestamptz", "text"]),
         arrays(6, &["text", "text", "text", "timestamptz", "text"]),
         arrays(11, &["text", "text", "text", "timestamptz"]),
+        arrays(16, &["text", "text", "bigint"]),
     );
     let payloads = arrays(15, &["text"]);
     (clause, format!("(SELECT count(pg_notify('{CHANNEL}', it)) FROM unnest({payloads}) AS it)"))
@@ -59,6 +64,7 @@ pub(super) struct RunColumns<'a> {
     runs: (Vec<&'a str>, Vec<&'a str>, Vec<&'static str>, Vec<Timestamptz>, Vec<Option<String>>),
     labels: (Vec<&'a str>, Vec<&'a str>, Vec<&'a str>, Vec<Timestamptz>),
     notifications: Vec<String>,
+    trims: (Vec<&'a str>, Vec<&'static str>, Vec<i64>),
 }
 
 impl<'a> RunColumns<'a> {
@@ -69,7 +75,22 @@ impl<'a> RunColumns<'a> {
     pub(super) fn push(&mut self, change: &'a RowChange) {
         let (stored, request) = (&change.stored, &*change.stored.request);
         let (id, created_at) = (request.id.as_str(), Timestamptz(stored.created_at));
+        let first_keys = runs::first_keys(stored.kept());
+        if change.before.as_ref().is_some_and(|before| before.kept() != stored.kept()) {
+            for (kind, first) in first_keys {
+                self.trims.0.push(id);
+                self.trims.1.push(kind);
+                self.trims.2.push(first);
+            }
+        }
         for record in &change.run_records {
+            // A statement cannot delete the rows that it inserts.
+            if first_keys
+                .iter()
+                .any(|(kind, first)| record.kind == *kind && record.version < *first)
+            {
+                continue;
+            }
             self.records.0.push(id);
             self.records.1.push(record.kind);
             self.records.2.push(record.version);
@@ -93,6 +114,9 @@ impl<'a> RunColumns<'a> {
             self.labels.2.push(value);
             self.labels.3.push(created_at);
         }
+        if change.publishes {
+            self.notifications.push(format!("{PUBLISHED}{id}"));
+        }
         if change.notifies_others {
             let messages = stored.run.as_ref().map_or(0, |run| run.messages);
             self.notifications.push(format!("{} {messages} {id}", u8::from(stored.is_asleep())));
@@ -100,7 +124,7 @@ impl<'a> RunColumns<'a> {
     }
 
     pub(super) fn parameters(&self) -> [Parameter<'_>; PARAMETERS] {
-        let Self { records, runs, labels, notifications } = self;
+        let Self { records, runs, labels, notifications, trims } = self;
         [
             &records.0,
             &records.1,
@@ -117,6 +141,9 @@ impl<'a> RunColumns<'a> {
             &labels.2,
             &labels.3,
             notifications,
+            &trims.0,
+            &trims.1,
+            &trims.2,
         ]
     }
 }
@@ -126,6 +153,11 @@ pub(super) fn parse_notification(payload: &str) -> Option<(CoordinationId, u64, 
     let (is_asleep, rest) = payload.split_once(' ')?;
     let (messages, id) = rest.split_once(' ')?;
     Some((CoordinationId::new(id).ok()?, messages.parse().ok()?, is_asleep == "1"))
+}
+
+/// The run, if a notification says that it has published a value.
+pub(super) fn parse_publisher(payload: &str) -> Option<CoordinationId> {
+    CoordinationId::new(payload.strip_prefix(PUBLISHED)?).ok()
 }
 
 /// The schema version of the journal.
@@ -192,21 +224,20 @@ pub(super) async fn read(
     id: &CoordinationId,
     query: RunQuery,
 ) -> Result<Option<RunLog>> {
-    // Records are only added, so those that the row counts are still there afterwards.
     let Some(StoredRow { stored, .. }) = table::find(connection, &[id.as_str()]).await?.pop()
     else {
         return Ok(None);
     };
     let mut records = Vec::new();
-    if stored
-        .run
-        .as_ref()
-        .is_some_and(|run| query.with_history || run.messages > query.messages_from)
-    {
+    if stored.run.as_ref().is_some_and(|run| {
+        (query.with_history && run.batches > query.batches_from)
+            || run.messages > query.messages_from
+    }) {
         let sql = "SELECT r.body FROM (VALUES ('history', $2::bigint), ('message', $3::bigint)) \
                    AS wanted(kind, first) JOIN workflow_records r ON r.run_id = $1 \
                    AND r.kind = wanted.kind AND r.number >= wanted.first ORDER BY r.number";
-        let batches_from = if query.with_history { 0 } else { i64::MAX };
+        let batches_from = if query.with_history { query.batches_from } else { u64::MAX };
+        let batches_from = i64::try_from(batches_from).unwrap_or(i64::MAX);
         let messages_from = i64::try_from(query.messages_from).unwrap_or(i64::MAX);
         for found in
             connection.query_prepared(sql, &[&id.as_str(), &batches_from, &messages_from]).await?
@@ -218,9 +249,15 @@ pub(super) async fn read(
         }
     }
     match runs::log_of(&stored, query, records) {
-        // The run has been removed in the meantime.
-        Err(_) if table::find(connection, &[id.as_str()]).await?.is_empty() => Ok(None),
-        log => log.map(Some).map_err(StorageError::Corrupt),
+        Ok(log) => Ok(Some(log)),
+        // The run may have been removed, or have dropped records, in the meantime.
+        Err(missing) => match table::find(connection, &[id.as_str()]).await?.pop() {
+            None => Ok(None),
+            Some(now) if now.stored.kept() != stored.kept() => {
+                Box::pin(read(connection, id, query)).await
+            }
+            Some(_) => Err(StorageError::Corrupt(missing)),
+        },
     }
 }
 

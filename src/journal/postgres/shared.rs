@@ -134,7 +134,9 @@ impl Inner {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         let listener = self.queue.listener.clone();
         let notified = move |notification: tokio_postgres::Notification| {
-            if let Some((run, count, is_asleep)) =
+            if let Some(run) = run_table::parse_publisher(notification.payload()) {
+                listener.published(&run);
+            } else if let Some((run, count, is_asleep)) =
                 run_table::parse_notification(notification.payload())
             {
                 listener.message_arrived(&run, count, is_asleep);

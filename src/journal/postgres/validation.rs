@@ -52,6 +52,8 @@ pub(super) struct RowChange {
     pub(super) has_message: bool,
     /// Whether that message must be announced, because this process does not own the run.
     pub(super) notifies_others: bool,
+    /// Whether it adds a value to a stream of a run.
+    pub(super) publishes: bool,
 }
 
 impl RecordRow {
@@ -81,6 +83,7 @@ impl RowChange {
             run_records: Vec::new(),
             has_message: false,
             notifies_others: false,
+            publishes: false,
         }
     }
 
@@ -96,6 +99,7 @@ impl RowChange {
             let mut record = append.record.clone();
             runs::number_message(&self.stored, &mut record);
             self.run_records.extend(RecordRow::of_run(append.at, &record)?);
+            self.publishes |= record.publishes();
             self.has_message |= matches!(record, Record::Message { .. });
             self.version += 1;
             fold::apply(&mut self.stored, append.at, &record);

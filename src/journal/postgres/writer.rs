@@ -235,6 +235,9 @@ impl<'a> Writer<'a> {
             let mut answers: Vec<Answer> =
                 batch.iter().map(|pending| validator.validate(pending)).collect();
             let mut changes = validator.changes;
+            // Processes that send messages to each other's runs must lock the rows in one order.
+            // New rows stay in the order of their begins.
+            changes.sort_by_key(|it| it.before.as_ref().map(|before| before.request.id.clone()));
             let began = Instant::now();
             let written = if changes.is_empty() {
                 Ok(Vec::new())

@@ -354,6 +354,8 @@ impl ReplicaListener for ClusterListener {
                 && (owner == own || owner.is_asleep())
             {
                 inner.listener.message_arrived(run, *messages, owner.is_asleep());
+            } else if let Effect::Published(run) = effect {
+                inner.listener.published(run);
             }
         }
         let is_end =

@@ -18,14 +18,19 @@ use crate::protocol::replica::{Answer, Command, Replica};
 /// The maximum number of coordinations removed per proposal.
 const REMOVE_BATCH_MAX: u32 = 500;
 
-/// Whether this coordination was started by a workflow run that is still open.
+/// Whether this coordination was started by a workflow run that is still open, in its current
+/// generation.
 pub(super) fn is_needed(replica: &Replica, id: &CoordinationId) -> bool {
     let id = id.as_str();
     // Earlier releases need the outermost run too, whose id may end with a slash.
     let end = id.find("//").map(|at| at + usize::from(id[at..].starts_with("///")));
     let runs = [end, id.rfind("//")].into_iter().flatten();
-    runs.filter_map(|end| replica.coordination(&CoordinationId::new(&id[..end]).ok()?))
-        .any(|run| run.ended_at().is_none())
+    runs.filter_map(|end| replica.coordination(&CoordinationId::new(&id[..end]).ok()?)).any(|run| {
+        let rest = &id[run.request.id.as_str().len() + 2..];
+        let call =
+            rest.split(|it: char| !it.is_ascii_digit()).next().unwrap_or(rest).parse::<u32>();
+        run.ended_at().is_none() && !call.is_ok_and(|call| call < run.kept().first_call)
+    })
 }
 
 impl ReplicatedJournal {

@@ -8,10 +8,11 @@ use super::{ReplicatedJournal, fold_records};
 use crate::base::reply::Reply;
 use crate::cluster::ClusterError;
 use crate::journal::runs::{self, RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalError, JournalReply, StoredCoordination};
+use crate::journal::{JournalError, JournalReply, StoredCoordination, fold};
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::run::RunLog;
+use crate::model::time::Timestamp;
 use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
 
 impl Runs for ReplicatedJournal {
@@ -48,15 +49,30 @@ impl Runs for ReplicatedJournal {
         });
         self.query(reply, move |replica| {
             let run = replica.coordination(&id)?;
-            let records = run.records.iter().map(|(_, record)| record);
+            let ((at, begin), later) = run.records.split_first()?;
+            let (mut stored, later) = (fold::from_begin(*at, begin)?, needed_for(query, later));
+            later.iter().for_each(|(at, record)| fold::apply(&mut stored, *at, record));
+            let records = later.iter().map(|(_, record)| record);
             let wanted = records.filter(|record| query.wants(record)).cloned();
-            Some(runs::log_of(&fold_records(&run)?, query, wanted))
+            Some(runs::log_of(&stored, query, wanted))
         });
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query_in_background(reply, move |replica| list(replica, &filter));
     }
+}
+
+/// The latest records, which determine the run's summary and include all that a query wants. A
+/// queue reads its inbox very often, and must not visit its entire history each time.
+fn needed_for(query: RunQuery, records: &[(Timestamp, Record)]) -> &[(Timestamp, Record)] {
+    let (mut has_batch, mut has_message) = (false, false);
+    let is_enough = |(_, record): &(Timestamp, Record)| {
+        has_batch |= matches!(record, Record::History { .. }) && !query.wants(record);
+        has_message |= matches!(record, Record::Message { .. }) && !query.wants(record);
+        has_batch && has_message
+    };
+    &records[records.iter().rposition(is_enough).unwrap_or(0)..]
 }
 
 fn list(replica: &Replica, filter: &RunFilter) -> Vec<StoredCoordination> {

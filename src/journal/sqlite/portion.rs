@@ -24,6 +24,7 @@ use crate::journal::progress::{Progress, error_message};
 use crate::journal::row::{self, RequestColumns};
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
+use crate::model::run::Kept;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
@@ -87,6 +88,9 @@ struct ProjectedCoordination {
     open_records: Vec<LogEntry>,
     /// The history records and messages of a workflow run, as far as its row counts them.
     run_records: Vec<(Timestamp, Record)>,
+    /// What a run keeps as of the watermark. Another process may still write an older row than
+    /// this one, but none that is older than the watermark.
+    kept: Option<Kept>,
 }
 
 impl TableBatch {
@@ -126,7 +130,9 @@ impl TableBatch {
             });
             let written = view.row_position(cached).unwrap_or(0);
             let run_records = cached.run_records.iter().filter(|it| it.position > written);
+            let applied = cached.run_records.iter().take_while(|it| it.position <= watermark);
             Some(ProjectedCoordination {
+                kept: applied.filter_map(|it| it.record.kept()).last(),
                 run_records: run_records.map(|it| (it.at, it.record.clone())).collect(),
                 id: id.clone(),
                 last_position: cached.last_position(),
@@ -170,6 +176,9 @@ impl TableBatch {
         let mut rows = Vec::with_capacity(self.coordinations.len());
         for coordination in &self.coordinations {
             coordination.write(transaction, before, has_runs)?;
+            if let Some(kept) = coordination.kept {
+                run_table::trim(transaction, &coordination.id, kept)?;
+            }
             rows.push((coordination.id.clone(), coordination.last_position));
         }
         for appended in self.events.iter().filter(|appended| appended.log_position > before) {

@@ -26,7 +26,7 @@ pub(super) const STATES: &str =
 // A record added to a finished coordination keeps it in the log, and therefore in the tables too.
 // Coordinations started by a workflow run (`RUN//3`) are kept until the run has finished. Its id is
 // the part before the last `//`. Earlier releases need the outermost run too, whose id is the part
-// before the first `//`, and may end with a slash.
+// before the first `//`, and may end with a slash. The calls of earlier generations are not kept.
 pub(super) const ENDED: &str = "FROM coordination_transactions \
     WHERE created_at < ?1 AND completed_at < ?1 \
     AND NOT EXISTS (SELECT 1 FROM distributed_locks l \
@@ -41,7 +41,10 @@ pub(super) const ENDED: &str = "FROM coordination_transactions \
         substr(coordination_transactions.coordination_id, 1, \
             instr(coordination_transactions.coordination_id, '//') - 1), \
         substr(coordination_transactions.coordination_id, 1, \
-            instr(coordination_transactions.coordination_id, '///'))))";
+            instr(coordination_transactions.coordination_id, '///'))) \
+        AND abs(CAST(substr(coordination_transactions.coordination_id, \
+            length(run.coordination_id) + 3, 10) AS INTEGER)) \
+            >= coalesce(json_extract(run.steps_summary, '$.run.status.kept.first_call'), 0))";
 
 /// Builds the SQL and parameters for a history query. Each state gets a separate SELECT, which
 /// scans the state index in time order. SQLite merges the results and stops at the limit.

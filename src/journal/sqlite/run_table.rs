@@ -16,7 +16,7 @@ use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::RunState;
+use crate::model::run::{Kept, RunState};
 use crate::model::time::Timestamp;
 
 /// The schema version of the file.
@@ -82,6 +82,15 @@ pub(super) fn insert(
     Ok(connection.prepare_cached(sql)?.execute(row).map(drop)?)
 }
 
+/// Deletes the records that a run no longer keeps.
+pub(super) fn trim(connection: &Connection, id: &CoordinationId, kept: Kept) -> Result<()> {
+    let sql = "DELETE FROM workflow_records WHERE run_id = ?1 AND kind = ?2 AND number < ?3";
+    for (kind, first) in runs::first_keys(kept) {
+        connection.prepare_cached(sql)?.execute(params![id.as_str(), kind, first])?;
+    }
+    Ok(())
+}
+
 /// Reads the stored records of a run, in order within each kind.
 pub(super) fn records(
     connection: &Connection,
@@ -92,9 +101,11 @@ pub(super) fn records(
     let sql = "SELECT recorded_at, body FROM workflow_records \
                WHERE run_id = ?1 AND kind = ?2 AND number >= ?3 AND number < ?4 ORDER BY number";
     let batches = if query.with_history { summary.batches } else { 0 };
-    for (kind, from, to) in
-        [("history", 0, batches), ("message", query.messages_from, summary.messages)]
-    {
+    let kept = stored.kept();
+    for (kind, from, to) in [
+        ("history", query.batches_from.max(kept.first_batch), batches),
+        ("message", query.messages_from.max(kept.first_message), summary.messages),
+    ] {
         let [from, to] = [from, to].map(|number| i64::try_from(number).unwrap_or(i64::MAX));
         let mut statement = connection.prepare_cached(sql)?;
         let mut rows = statement.query(params![stored.request.id.as_str(), kind, from, to])?;

@@ -108,9 +108,15 @@ pub(super) fn read(
     let replaced: std::collections::HashSet<_> = later.iter().map(runs::key_of).collect();
     let earlier = earlier.filter(|record| !replaced.contains(&runs::key_of(record)));
     match runs::log_of(&stored, query, earlier.chain(later)) {
-        // The run has been removed in the meantime.
-        Err(_) if table::find(connection, id)?.is_none() => Ok(None),
-        log => log.map(Some).map_err(StorageError::Corrupt),
+        Ok(log) => Ok(Some(log)),
+        // The run may have been removed, or have dropped records, in the meantime.
+        Err(missing) => match table::find(connection, id)? {
+            None => Ok(None),
+            Some(now) if now.kept().first_batch > stored.kept().first_batch => {
+                read(connection, (id, query), None)
+            }
+            Some(_) => Err(StorageError::Corrupt(missing)),
+        },
     }
 }
 
@@ -157,6 +163,12 @@ impl Writer {
             let records: Vec<Record> = records.filter(|it| query.wants(it)).cloned().collect();
             (cached.summary.get().into_owned(), records)
         });
+        // The process that wrote a value may not have synced it yet.
+        if recent.as_ref().is_some_and(|(_, records)| records.iter().any(Record::publishes))
+            && let Err(error) = self.sync()
+        {
+            return reply.send(Err(error.at(&self.path)));
+        }
         if let Some((stored, records)) = &recent
             && let Ok(log) = runs::log_of(stored, query, records.iter().cloned())
         {
@@ -165,18 +177,26 @@ impl Writer {
         self.query(reply, move |connection| read(connection, (&id, query), recent));
     }
 
-    /// Reports the messages that the view has received since the last call.
+    /// Reports the messages and values that the view has received since the last call.
     pub(super) fn notify_of_messages(&mut self) {
+        let mut rings_all = false;
+        for (id, is_from_here) in self.view.take_publishers() {
+            self.queue.listener.published(&id);
+            rings_all |= is_from_here;
+        }
         for arrival in self.view.take_arrivals() {
             let is_ownerless = arrival.owner.is_asleep();
             if is_ownerless || arrival.owner == *self.instances.own() {
                 self.queue.listener.message_arrived(&arrival.id, arrival.messages, is_ownerless);
             }
             if arrival.is_from_here && is_ownerless {
-                self.instances.others().iter().for_each(doorbell::ring);
+                rings_all = true;
             } else if arrival.is_from_here && arrival.owner != *self.instances.own() {
                 doorbell::ring(&arrival.owner);
             }
+        }
+        if rings_all {
+            self.instances.others().iter().for_each(doorbell::ring);
         }
     }
 }

@@ -174,6 +174,8 @@ pub(super) struct View {
     events: UnprojectedEvents,
     /// The messages that have not been reported yet.
     arrivals: Vec<Arrival>,
+    /// The runs with values that have not been reported, each with whether this process owns it.
+    publishers: Vec<(CoordinationId, bool)>,
     /// Scratch space for packing finished coordinations.
     buffer: PackBuffer,
 }
@@ -323,7 +325,14 @@ impl View {
         {
             let (id, owner) = (id.clone(), cached.summary.get().owner.clone());
             self.arrivals.push(Arrival { id, owner, messages: number + 1, is_from_here });
+        } else if record.publishes() {
+            self.publishers.push((id.clone(), is_from_here));
         }
+    }
+
+    /// The runs that have published a value since the last call.
+    pub(super) fn take_publishers(&mut self) -> Vec<(CoordinationId, bool)> {
+        std::mem::take(&mut self.publishers)
     }
 
     /// The messages that were added since the last call.

@@ -379,6 +379,8 @@ pub enum Effect {
         /// The position of the last event.
         through: u64,
     },
+    /// A workflow run has published a value.
+    Published(CoordinationId),
     /// A workflow run has a new message.
     MessageArrived {
         /// The run.

@@ -332,6 +332,9 @@ impl Ledger {
             (coordination.owner, coordination.epoch) = (InstanceId::suspended(), *epoch);
             sleepers::drop_history(coordination);
         }
+        if let Some(kept) = record.kept() {
+            coordination.trim(kept);
+        }
         coordination.records.push((at, record.clone()));
         self.keep(point.position.index, standing);
     }

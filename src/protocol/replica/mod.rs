@@ -175,6 +175,7 @@ impl Replica {
                 if !has_events {
                     self.ledger.limit_ended(point);
                 }
+                effects.extend(record.publishes().then(|| Effect::Published(id.clone())));
                 if let (Record::Message { .. }, Answer::Recorded) = (record, &answer)
                     && let Some(found) = self.ledger.coordination(id)
                 {

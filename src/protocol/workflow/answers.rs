@@ -29,6 +29,7 @@ impl Workflow {
         let Activity::Working { purpose, is_interrupted } = open.activity else { return };
         let seed = self.seed ^ (u64::from(call) << 32) ^ (u64::from(open.attempt) << 16);
         let is_unwanted = is_interrupted && open.is_abandoned;
+        let had_slot = open.has_slot;
         if open.is_isolated {
             // A crash before the record would count against this call, whoever has caused it.
             self.open.update(call, |open| open.is_isolated = false);
@@ -57,6 +58,14 @@ impl Workflow {
                 self.hold(now, call, shortened(message), is_bug);
             }
             _ => {}
+        }
+        if purpose == Purpose::Attempt {
+            self.release_step_slot(call);
+            // The next attempt is recorded, and must not count this one as a crash.
+            if had_slot && self.history.calls.get(&call).is_some_and(|it| it.attempts.is_running())
+            {
+                self.note_failure(time, call, Failure::Shutdown, String::new(), None);
+            }
         }
     }
 
@@ -172,6 +181,7 @@ impl Workflow {
     /// Ends an open call, and passes its outcome to the function or to the compensations.
     pub(super) fn complete(&mut self, at: Timestamp, call: CallNumber, completion: Completion) {
         let Some(open) = self.open.remove(call) else { return };
+        self.release_step_slot(call);
         let Some(stored) = completion.map_value(|value| Some(self.store(value))) else { return };
         self.note(Entry::Completed { call, at, attempts: open.attempt, completion: stored });
         if self.abandoned.contains(&call) {

@@ -99,6 +99,7 @@ impl Attempts {
                     push_limited(&mut self.bugs, (instance.clone(), code.clone()), BUGS_KEPT);
                 }
             }
+            Entry::Deferred { .. } => *self = Self::default(),
             Entry::Parked { at, .. } => self.parked_at = Some(*at),
             Entry::Redriven { reason, .. } => {
                 let (count, errors) = (self.count, std::mem::take(&mut self.errors));

@@ -14,15 +14,18 @@
 //!    fire the timers that were due when the job's event happened.
 //! 3. Report every delivery, in order, so that a replay can repeat it.
 //! 4. After a replay, respond with [`ActivationReply::Parked`] unless the function has made every
-//!    recorded call. Otherwise repeat all commands that still apply.
+//!    recorded call. Otherwise repeat all commands that still apply, and all publications.
+//! 5. Report the start of a rated attempt with [`RunInput::Began`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::history::History;
 use crate::model::history::{CallNumber, Completion, Entry, Target};
-use crate::model::ids::CoordinationId;
-use crate::model::run::{Message, RunLog};
+use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::queue::QueueSpec;
+use crate::model::request::CoordinationRequest;
+use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 
@@ -52,6 +55,10 @@ pub struct Policy {
     pub code: Text,
     /// A fingerprint of the compensation's code.
     pub compensation_code: Text,
+    /// The queue in which each attempt of a step waits.
+    pub queue: Option<QueueSpec>,
+    /// The step's key in that queue. With `None`, it has the key of its run.
+    pub key: Option<Text>,
 }
 
 impl Policy {
@@ -65,6 +72,8 @@ impl Policy {
             has_own_delays: false,
             code: "unknown".into(),
             compensation_code: "unknown".into(),
+            queue: None,
+            key: None,
         }
     }
 }
@@ -151,6 +160,8 @@ pub enum Command {
     Compensate(Vec<Text>),
     /// It has reached a code change that applies to this run.
     Patch(Text),
+    /// It has appended a value to this stream.
+    Publish(Text, Value),
 }
 
 /// What an idle function is waiting for, besides its calls.
@@ -178,6 +189,15 @@ pub enum ActivationReply {
         commands: Vec<Command>,
         /// Its outcome.
         completion: Completion,
+        /// See [`Wait::buffered`].
+        unread: Vec<(Text, u64)>,
+    },
+    /// The function has asked to be called again, with an empty history.
+    Continued {
+        /// What it did before.
+        commands: Vec<Command>,
+        /// The new arguments.
+        arguments: Value,
         /// See [`Wait::buffered`].
         unread: Vec<(Text, u64)>,
     },
@@ -233,6 +253,10 @@ pub struct Task {
     pub compensation: Option<Compensated>,
     /// The consecutive crashes that the call has been involved in.
     pub crashes: u32,
+    /// The number of earlier generations, which is part of the idempotency key.
+    pub generation: u64,
+    /// Whether the attempt counts against a rate limit.
+    pub is_rated: bool,
 }
 
 /// What a compensation needs to know about its call, besides the arguments.
@@ -275,6 +299,33 @@ pub enum TaskAnswer {
     Pending,
 }
 
+/// A write to another coordination. It may be repeated.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Outgoing {
+    /// Append a message to an inbox. A queue that does not exist is created.
+    Message(CoordinationId, Arc<Message>),
+    /// Start a run.
+    Start(Arc<CoordinationRequest>),
+}
+
+impl Outgoing {
+    /// A message for the state machine of a run or a dispatcher.
+    pub fn command(to: CoordinationId, sent_at: Timestamp, body: MessageBody) -> Self {
+        Self::Message(to, Arc::new(Message { id: Text::default(), sent_at, body }))
+    }
+}
+
+/// The result of an [`Outgoing`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sent {
+    /// It is in the journal.
+    Recorded,
+    /// The run has finished, or its id belongs to no such run.
+    Closed,
+    /// It may not be in the journal.
+    Failed,
+}
+
 /// An input that only a workflow run receives.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RunInput {
@@ -290,8 +341,16 @@ pub enum RunInput {
     Woken,
     /// The journal has rejected a suspension or a seal, because the inbox has new messages.
     Outdated,
-    /// The response to [`RunEffect::Send`]. If the message may not have been recorded, it is false.
-    Sent(bool),
+    /// The response to [`RunEffect::Send`], in the same order.
+    Sent(Vec<Sent>),
+    /// The response to [`RunEffect::Confirm`].
+    Confirmed,
+    /// The response to [`RunEffect::FindDead`].
+    FoundDead(Vec<InstanceId>),
+    /// The function of this call's attempt is being called.
+    Began(CallNumber),
+    /// This attempt of a call has appended a value to a stream.
+    Published((CallNumber, u32), Box<(Text, Value)>),
     /// The run's time is now this many microseconds ahead of the machine's.
     ClockMoved(i64),
     /// The service is closing, so nothing new may start.
@@ -318,8 +377,12 @@ pub enum RunEffect {
     EndIsolation(CallNumber),
     /// Drop the function. Tasks continue.
     Evict,
-    /// Append a message to the inbox of another run.
-    Send(CoordinationId, Arc<Message>),
+    /// Write to other coordinations, in order. At most one such effect is outstanding.
+    Send(Vec<Outgoing>),
+    /// Respond once the preceding records are written.
+    Confirm,
+    /// Find out which of these instances have exited.
+    FindDead(Vec<InstanceId>),
     /// Log a warning.
     Warn(String),
     /// The run is suspended. Drop the machine, but keep waiting for the run to finish.

@@ -11,6 +11,7 @@ use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
 use super::open::{Activity, Group, OpenCall};
 use super::{Effects, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Scheduled, Stored, Target};
+use crate::model::queue::{Holder, Stage};
 use crate::model::run::call_id;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
@@ -90,7 +91,7 @@ impl Workflow {
     }
 
     /// Whether attempts and compensations may start.
-    fn may_work(&self) -> bool {
+    pub(super) fn may_work(&self) -> bool {
         (self.function.matches_history() && !self.is_catching_up)
             || self.history.abort_reason.is_some()
     }
@@ -144,6 +145,9 @@ impl Workflow {
             is_after_pivot: self.history.is_past_pivot,
         };
         self.note(Entry::Scheduled(scheduled));
+        if policy.queue.is_some() {
+            self.note(Entry::Deferred { call });
+        }
         self.policies.insert(call, policy);
         self.open.insert(call, OpenCall { arguments: Some(arguments), ..OpenCall::default() });
     }
@@ -179,7 +183,10 @@ impl Workflow {
         let (Some(open), Some(target)) = (self.open.get(call), self.target_of(call)) else {
             return;
         };
-        let (kind, is_stopped) = (target.kind, open.is_abandoned && !target.is_pivot);
+        // A pivot that is still waiting for its first slot can be stopped like any step.
+        let is_awaited = target.is_pivot
+            && self.history.calls.get(&call).is_some_and(|it| it.attempts.count > 0);
+        let (kind, is_stopped) = (target.kind, open.is_abandoned && !is_awaited);
         let stop = if self.history.abort_reason.is_some() { Purpose::Abort } else { Purpose::Stop };
         match open.activity {
             Activity::Working { purpose: Purpose::Attempt | Purpose::Isolate, .. }
@@ -195,7 +202,9 @@ impl Workflow {
             }
             _ if is_stopped && open.is_stopping => {}
             _ if is_stopped => self.start_task(call, stop, effects),
-            Activity::Ready | Activity::Isolated if self.may_work() => self.attempt(call, effects),
+            Activity::Ready | Activity::Isolated if self.may_work() => {
+                self.attempt(now, call, effects)
+            }
             Activity::Ready | Activity::Isolated => self.open.block(call),
             _ => {}
         }
@@ -211,15 +220,26 @@ impl Workflow {
         }
     }
 
-    fn attempt(&mut self, call: CallNumber, effects: &mut Effects) {
+    /// Whether a call has the arguments and the slots for an attempt. If not, it waits for them.
+    fn prepare_attempt(&mut self, now: Timestamp, call: CallNumber) -> bool {
+        let has_arguments = self.open.get(call).is_some_and(|open| open.arguments.is_some());
+        if !has_arguments && !self.history.values.is_complete() {
+            self.reads.want_history();
+        } else if self.acquire_run_slot(now) {
+            return self.acquire_step_slot(now, call);
+        }
+        self.open.block(call);
+        false
+    }
+
+    fn attempt(&mut self, now: Timestamp, call: CallNumber, effects: &mut Effects) {
+        if !self.prepare_attempt(now, call) {
+            return;
+        }
         let (Some(recorded), Some(open)) = (self.history.calls.get(&call), self.open.get(call))
         else {
             return;
         };
-        if open.arguments.is_none() && !self.history.values.is_complete() {
-            self.open.block(call);
-            return self.reads.want_history();
-        }
         let (attempts, target) = (&recorded.attempts, &recorded.scheduled.target);
         if open.is_resumed && target.kind != CallKind::Child {
             let policy = self.policy_of(&recorded.scheduled);
@@ -227,6 +247,7 @@ impl Workflow {
             if let Some(message) =
                 attempts.reason_to_hold(&target.name, signature, policy.max_retries)
             {
+                self.release_step_slot(call);
                 return self.open.set(call, Activity::Held { message, retry_at: None });
             }
             let is_suspect = attempts.crashes_of(&policy.code) >= ISOLATED_FROM;
@@ -261,7 +282,11 @@ impl Workflow {
         let scheduled = &recorded.scheduled;
         let mut task = Task {
             call,
-            id: call_id(&self.assignment.request.id, call),
+            id: scheduled
+                .target
+                .id
+                .clone()
+                .unwrap_or_else(|| call_id(&self.assignment.request.id, call)),
             purpose,
             attempt: open.attempt,
             path: scheduled.path.clone(),
@@ -269,6 +294,8 @@ impl Workflow {
             arguments: Arc::default(),
             compensation: None,
             crashes: 0,
+            generation: self.history.generation_number(),
+            is_rated: self.history.tickets.stage_of(Holder::Call(call)) == Some(Stage::Granted),
         };
         if purpose == Purpose::Isolate {
             task.crashes = recorded.attempts.crashes_of(&self.policy_of(scheduled).code);

@@ -11,25 +11,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::boundary::RunEffect;
+use super::boundary::{Outgoing, RunEffect, Sent};
 use super::function::Function;
 use super::open::Group;
-use super::{Effects, PAUSE, Phase, Workflow};
+use super::{Effects, PAUSE, Phase, RunMachine, Workflow};
+use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
 use crate::model::history::{CallNumber, Completion, Entry};
 use crate::model::ids::CoordinationId;
+use crate::model::notes::{CALL_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
+use crate::model::queue::Stage;
 use crate::model::record::{Durability, Record};
-use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::run::{MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::schedule::ScheduleCommand;
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
-use crate::model::value::Text;
+use crate::model::value::{Text, Value};
 use crate::protocol::{Effect, Machine};
 
 /// The idle time before a suspension grows with the number of calls, as does the cost of a replay.
 const IDLE_PER_CALL: Duration = Duration::from_millis(10);
+/// The longest idle time of a run that has not begun, and so needs no replay.
+const IDLE_IN_QUEUE: Duration = Duration::from_secs(1);
 /// The latest wake-up time that every journal can store, in the year 9999.
-const WAKE_AT_MAX: Timestamp = Timestamp(253_402_214_400_000_000);
+pub(super) const WAKE_AT_MAX: Timestamp = Timestamp(253_402_214_400_000_000);
 
 impl Workflow {
     /// Queues the compensations that these calls need.
@@ -98,7 +104,9 @@ impl Workflow {
         match (&self.history.abort_reason, &self.function) {
             (Some(reason), _) => Some(Cow::Owned(Completion::Stopped { message: reason.clone() })),
             (None, Function::Finished { completion }) => Some(Cow::Borrowed(completion)),
-            _ => None,
+            _ => {
+                self.history.joined.as_ref().map(|_| Cow::Owned(Completion::Returned(Value::Null)))
+            }
         }
     }
 
@@ -108,9 +116,10 @@ impl Workflow {
             && self.open.is_empty()
             && self.to_undo.is_empty()
             && !self.reads.is_active()
+            && self.reports.outstanding.is_empty()
     }
 
-    /// Closes the inbox, and ends the run or notifies its parent. All effects go into `early`.
+    /// Closes the inbox, and ends the run or reports its end. All effects go into `early`.
     pub(super) fn seal(&mut self, now: Timestamp, effects: &mut Effects) {
         let is_success = self.completion().is_some_and(|it| it.error_message().is_none());
         let (state, decision) = if is_success {
@@ -118,19 +127,23 @@ impl Workflow {
         } else {
             (RunState::Undoing, Decision::Abort)
         };
-        let (unread, buffered) = (self.unread(), self.buffered.clone());
-        let status = RunStatus { state, buffered, unread, ..RunStatus::default() };
+        let joined = self.history.joined.clone().filter(|_| is_success);
+        let unread = if joined.is_some() { Vec::new() } else { self.unread() };
+        let (buffered, kept) = (self.buffered.clone(), self.status.kept);
+        let status = RunStatus { state, buffered, unread, joined, kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Lazy, &mut effects.early);
         self.write_by = None;
         let record = Record::Sealed { seen: self.reads.received(), outcome: decision };
-        if self.parent().is_some() {
-            // The journal orders the notification after the seal, so the seal needs no sync.
-            effects.early.push(Effect::Record { record, durability: Durability::Accepted });
-            self.notify_parent(now, effects);
-        } else {
+        let messages = self.last_messages(now);
+        if messages.is_empty() {
             // The journal rejects the end if it has rejected the seal.
             effects.early.push(Effect::Record { record, durability: Durability::Lazy });
             self.end(now, effects);
+        } else {
+            // The journal orders the messages after the seal, so the seal needs no sync.
+            effects.early.push(Effect::Record { record, durability: Durability::Accepted });
+            effects.early.push(Effect::Run(RunEffect::Send(messages)));
+            self.phase = Phase::Reporting { retry_at: None };
         }
         effects.early.append(&mut effects.late);
     }
@@ -150,22 +163,38 @@ impl Workflow {
 
     fn parent(&self) -> Option<(CoordinationId, CallNumber)> {
         let request = &self.assignment.request;
-        request.parent().zip(call_number_in(request.id.as_str()))
+        let chosen = request.metadata.get(CALL_KEY).and_then(|it| it.as_int()?.try_into().ok());
+        request.parent().zip(chosen.or_else(|| call_number_in(request.id.as_str())))
     }
 
-    pub(super) fn notify_parent(&mut self, now: Timestamp, effects: &mut Effects) {
-        let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) else {
-            return;
-        };
-        let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
-        let message = Message { id: Text::default(), sent_at: self.run_time(now), body };
+    /// The messages that a sealed run sends before it ends.
+    fn last_messages(&self, now: Timestamp) -> Vec<Outgoing> {
+        let (request, time) = (&self.assignment.request, self.run_time(now));
+        let tickets = self.history.tickets.all();
+        let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
+        if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
+            let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
+            all.push(Outgoing::command(parent, time, body));
+        }
+        if let Some(schedule) = request.metadata.get(SCHEDULE_KEY).and_then(Value::as_text) {
+            let body = MessageBody::Schedule(ScheduleCommand::RunEnded(request.id.clone()));
+            all.push(Outgoing::command(schedule_id(schedule), time, body));
+        }
+        if let Some(run) = &self.status.joined {
+            let unread = self.history.undelivered();
+            all.extend(unread.map(|it| Outgoing::Message(run.clone(), Arc::clone(it))));
+        }
+        all
+    }
+
+    pub(super) fn report_end(&mut self, now: Timestamp, effects: &mut Effects) {
         self.phase = Phase::Reporting { retry_at: None };
-        effects.early.push(Effect::Run(RunEffect::Send(parent, Arc::new(message))));
+        effects.early.push(Effect::Run(RunEffect::Send(self.last_messages(now))));
     }
 
-    pub(super) fn parent_notified(&mut self, now: Timestamp, is_sent: bool, effects: &mut Effects) {
+    pub(super) fn end_reported(&mut self, now: Timestamp, results: &[Sent], effects: &mut Effects) {
         match self.phase {
-            Phase::Reporting { .. } if is_sent => self.end(now, effects),
+            Phase::Reporting { .. } if !results.contains(&Sent::Failed) => self.end(now, effects),
             Phase::Reporting { .. } => {
                 self.phase = Phase::Reporting { retry_at: Some(now + PAUSE) }
             }
@@ -213,6 +242,7 @@ impl Workflow {
         }
         let calls = u32::try_from(self.history.calls.len()).unwrap_or(u32::MAX);
         let idle_time = self.settings.idle_before_suspension + IDLE_PER_CALL.saturating_mul(calls);
+        let idle_time = if self.is_queued() { idle_time.min(IDLE_IN_QUEUE) } else { idle_time };
         if *self.idle_until.get_or_insert(now + idle_time) > now {
             return;
         }
@@ -222,6 +252,9 @@ impl Workflow {
                 self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
             let (seen, epoch) = (self.reads.received(), self.epoch() + 1);
             let record = Record::Suspended { seen, epoch, wake_at };
+            if !self.unwritten.is_empty() {
+                self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.late);
+            }
             self.phase = Phase::Leaving;
             effects.late.push(Effect::Record { record, durability: Durability::Accepted });
             return effects.late.push(Effect::Run(RunEffect::Leave));
@@ -239,11 +272,12 @@ impl Workflow {
         // A function that waits for nothing known may be waiting for an object outside the run.
         let has_reason = !self.open.is_empty()
             || self.function.wait().is_some_and(|it| it.timer.is_some() || !it.topics.is_empty());
+        let is_replayed = self.function.matches_history() || self.history.abort_reason.is_some();
         self.is_idle()
-            && has_reason
             && !self.is_closing
-            && (self.function.matches_history() || self.history.abort_reason.is_some())
-            && self.open.are_all(&[Group::Delayed, Group::Delegated])
+            && self.respond_by.is_none()
+            && (self.is_queued() || (has_reason && is_replayed))
+            && self.open.are_all(&[Group::Delayed, Group::Delegated, Group::Queued])
     }
 }
 

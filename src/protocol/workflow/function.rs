@@ -11,9 +11,11 @@ use super::boundary::{Activation, ActivationReply, Command, Delivery, Job, RunEf
 use super::open::Group;
 use super::{Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallNumber, Completion, Entry, Event};
+use crate::model::queue::Holder;
 use crate::model::run::{Message, RunState};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
+use crate::model::value::Value;
 use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
@@ -37,6 +39,8 @@ pub(super) enum Function {
     Evicted(Wait),
     /// It has returned or raised an error.
     Finished { completion: Completion },
+    /// It has asked to continue as new, with these arguments.
+    Continuing(Value),
     /// This code cannot continue the run.
     Parked {
         message: String,
@@ -71,7 +75,10 @@ impl Function {
     /// Whether it has made all recorded calls, so that they may run.
     pub(super) fn matches_history(&self) -> bool {
         self.wait().is_some()
-            || matches!(self, Self::Busy { is_replay: false } | Self::Finished { .. })
+            || matches!(
+                self,
+                Self::Busy { is_replay: false } | Self::Finished { .. } | Self::Continuing(_)
+            )
     }
 }
 
@@ -101,7 +108,8 @@ impl Workflow {
     }
 
     pub(super) fn advance_function(&mut self, now: Timestamp, effects: &mut Effects) {
-        if self.is_closing || self.history.abort_reason.is_some() {
+        let is_over = self.history.abort_reason.is_some() || self.history.joined.is_some();
+        if self.is_closing || is_over || self.is_queued() {
             return;
         }
         match &mut self.function {
@@ -124,7 +132,7 @@ impl Workflow {
                 }
             }
             Function::Waiting(_) => self.deliver(now, effects),
-            Function::Finished { .. } => {
+            Function::Finished { .. } | Function::Continuing(_) => {
                 self.jobs.clear();
                 self.is_catching_up = false;
             }
@@ -132,7 +140,13 @@ impl Workflow {
         }
     }
 
-    fn is_timer_due(&self, now: Timestamp) -> bool {
+    /// When the function must begin or continue, unless it is waiting for a slot.
+    pub(super) fn timer(&self) -> Option<Timestamp> {
+        let timer = self.function.timer().or_else(|| self.start_time());
+        timer.filter(|_| !self.history.tickets.is_waiting(Holder::Resumption))
+    }
+
+    pub(super) fn is_timer_due(&self, now: Timestamp) -> bool {
         self.function.timer().is_some_and(|at| at <= self.run_time(now))
     }
 
@@ -180,6 +194,9 @@ impl Workflow {
         }
         if self.jobs.is_empty() && !fires_timers {
             self.is_catching_up = false;
+            return;
+        }
+        if !self.acquire_run_slot(now) {
             return;
         }
         let pending = std::mem::take(&mut self.jobs);
@@ -231,7 +248,8 @@ impl Workflow {
         effects: &mut Effects,
     ) {
         let Function::Busy { is_replay } = self.function else { return };
-        let commands = match reply {
+        self.began(Holder::Run);
+        let mut commands = match reply {
             ActivationReply::Converted(entries, next_call) if self.phase == Phase::Loading => {
                 return self.converted(entries, next_call);
             }
@@ -250,8 +268,17 @@ impl Workflow {
                 self.function = Function::Finished { completion };
                 commands
             }
+            ActivationReply::Continued { commands, arguments, unread }
+                if self.phase == Phase::Active =>
+            {
+                (self.buffered, self.function) = (unread, Function::Continuing(arguments));
+                commands
+            }
             _ => return self.evict(Function::Interrupted(now + PAUSE), effects),
         };
+        if is_replay {
+            self.history.streams.skip_recorded(&mut commands);
+        }
         for command in commands {
             self.apply_command(command);
         }
@@ -274,6 +301,10 @@ impl Workflow {
         self.evict(Function::Parked { message, retry_at, abort_from }, effects);
         self.new_calls.clear();
         self.to_undo.clear();
+        let is_idle = |call: &CallNumber| self.open.get(*call).is_some_and(|it| !it.has_task());
+        for call in self.open.numbers().filter(is_idle).collect::<Vec<_>>() {
+            self.release_step_slot(call);
+        }
     }
 
     fn apply_command(&mut self, command: Command) {
@@ -303,6 +334,7 @@ impl Workflow {
                 let calls = paths.iter().filter_map(|path| self.history.call_at(path)).collect();
                 self.queue_compensations(calls);
             }
+            Command::Publish(stream, value) => self.note(self.publication((stream, value), None)),
             Command::Patch(name) => {
                 if !self.history.patches.contains(&name) {
                     self.note(Entry::Patched { name });
@@ -322,7 +354,7 @@ impl Workflow {
             // The response to the read or to the inspection continues the function.
             _ if self.reads.is_active() => None,
             _ if self.open.has(Group::Uncertain) => None,
-            function => function.timer().map(|at| self.machine_time(at)),
+            _ => self.timer().map(|at| self.machine_time(at)),
         }
     }
 

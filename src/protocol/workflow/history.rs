@@ -8,10 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::attempts::Attempts;
+use super::streams::Streams;
+use super::tickets::Tickets;
 use super::values::Values;
 use crate::model::history::{
-    CallKind, CallNumber, Completion, Entry, Event, HISTORY_VERSION, Scheduled, Stored,
+    CallKind, CallNumber, Completion, Entry, Event, Generation, HISTORY_VERSION, Scheduled, Stored,
 };
+use crate::model::ids::CoordinationId;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -45,7 +48,7 @@ impl Call {
             Some((_, Completion::Returned(_))) => true,
             None | Some((_, Completion::Raised { had_no_effect: true, .. })) => false,
             // A transaction is atomic.
-            Some(_) => self.scheduled.target.kind == CallKind::Step,
+            Some(_) => self.scheduled.target.kind == CallKind::Step && self.attempts.count > 0,
         }
     }
 }
@@ -63,7 +66,7 @@ pub struct History {
     pub patches: BTreeSet<Text>,
     /// The shared values.
     pub values: Values,
-    /// The messages that an earlier release stored.
+    /// The messages from an earlier release or generation.
     imported: Vec<Arc<Message>>,
     /// The messages in the inbox, as far as they have been read.
     pub(super) inbox: Vec<Arc<Message>>,
@@ -78,6 +81,17 @@ pub struct History {
     pub(super) next_call: CallNumber,
     /// Whether a pivot has succeeded.
     pub(super) is_past_pivot: bool,
+    /// When the function began, if that was later than the start of the run.
+    pub began_at: Option<Timestamp>,
+    /// The start of this generation, unless it is the first.
+    pub generation: Option<Arc<Generation>>,
+    /// See [`Generation::received`].
+    received_earlier: BTreeSet<Text>,
+    /// The run that this one has joined.
+    pub(super) joined: Option<CoordinationId>,
+    pub(super) tickets: Tickets,
+    /// The published values.
+    pub streams: Streams,
 }
 
 impl History {
@@ -115,9 +129,23 @@ impl History {
         self.note_first(message)
     }
 
+    fn is_for_generation(&self, message: &Message) -> bool {
+        message.body.is_for_function() && !self.received_earlier.contains(&message.id)
+    }
+
+    /// The number of earlier generations.
+    pub fn generation_number(&self) -> u64 {
+        self.generation.as_ref().map_or(0, |generation| generation.number)
+    }
+
+    /// Whether a call's next attempt is waiting for a slot.
+    pub fn is_queued(&self, call: CallNumber) -> bool {
+        self.tickets.is_waiting(crate::model::queue::Holder::Call(call))
+    }
+
     fn note_first(&mut self, message: &Arc<Message>) -> bool {
         let is_first =
-            message.body.is_for_function() && !self.first_messages.contains_key(&message.id);
+            self.is_for_generation(message) && !self.first_messages.contains_key(&message.id);
         if is_first {
             self.first_messages.insert(message.id.clone(), Arc::clone(message));
         }
@@ -134,6 +162,7 @@ impl History {
             Entry::Scheduled(scheduled) => self.schedule(scheduled),
             Entry::AttemptStarted { call, .. }
             | Entry::AttemptFailed { call, .. }
+            | Entry::Deferred { call }
             | Entry::Parked { call, .. }
             | Entry::Redriven { call, .. } => {
                 if let Some(call) = self.open_call(*call) {
@@ -165,6 +194,29 @@ impl History {
             Entry::Aborted { reason } => {
                 self.abort_reason.get_or_insert_with(|| reason.clone());
             }
+            Entry::Ticket(ticket) => self.tickets.put((**ticket).clone()),
+            Entry::TicketMoved { ticket, stage, is_reported } => {
+                self.tickets.advance(*ticket, *stage, *is_reported);
+            }
+            Entry::Admitted { at } => self.began_at = Some(*at),
+            Entry::Joined(run) => self.joined = Some(run.clone()),
+            Entry::Published(value) => {
+                self.streams.push(value, false);
+                // Not every attempt is recorded, but one that has published must keep its number.
+                if let Some((call, _, attempt)) = &value.source
+                    && let Some(call) = self.open_call(*call)
+                {
+                    call.attempts.count = call.attempts.count.max(*attempt);
+                }
+            }
+            Entry::Carried(value) => self.streams.push(value, true),
+            Entry::Continued(generation) => {
+                self.received_earlier = generation.received.iter().cloned().collect();
+                self.tickets.next = generation.next_ticket;
+                (self.began_at, self.generation) =
+                    (Some(generation.at), Some(Arc::clone(generation)));
+            }
+            Entry::Queue(_) | Entry::Schedule(_) => {}
         }
     }
 
@@ -225,7 +277,7 @@ impl History {
     pub fn messages(&self) -> impl Iterator<Item = (&Arc<Message>, bool)> {
         let mut seen = BTreeSet::new();
         let all = self.imported.iter().chain(&self.inbox);
-        all.filter(move |it| it.body.is_for_function() && seen.insert(&it.id))
+        all.filter(move |it| self.is_for_generation(it) && seen.insert(&it.id))
             .map(|it| (it, self.delivered_messages.contains(&it.id)))
     }
 

@@ -78,18 +78,55 @@ impl Reads {
     pub(super) fn received(&self) -> u64 {
         self.received
     }
+
+    /// All messages that were sent before this time of the run have been read.
+    pub(super) fn current_at(&self) -> Option<Timestamp> {
+        self.current_at
+    }
+
+    /// Starts a read if one is needed. `time` is the run's.
+    pub(super) fn begin(&mut self, now: Timestamp, time: Timestamp) -> Option<Effect> {
+        self.retry_at.take_if(|at| *at <= now);
+        if self.outstanding.is_some() || self.retry_at.is_some() || !self.is_active() {
+            return None;
+        }
+        let (messages_from, with_history) = (self.received, self.wants_history);
+        (self.outstanding, self.wants_messages) = (Some((time, with_history)), false);
+        Some(Effect::Run(RunEffect::Read { messages_from, with_history }))
+    }
+
+    /// Ends the outstanding read. Returns its records, and whether they include the history.
+    pub(super) fn finish(
+        &mut self,
+        now: Timestamp,
+        log: Option<Box<RunLog>>,
+    ) -> Option<(Box<RunLog>, bool)> {
+        let (began_at, with_history) = self.outstanding.take()?;
+        // A new owner may have dropped messages that this one has not read. It gets no others.
+        let has_gap = |log: &RunLog| log.summary.status.kept.first_message > self.received;
+        let is_loading = with_history && self.current_at.is_none();
+        let Some(log) = log.filter(|log| is_loading || !has_gap(log)) else {
+            (self.wants_messages, self.retry_at) = (true, Some(now + PAUSE));
+            return None;
+        };
+        self.wants_history &= !with_history;
+        self.current_at = Some(began_at);
+        self.received = self.received.max(log.summary.status.kept.first_message);
+        self.received += log.messages.len() as u64;
+        if log.messages.is_empty() && self.announced > self.received {
+            // The announcement arrived during the read, or the journal lags behind it.
+            self.retry_at = Some(now + PAUSE / 100);
+        }
+        Some((log, with_history))
+    }
 }
 
 impl Workflow {
     pub(super) fn advance_reads(&mut self, now: Timestamp, effects: &mut Effects) {
         let time = self.run_time(now);
         let reads = &mut self.reads;
-        reads.retry_at = reads.retry_at.filter(|at| *at > now);
-        let can_read = reads.outstanding.is_none() && reads.retry_at.is_none() && !self.is_closing;
-        if can_read && reads.is_active() {
-            let (messages_from, with_history) = (reads.received, reads.wants_history);
-            (reads.outstanding, reads.wants_messages) = (Some((time, with_history)), false);
-            effects.early.push(Effect::Run(RunEffect::Read { messages_from, with_history }));
+        if !self.is_closing {
+            effects.early.extend(reads.begin(now, time));
         }
         let is_due = match self.function {
             Function::Absent => true,
@@ -102,22 +139,10 @@ impl Workflow {
     }
 
     pub(super) fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
-        let Some((began_at, with_history)) = self.reads.outstanding.take() else { return };
-        let Some(mut log) = log else {
-            self.reads.wants_messages = true;
-            self.reads.retry_at = Some(now + PAUSE);
-            return;
-        };
+        let Some((mut log, with_history)) = self.reads.finish(now, log) else { return };
         let messages = std::mem::take(&mut log.messages);
         if with_history {
-            self.reads.wants_history = false;
             self.take_history(*log);
-        }
-        self.reads.current_at = Some(began_at);
-        self.reads.received += messages.len() as u64;
-        if messages.is_empty() && self.reads.announced > self.reads.received {
-            // The announcement arrived during the read, or the journal lags behind it.
-            self.reads.retry_at = Some(now + PAUSE / 100);
         }
         for message in messages {
             if Arc::make_mut(&mut self.history).receive(&message) {
@@ -161,21 +186,21 @@ impl Workflow {
 
     /// Handles the commands in the inbox, in order.
     pub(super) fn handle_commands(&mut self, now: Timestamp, effects: &mut Effects) {
-        let (mut handled, mut has_effect) = (self.history.handled.max(self.scanned), false);
-        while let Some(message) = self.history.inbox.get(handled).cloned() {
+        let mut has_effect = false;
+        self.scanned = self.history.handled.max(self.scanned);
+        while let Some(message) = self.history.inbox.get(self.scanned).cloned() {
             if !self.handle_command(now, &message.body, effects) {
                 break;
             }
             has_effect |= !message.body.is_for_function();
-            handled += 1;
+            self.scanned += 1;
         }
-        self.scanned = handled;
         if has_effect {
-            self.note(Entry::Handled { messages: handled });
+            self.note(Entry::Handled { messages: self.scanned });
         }
     }
 
-    /// Returns false if the command must wait until a call's task has ended.
+    /// Returns false if the command must wait until a task or a report has ended.
     fn handle_command(
         &mut self,
         now: Timestamp,
@@ -184,7 +209,15 @@ impl Workflow {
     ) -> bool {
         let time = self.run_time(now);
         match body {
-            MessageBody::Value { .. } | MessageBody::Cancel { .. } => {}
+            MessageBody::Value { .. }
+            | MessageBody::Cancel { .. }
+            | MessageBody::Report(_)
+            | MessageBody::Declare(..)
+            | MessageBody::Schedule(_)
+            | MessageBody::Compact => {}
+            MessageBody::Notice { queue, ticket, notice } => {
+                return self.noticed(queue, *ticket, notice);
+            }
             MessageBody::Abort { reason } => self.abort(reason.clone(), effects),
             MessageBody::Retry { call, reason } => self.redrive(*call, reason.as_ref()),
             MessageBody::ChildEnded { call, completion } => {

@@ -6,7 +6,9 @@
 //! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their
 //! results, and `attempts` has the rules for retries. `inbox` reads messages and handles commands,
 //! `ending` compensates, suspends and finishes the run, and `status` describes it. `admission` has
-//! the journal's rules for its records.
+//! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with the
+//! run's `tickets`. `streams` publishes values, and `generations` continues the run as new.
+//! `dispatch` has the machines of queues and schedules.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
 //! alone. A resumed run therefore takes the same path as a new one.
@@ -21,26 +23,34 @@
 mod admission;
 mod answers;
 mod attempts;
+mod batches;
 mod boundary;
 mod calls;
+pub mod dispatch;
 mod ending;
 mod function;
+mod generations;
 mod history;
 mod inbox;
 mod open;
+mod slots;
 mod status;
+mod streams;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod values;
 
 pub use admission::{Admission, admit};
 pub use attempts::Attempts;
 pub use boundary::{
-    Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Policy,
-    Purpose, RunEffect, RunInput, Task, TaskAnswer, Wait,
+    Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Outgoing,
+    Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use history::{Call, History};
+pub use slots::NEVER_BEGAN;
 pub use status::{NEEDS_CODE, running_outcome};
+pub use streams::{Streams, published_in};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -49,6 +59,8 @@ use std::time::Duration;
 use self::function::{Function, PendingJob};
 use self::inbox::Reads;
 use self::open::{Group, OpenCalls};
+use self::slots::Reports;
+use self::streams::ValueWrites;
 use self::values::ValueIndex;
 use super::lifecycle::began_at;
 use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
@@ -56,6 +68,7 @@ use crate::model::event::CoordinationEvent;
 use crate::model::history::{CallNumber, Entry, HISTORY_VERSION, Stored};
 use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
+use crate::model::queue::{Holder, QueueSpec, RunOptions};
 use crate::model::record::{Durability, Record};
 use crate::model::run::RunStatus;
 use crate::model::time::Timestamp;
@@ -67,8 +80,27 @@ const WRITE_DELAY_MAX: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(500);
 /// The size from which a run drops its shared values from memory.
 const VALUE_BYTES_MAX: usize = 8 << 20;
-/// The size from which entries are split into several records.
-const BATCH_BYTES: usize = 4 << 20;
+/// How long the start of a run waits until the runs that it supersedes have been notified.
+const SUCCESSION_WAIT: Duration = Duration::from_secs(5);
+
+/// A state machine with a history and an inbox: a workflow run or a dispatcher.
+pub trait RunMachine: Machine {
+    /// Sets whether it may be suspended. The caller knows whether the journal supports that, and
+    /// whether anything here is waiting for it.
+    fn allow_suspension(&mut self, is_allowed: bool);
+
+    /// The status in the latest batch of the history.
+    fn status(&self) -> &RunStatus;
+
+    /// Whether it only waits: for a timer, a message, a child, a slot, an operator or other code.
+    fn is_idle(&self) -> bool;
+
+    /// Whether the journal is certain to agree that it is open and not being aborted.
+    fn is_outcome_current(&self) -> bool;
+
+    /// When the next timer or attempt is due, in the run's time.
+    fn next_due(&self) -> Option<Timestamp>;
+}
 
 /// The limits and delays of runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +148,7 @@ enum Phase {
     Loading,
     /// The function and its calls run.
     Active,
-    /// The run is sealed, and its parent is being notified.
+    /// The run is sealed, and its parent, queues and schedule are being notified.
     Reporting {
         /// When a failed notification is repeated.
         retry_at: Option<Timestamp>,
@@ -135,8 +167,10 @@ pub struct Workflow {
     seed: u64,
     phase: Phase,
     awaits_response: bool,
+    /// See [`SUCCESSION_WAIT`].
+    respond_by: Option<Timestamp>,
     is_closing: bool,
-    /// Whether the run may leave this machine. See [`Workflow::allow_suspension`].
+    /// Whether the run may leave this machine. See [`RunMachine::allow_suspension`].
     may_suspend: bool,
     /// The outcome, once the end record has been requested.
     outcome: Option<Outcome>,
@@ -145,6 +179,9 @@ pub struct Workflow {
     value_index: ValueIndex,
     /// The entries that are applied to `history` but not yet in a record.
     unwritten: Vec<Entry>,
+    /// How many of them need no record of their own.
+    lazy_entries: usize,
+    value_writes: ValueWrites,
     write_by: Option<Timestamp>,
     batches: u64,
     /// The status in the latest batch.
@@ -152,6 +189,12 @@ pub struct Workflow {
     reads: Reads,
     /// The number of messages that have been checked for commands.
     scanned: usize,
+
+    options: RunOptions,
+    declared_queue: Option<QueueSpec>,
+    /// The queue of the latest step that had one. Its release tells the queue the current limits.
+    step_queue: Option<QueueSpec>,
+    reports: Reports,
 
     function: Function,
     /// See [`RunStatus::buffered`].
@@ -207,6 +250,13 @@ impl Workflow {
             value_index: ValueIndex::default(),
             unwritten: Vec::new(),
             write_by: None,
+            respond_by: None,
+            lazy_entries: 0,
+            value_writes: ValueWrites::default(),
+            options: RunOptions::default(),
+            declared_queue: None,
+            step_queue: None,
+            reports: Reports::default(),
             batches: 0,
             status: Arc::default(),
             reads: Reads::default(),
@@ -238,34 +288,9 @@ impl Workflow {
         Self { awaits_response: false, ..Self::new(assignment, settings, seed, began_at(records)) }
     }
 
-    /// Sets whether the run may be suspended. The caller knows whether the journal supports that,
-    /// and whether anything here is waiting for the run.
-    pub fn allow_suspension(&mut self, is_allowed: bool) {
-        self.may_suspend = is_allowed;
-    }
-
-    /// The status in the latest batch of the history.
-    pub fn status(&self) -> &RunStatus {
-        &self.status
-    }
-
-    /// Whether the run only waits: for a timer, a message, a child, an operator or other code.
-    pub fn is_idle(&self) -> bool {
-        self.phase == Phase::Active
-            && self.is_quiet()
-            && !self.reads.is_active()
-            && self.unwritten.is_empty()
-    }
-
-    /// Whether the journal is certain to agree that the run is open and not being aborted.
-    pub fn is_outcome_current(&self) -> bool {
-        self.phase == Phase::Active && !self.reads.is_active() && !self.is_aborting()
-    }
-
-    /// When the next timer or attempt is due, in the run's time.
-    pub fn next_due(&self) -> Option<Timestamp> {
-        let attempt = self.open.next_attempt().map(|(at, _)| at);
-        self.function.timer().into_iter().chain(attempt).min()
+    /// Sets the options from the run's request, and the queue that the current code declares.
+    pub fn with_options(self, options: RunOptions, declared_queue: Option<QueueSpec>) -> Self {
+        Self { options, declared_queue, ..self }
     }
 
     fn run_time(&self, now: Timestamp) -> Timestamp {
@@ -276,6 +301,18 @@ impl Workflow {
     fn note(&mut self, entry: Entry) {
         Arc::make_mut(&mut self.history).apply(&entry);
         self.unwritten.push(entry);
+    }
+
+    /// Like [`Self::note`], for an entry that waits until something else needs a record.
+    fn note_lazily(&mut self, entry: Entry) {
+        self.note(entry);
+        self.lazy_entries += 1;
+    }
+
+    /// Whether an unwritten entry needs a record.
+    fn has_news(&self) -> bool {
+        let ValueWrites { has_unwritten, is_writing } = self.value_writes;
+        self.unwritten.len() > self.lazy_entries || (has_unwritten && !is_writing)
     }
 
     /// Returns the stored form of a value, and notes the definitions that it needs.
@@ -297,7 +334,7 @@ impl Workflow {
         let started =
             CoordinationEvent::Started { id, kind, stores, at: now, is_workflow_run: true };
         let mut effects = vec![Effect::Record { record, durability }, Effect::Publish(started)];
-        if !is_shared {
+        if !is_shared && !self.is_queued() {
             self.respond(&mut effects);
         }
         if !self.settings.can_record {
@@ -308,6 +345,12 @@ impl Workflow {
         }
         self.phase = Phase::Active;
         self.note(Entry::Started { version: HISTORY_VERSION, converted: 0, next_call: 0 });
+        if self.is_queued() {
+            let is_due = self.start_time().is_none_or(|at| at <= self.run_time(now));
+            self.respond_by =
+                self.options.succession.filter(|_| is_due).map(|_| now + SUCCESSION_WAIT);
+            return self.advance(now, Effects { early: effects, late: Vec::new() });
+        }
         self.write_by = Some(now + WRITE_DELAY_MAX);
         effects.push(self.activate(self.run_time(now), vec![Job::Start]));
         effects
@@ -315,7 +358,7 @@ impl Workflow {
 
     /// Tells the caller that the run has started.
     fn respond(&mut self, effects: &mut Vec<Effect>) {
-        if std::mem::take(&mut self.awaits_response) {
+        if self.respond_by.is_none() && std::mem::take(&mut self.awaits_response) {
             effects.push(Effect::Answer(status::running_outcome()));
         }
     }
@@ -328,11 +371,15 @@ impl Workflow {
             RunInput::Replied(number, reply) if number == self.activations => {
                 self.replied(now, reply, effects);
             }
-            RunInput::Replied(..) => {}
+            RunInput::Replied(..) | RunInput::FoundDead(_) => {}
             RunInput::Answered(call, answer) => self.answered(now, (call, answer), effects),
             RunInput::Woken => self.jobs.push(PendingJob::Nothing),
             RunInput::Outdated => self.outdated(),
-            RunInput::Sent(is_sent) => self.parent_notified(now, is_sent, effects),
+            RunInput::Sent(results) if self.phase == Phase::Active => self.reported(now, &results),
+            RunInput::Sent(results) => self.end_reported(now, &results, effects),
+            RunInput::Confirmed => self.value_writes.is_writing = false,
+            RunInput::Began(call) => self.began(Holder::Call(call)),
+            RunInput::Published(attempt, item) => self.step_published(attempt, *item),
             RunInput::ClockMoved(offset) => self.settings.clock_offset = offset,
             RunInput::Closing => self.close(time),
         }
@@ -341,25 +388,32 @@ impl Workflow {
     /// Derives the next effects from the state.
     fn advance(&mut self, now: Timestamp, mut effects: Effects) -> Vec<Effect> {
         if self.phase == Phase::Active {
+            if self.respond_by.take_if(|at| *at <= now || self.is_closing).is_some() {
+                self.respond(&mut effects.early);
+            }
             self.handle_commands(now, &mut effects);
+            self.advance_admission(now, &mut effects);
             self.advance_function(now, &mut effects);
             self.advance_calls(now, &mut effects);
+            self.advance_generation(now, &mut effects);
             // Stopping a call may have completed it.
             self.advance_function(now, &mut effects);
             if self.is_ready_to_seal() {
                 self.seal(now, &mut effects);
                 return effects.early;
             }
+            self.yield_run_slot(now);
             self.raise_alerts(&mut effects);
         }
         self.write(now, &mut effects);
+        self.advance_reports(now, &mut effects);
         match self.phase {
             Phase::Loading | Phase::Active => {
                 self.advance_reads(now, &mut effects);
                 self.advance_idle(now, &mut effects);
             }
             Phase::Reporting { retry_at: Some(at) } if at <= now => {
-                self.notify_parent(now, &mut effects);
+                self.report_end(now, &mut effects);
             }
             _ => {}
         }
@@ -377,13 +431,13 @@ impl Workflow {
             || self.write_by.is_some_and(|at| at <= now)
             || self.reads.wants_history();
         if self.function.is_busy() && !is_urgent {
-            if !self.unwritten.is_empty() {
+            if self.has_news() {
                 self.write_by.get_or_insert(now + WRITE_DELAY_MAX);
             }
             return;
         }
         let status = self.current_status();
-        if !self.unwritten.is_empty() || status != *self.status {
+        if self.has_news() || status != *self.status {
             self.write_batches(status, Durability::Forced, &mut effects.early);
             self.respond(&mut effects.early);
         }
@@ -396,24 +450,41 @@ impl Workflow {
     }
 
     fn write_batches(&mut self, status: RunStatus, durability: Durability, out: &mut Vec<Effect>) {
-        self.status = Arc::new(status);
-        let mut left = VecDeque::from(std::mem::take(&mut self.unwritten));
-        loop {
-            let mut bytes = 0;
-            let fits = |entry: &&Entry| {
-                bytes += entry.json_size_bound();
-                bytes <= BATCH_BYTES
-            };
-            let count = left.iter().take_while(fits).count().max(1).min(left.len());
-            let entries = left.drain(..count).collect();
-            let (number, status) = (self.batches, Arc::clone(&self.status));
-            self.batches += 1;
-            let record = Record::History { number, entries, status };
-            if left.is_empty() {
-                return out.push(Effect::Record { record, durability });
-            }
-            out.push(Effect::Record { record, durability: Durability::Accepted });
+        let kept = std::mem::replace(&mut self.status, Arc::new(status)).kept;
+        let entries = std::mem::take(&mut self.unwritten);
+        batches::write(entries, &mut self.batches, (kept, &self.status), durability, out);
+        self.lazy_entries = 0;
+        if std::mem::take(&mut self.value_writes.has_unwritten) {
+            self.value_writes.is_writing = true;
+            out.push(Effect::Run(RunEffect::Confirm));
         }
+    }
+}
+
+impl RunMachine for Workflow {
+    fn allow_suspension(&mut self, is_allowed: bool) {
+        self.may_suspend = is_allowed;
+    }
+
+    fn status(&self) -> &RunStatus {
+        &self.status
+    }
+
+    fn is_idle(&self) -> bool {
+        self.phase == Phase::Active
+            && self.is_quiet()
+            && !self.reads.is_active()
+            && !self.has_news()
+            && self.has_reported()
+    }
+
+    fn is_outcome_current(&self) -> bool {
+        self.phase == Phase::Active && !self.reads.is_active() && !self.is_aborting()
+    }
+
+    fn next_due(&self) -> Option<Timestamp> {
+        let attempt = self.open.next_attempt().map(|(at, _)| at);
+        self.timer().into_iter().chain(attempt).min()
     }
 }
 
@@ -453,7 +524,13 @@ impl Machine for Workflow {
                 self.reads.retry_at().into_iter().chain(self.function_deadline()).min()
             }
             Phase::Active => {
-                let own = [self.write_by, self.idle_until, self.reads.retry_at()];
+                let own = [
+                    self.write_by,
+                    self.respond_by,
+                    self.reports.retry_at,
+                    self.idle_until,
+                    self.reads.retry_at(),
+                ];
                 let attempt = self.open.next_attempt().map(|(at, _)| self.machine_time(at));
                 let others = [self.function_deadline(), attempt, self.open.next_pause_end()];
                 own.into_iter().chain(others).flatten().min()

@@ -27,6 +27,8 @@ pub(super) enum Activity {
     Isolated,
     /// A child workflow is running.
     Delegated,
+    /// The next attempt is waiting for a slot.
+    Queued,
     /// The call is waiting for an operator.
     Parked,
     /// This code cannot make the call.
@@ -62,6 +64,8 @@ pub(super) struct OpenCall {
     pub(super) is_abandoned: bool,
     /// Whether a child workflow has been asked to stop.
     pub(super) is_stopping: bool,
+    /// Whether its ticket was granted in this machine, so that no attempt can have used it.
+    pub(super) has_slot: bool,
 }
 
 impl OpenCall {
@@ -74,6 +78,7 @@ impl OpenCall {
             Group::Working => self.has_task(),
             Group::Delegated => self.activity == Activity::Delegated,
             Group::Delayed => matches!(self.activity, Activity::Delayed(_)),
+            Group::Queued => self.activity == Activity::Queued,
             Group::Parked => self.activity == Activity::Parked,
             Group::Held => matches!(self.activity, Activity::Held { .. }),
             Group::Failing => self.is_failing,
@@ -89,6 +94,7 @@ pub(super) enum Group {
     Working,
     Delegated,
     Delayed,
+    Queued,
     Parked,
     Held,
     Failing,
@@ -98,10 +104,11 @@ pub(super) enum Group {
     Settling,
 }
 
-const GROUPS: [Group; 8] = [
+const GROUPS: [Group; 9] = [
     Group::Working,
     Group::Delegated,
     Group::Delayed,
+    Group::Queued,
     Group::Parked,
     Group::Held,
     Group::Failing,

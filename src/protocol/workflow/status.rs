@@ -58,11 +58,16 @@ impl Workflow {
     }
 
     pub(super) fn current_status(&self) -> RunStatus {
+        let (kept, queue) = (self.status.kept, self.awaited_queue());
+        if self.is_queued() {
+            let (state, due) = (RunState::Queued, self.start_time());
+            return RunStatus { state, due, queue, kept, ..RunStatus::default() };
+        }
         let is_settled = self.function.matches_history() && !self.is_catching_up;
         let is_decided = self.reason_to_hold().is_some() || self.history.abort_reason.is_some();
         if !is_settled && !is_decided {
             // A replay does not change what the run is waiting for.
-            return (*self.status).clone();
+            return RunStatus { queue, ..(*self.status).clone() };
         }
         let parked: Vec<ParkedCall> = self.parked_calls().collect();
         let (state, message) = self.state_and_message(parked.first());
@@ -80,7 +85,9 @@ impl Workflow {
             is_stuck: is_function_parked && self.history.may_be_past_pivot(),
             parked,
             buffered: self.buffered.clone(),
-            unread: Vec::new(),
+            queue,
+            kept,
+            ..RunStatus::default()
         }
     }
 
@@ -98,7 +105,8 @@ impl Workflow {
         if let Some(message) = self.completion().as_deref().and_then(Completion::error_message) {
             return (RunState::Undoing, Some(shortened(message.to_owned())));
         }
-        let is_waiting = self.function.wait().is_some() && self.open.are_all(&[Group::Delegated]);
+        let is_waiting =
+            self.function.wait().is_some() && self.open.are_all(&[Group::Delegated, Group::Queued]);
         (if is_waiting { RunState::Waiting } else { RunState::Running }, None)
     }
 

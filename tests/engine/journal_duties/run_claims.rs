@@ -83,7 +83,7 @@ pub(super) fn batches_and_messages_are_numbered_without_gaps_and_read_back(backe
         assert_eq!((log.summary.batches, log.summary.messages), (4, 3));
         assert_eq!(log.summary.status.state, RunState::Retrying);
         assert_eq!(client.find("run").unwrap().run.as_deref(), Some(&log.summary));
-        let query = RunQuery { messages_from: 2, with_history: false };
+        let query = RunQuery { messages_from: 2, with_history: false, batches_from: 0 };
         let rest = wait(|reply| client.runs().read_run(id("run"), query, reply)).unwrap().unwrap();
         assert_eq!((rest.batches.len(), message_ids(&rest)), (0, vec!["c"]));
         project(&client);

@@ -8,7 +8,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
 use unanimity::model::history::{CallKind, Target};
-use unanimity::model::notes::WORKFLOW_KEY;
+use unanimity::model::notes::{OPTIONS_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
 use unanimity::participants::workflows::DrivenRun;
@@ -16,11 +16,14 @@ use unanimity::protocol::workflow::{
     self, ActivationReply, Command, Delays, Delivery, Job, NewCall, Wait,
 };
 
+use super::dispatch::queue_of;
 use super::history::{RunHistory, entries_of};
+use super::streams::VALUE_BYTES_MAX;
 use super::values::{completion_of, delay_of, lossy, message_row, outcome_of, recordable, text_of};
 use super::worker::ReplyOnce;
 use crate::call::Caller;
 use crate::convert::from_value;
+use crate::coordinator::checked_id;
 use crate::once::intern;
 
 /// How the code declares a call.
@@ -33,7 +36,7 @@ impl Policy {
     #[pyo3(signature = (
         name, module, kind, *, is_read_only = false, is_pivot = false, is_compensable = false,
         max_retries = None, delays = None, has_own_delays = false, code = "unknown",
-        compensation_code = "unknown"
+        compensation_code = "unknown", queue = None
     ))]
     #[expect(
         clippy::too_many_arguments,
@@ -52,10 +55,12 @@ impl Policy {
         has_own_delays: bool,
         code: &str,
         compensation_code: &str,
+        queue: Option<&str>,
     ) -> PyResult<Self> {
         let kind = CallKind::parse(kind).ok_or_else(|| unknown("call", kind))?;
         let (name, module) = (name.into(), module.into());
-        let target = Target { name, module, kind, is_read_only, is_pivot, is_compensable };
+        let target =
+            Target { name, module, kind, is_read_only, is_pivot, is_compensable, id: None };
         let default = workflow::Policy::default_for(Arc::new(target));
         let delays = delays.map_or(default.delays, |(first, factor, max)| Delays {
             first: delay_of(first),
@@ -69,8 +74,20 @@ impl Policy {
             has_own_delays,
             code,
             compensation_code,
+            queue: queue_of(queue)?,
             ..default
         })))
+    }
+
+    /// The policy for a call of a step with this key.
+    fn with_key(&self, key: &str) -> Self {
+        Self(Arc::new(workflow::Policy { key: Some(key.into()), ..(*self.0).clone() }))
+    }
+
+    /// The policy for a child with this id.
+    fn with_id(&self, py: Python<'_>, id: &str) -> PyResult<Self> {
+        let target = Arc::new(Target { id: Some(checked_id(py, id)?), ..(*self.0.target).clone() });
+        Ok(Self(Arc::new(workflow::Policy { target, ..(*self.0).clone() })))
     }
 }
 
@@ -127,6 +144,12 @@ impl Activation {
         Ok((object(arguments)?, object(request.metadata.get(WORKFLOW_KEY))?))
     }
 
+    /// The options of the run, as JSON.
+    #[getter]
+    fn options(&self) -> Option<&str> {
+        self.run.request.metadata.get(OPTIONS_KEY)?.as_text()
+    }
+
     fn jobs<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let jobs = PyList::empty(py);
         for job in &self.activation.jobs {
@@ -177,6 +200,19 @@ impl Activation {
         self.reply.respond(outcome.py(), ActivationReply::Finished { commands, completion, unread })
     }
 
+    fn continued(
+        &self,
+        commands: &Bound<'_, PyList>,
+        arguments: &Bound<'_, PyAny>,
+        unread: BTreeMap<String, u64>,
+        bytes_max: usize,
+    ) -> PyResult<()> {
+        let (py, commands, unread) =
+            (commands.py(), commands_of(commands, bytes_max)?, counts(unread));
+        let arguments = recordable(arguments, "input of the next generation", bytes_max)?;
+        self.reply.respond(py, ActivationReply::Continued { commands, arguments, unread })
+    }
+
     fn parked(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
         self.reply
             .respond(message.py(), ActivationReply::Parked { message: lossy(message)?, is_bug })
@@ -225,6 +261,10 @@ fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Comman
         "resume" => Ok(Command::Resume(text(1)?, policy_of(&item(2)?)?)),
         "abandon" => Ok(Command::Abandon(text(1)?)),
         "compensate" => Ok(Command::Compensate(texts(item(1)?.extract()?))),
+        "publish" => Ok(Command::Publish(
+            text(1)?,
+            recordable(&item(2)?, "published value", VALUE_BYTES_MAX)?,
+        )),
         "patch" => Ok(Command::Patch(text(1)?)),
         other => Err(unknown("command", other)),
     }

@@ -1,6 +1,7 @@
 //! The history of a run, as Python objects. Values are converted only on request, because the
 //! history stores what they share only once.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pyo3::exceptions::PyValueError;
@@ -15,7 +16,8 @@ use unanimity::protocol::workflow::{Call, History};
 
 use super::activation::{policy_of, unknown};
 use super::values::{
-    body_of, completion_of, lossy, message_row, outcome_of, recordable, text_of, topic_of,
+    body_of, completion_of, json_error, lossy, message_row, outcome_of, recordable, text_of,
+    topic_of,
 };
 use crate::convert::from_value;
 use crate::coordinator::checked_id;
@@ -25,15 +27,15 @@ type Records = (Vec<Arc<[Entry]>>, Vec<Arc<Message>>);
 /// Serializes a run's records, so that they can also be sent to another process.
 pub(crate) fn text_of_log(log: Option<RunLog>) -> PyResult<Option<String>> {
     let text = log.map(|log| serde_json::to_string(&(log.batches, log.messages)));
-    text.transpose().map_err(|error| PyValueError::new_err(error.to_string()))
+    text.transpose().map_err(json_error)
 }
 
 /// The calls of a run, and what its function has received.
 #[pyclass(frozen)]
 pub(super) struct RunHistory(pub(super) Arc<History>);
 
-fn records_of(text: &str) -> PyResult<Records> {
-    serde_json::from_str(text).map_err(|error| PyValueError::new_err(error.to_string()))
+pub(super) fn records_of(text: &str) -> PyResult<Records> {
+    serde_json::from_str(text).map_err(json_error)
 }
 
 #[pymethods]
@@ -61,6 +63,28 @@ impl RunHistory {
     #[getter]
     fn is_aborted(&self) -> bool {
         self.0.abort_reason.is_some()
+    }
+
+    /// The number of earlier generations.
+    #[getter]
+    fn generation(&self) -> u64 {
+        self.0.generation_number()
+    }
+
+    /// When the function began, if that was later than the start of the run.
+    #[getter]
+    fn began_at(&self) -> Option<i64> {
+        self.0.began_at.map(|at| at.0)
+    }
+
+    /// The arguments of the function, unless this is the first generation.
+    fn arguments(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        self.0.generation.as_ref().map(|it| from_value(py, &it.arguments)).transpose()
+    }
+
+    /// The number of values in each stream.
+    fn streams(&self) -> BTreeMap<&str, u64> {
+        self.0.streams.lengths().iter().map(|(name, length)| (&**name, *length)).collect()
     }
 
     fn calls(&self) -> Vec<RecordedCall> {
@@ -157,6 +181,7 @@ impl RecordedCall {
             Some((_, Completion::Raised { .. })) => "failed",
             Some((_, Completion::Stopped { .. })) => "aborted",
             None if call.attempts.parked_at.is_some() => "parked",
+            None if self.0.is_queued(self.1) => "queued",
             None if call.attempts.due.is_some() => "retrying",
             None => "executing",
         }
@@ -195,7 +220,8 @@ impl RecordedCall {
 
     /// The id of the call within this run.
     fn id_in(&self, py: Python<'_>, run_id: &str) -> PyResult<String> {
-        Ok(call_id(&checked_id(py, run_id)?, self.1).to_string())
+        let default = call_id(&checked_id(py, run_id)?, self.1);
+        Ok(self.call().scheduled.target.id.as_ref().unwrap_or(&default).to_string())
     }
 
     fn arguments(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {

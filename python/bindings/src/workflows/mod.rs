@@ -2,12 +2,15 @@
 //!
 //! `worker` passes the machine's requests to the event loop, and `activation` and `task` are those
 //! requests as Python objects. `history` shows a run's history, `values` converts outcomes and
-//! messages, and `queries` has the engine's methods for runs.
+//! messages, and `queries` has the engine's methods for runs. `dispatch` converts queues and
+//! schedules, and `streams` published values.
 
 mod activation;
+mod dispatch;
 mod history;
 mod plain;
 mod queries;
+mod streams;
 mod task;
 mod values;
 mod worker;
@@ -26,6 +29,7 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<history::RunHistory>()?;
     module.add_class::<queries::Runs>()?;
     module.add_class::<task::Task>()?;
+    dispatch::register(module)?;
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
     module.add("RETRY_TOPIC", values::RETRY_TOPIC)?;
     module.add_function(wrap_pyfunction!(plain::is_small, module)?)?;

@@ -10,14 +10,18 @@ use pyo3::types::PyDict;
 use unanimity::engine::RunsAtRest;
 use unanimity::journal::runs::{RunFilter, RunSupport};
 use unanimity::journal::{StoredCoordination, Texts};
-use unanimity::model::ids::StoreName;
+use unanimity::model::dispatcher::schedule_id;
+use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::outcome::Decision;
-use unanimity::model::run::{MessageBody, RunState};
+use unanimity::model::run::{MessageBody, RunLog, RunState};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Text;
 
+use super::dispatch::command_of;
 use super::history::text_of_log;
-use super::values::body_of;
+use super::streams::{VALUE_BYTES_MAX, page_of};
+use super::task::Task;
+use super::values::{body_of, json_error, recordable};
 use crate::bridge::Shared;
 use crate::coordinator::{checked_id, decision, reply_to_future};
 use crate::errors;
@@ -127,6 +131,72 @@ impl Runs {
         Ok(())
     }
 
+    fn command_schedule(
+        &self,
+        name: &str,
+        command: &Bound<'_, PyAny>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let body = MessageBody::Schedule(command_of(command)?);
+        self.send_body(command.py(), (schedule_id(name).as_str(), Text::default()), body, future)
+    }
+
+    fn run_schedule_now(&self, py: Python<'_>, name: &str, future: Py<PyAny>) -> PyResult<()> {
+        let engine = self.engine(py)?;
+        let reply = reply_to_future(&self.bridge, future, |py, id: CoordinationId| {
+            id.as_str().into_py_any(py)
+        });
+        engine.run_schedule_now(name, reply);
+        Ok(())
+    }
+
+    fn attempt_began(&self, task: &Bound<'_, PyAny>) -> PyResult<()> {
+        let (engine, Task { run, task, .. }) =
+            (self.engine(task.py())?, task.cast::<Task>()?.get());
+        engine.attempt_began(run.token, task.call);
+        Ok(())
+    }
+
+    fn publish(
+        &self,
+        task: &Bound<'_, PyAny>,
+        stream: &str,
+        value: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
+        let (engine, Task { run, task, .. }) =
+            (self.engine(task.py())?, task.cast::<Task>()?.get());
+        let value = recordable(value, "published value", VALUE_BYTES_MAX)?;
+        engine.publish(run.token, (task.call, task.attempt), stream.into(), value);
+        Ok(())
+    }
+
+    fn read_stream(
+        &self,
+        py: Python<'_>,
+        id: &str,
+        stream: String,
+        start: (u64, Option<u64>),
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (engine, id, (batch, after)) = (self.engine(py)?, checked_id(py, id)?, start);
+        let reply = reply_to_future(&self.bridge, future, move |py, log: Option<RunLog>| {
+            log.map_or_else(|| Ok(py.None()), |log| page_of(py, &log, &stream, after))
+        });
+        engine.read_batches(id, batch, reply);
+        Ok(())
+    }
+
+    fn watch(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
+        engine.watch_run(id, reply_to_future(&self.bridge, future, |py, ()| Ok(py.None())));
+        Ok(())
+    }
+
+    fn wake_watchers(&self, py: Python<'_>, id: &str) -> PyResult<()> {
+        self.engine(py)?.wake_watchers(&checked_id(py, id)?);
+        Ok(())
+    }
+
     /// Requests an activation, because something outside the run has woken its function.
     fn wake_function(&self, py: Python<'_>, token: u64) -> PyResult<()> {
         self.engine(py)?.wake_function(token);
@@ -215,6 +285,12 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("calls", strings(&status.calls))?;
     row.set_item("topics", strings(&status.topics))?;
     row.set_item("due", status.due.map(|at| at.0))?;
+    row.set_item("queue", status.queue.as_deref())?;
+    row.set_item("joined", stored.joined().map(CoordinationId::as_str))?;
+    row.set_item(
+        "load",
+        status.load.as_ref().map(serde_json::to_string).transpose().map_err(json_error)?,
+    )?;
     row.set_item("is_stuck", status.is_stuck)?;
     row.set_item("is_recorded", stored.run.as_ref().is_some_and(|run| run.batches > 0))?;
     let unread = status.unread.iter().map(|(topic, count)| (topic.as_str(), *count));

@@ -64,6 +64,21 @@ impl Task {
     }
 
     #[getter]
+    fn generation(&self) -> u64 {
+        self.task.generation
+    }
+
+    #[getter]
+    fn is_rated(&self) -> bool {
+        self.task.is_rated
+    }
+
+    #[getter]
+    fn has_chosen_id(&self) -> bool {
+        self.task.target.id.is_some()
+    }
+
+    #[getter]
     fn path(&self) -> &str {
         &self.task.path
     }

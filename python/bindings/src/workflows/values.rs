@@ -18,9 +18,11 @@ use crate::errors;
 use crate::once::intern;
 
 /// The topic that cancels a run. It is also the id of every cancellation.
-pub(super) const CANCEL_TOPIC: &str = "unanimity.cancel";
+pub(super) const CANCEL_TOPIC: &str = unanimity::model::run::CANCEL_ID;
 /// The topic that retries whatever is parked in a run.
 pub(super) const RETRY_TOPIC: &str = "unanimity.retry";
+/// The topic that makes a queue or a schedule drop the records that it no longer needs.
+pub(super) const COMPACT_TOPIC: &str = "unanimity.compact";
 /// The longest delay between two attempts.
 const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -47,6 +49,10 @@ pub(super) fn recordable(
             bytes_max >> 20
         ))),
     }
+}
+
+pub(super) fn json_error(error: serde_json::Error) -> PyErr {
+    PyValueError::new_err(error.to_string())
 }
 
 /// Converts the text of an error, which may contain lone surrogates.
@@ -107,6 +113,7 @@ pub(crate) fn body_of(
 ) -> PyResult<MessageBody> {
     Ok(match topic {
         CANCEL_TOPIC => MessageBody::Cancel { reason: lossy(value.str()?.as_any())? },
+        COMPACT_TOPIC => MessageBody::Compact,
         RETRY_TOPIC => MessageBody::Retry { call: None, reason: lossy(value).ok() },
         _ => MessageBody::Value {
             topic: topic.into(),

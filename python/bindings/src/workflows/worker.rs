@@ -6,10 +6,12 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::model::history::CallNumber;
+use unanimity::model::queue::QueueSpec;
 use unanimity::participants::workflows::{DrivenRun, WorkflowWorker};
 use unanimity::protocol::workflow::{self, ActivationReply, TaskAnswer};
 
 use super::activation::Activation;
+use super::dispatch::queue_of;
 use super::task::Task;
 use crate::bridge::{Item, Shared};
 use crate::call::{Argument, Call, CallReply, Method};
@@ -48,6 +50,7 @@ pub(crate) struct PythonWorker {
     bridge: Arc<Shared>,
     worker: Arc<Py<PyAny>>,
     work: Arc<Method>,
+    queue: Option<QueueSpec>,
 }
 
 impl PythonWorker {
@@ -58,7 +61,8 @@ impl PythonWorker {
     ) -> PyResult<Self> {
         let callable = worker.getattr("work")?.unbind();
         let work = Arc::new(Method { callable, is_async: true, owner, name: "work" });
-        Ok(Self { bridge: Arc::clone(bridge), worker: Arc::new(worker.unbind()), work })
+        let queue = queue_of(worker.getattr("queue")?.extract::<Option<String>>()?.as_deref())?;
+        Ok(Self { bridge: Arc::clone(bridge), worker: Arc::new(worker.unbind()), work, queue })
     }
 
     fn run(&self, call: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<Py<PyAny>> + Send + 'static) {
@@ -68,6 +72,10 @@ impl PythonWorker {
 }
 
 impl WorkflowWorker for PythonWorker {
+    fn queue(&self) -> Option<&QueueSpec> {
+        self.queue.as_ref()
+    }
+
     fn activate(
         &self,
         run: DrivenRun,

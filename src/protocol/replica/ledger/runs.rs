@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::super::command::{Answer, Coordination};
 use super::{Ledger, LogPoint};
 use crate::model::record::Record;
-use crate::model::run::RunSummary;
+use crate::model::run::{Kept, RunSummary};
 use crate::model::sleep::{WOKEN, wake_key};
 use crate::model::time::Timestamp;
 use crate::protocol::workflow::{Admission, admit};
@@ -24,7 +24,25 @@ impl Coordination {
             Record::Message { number, .. } => Some(number + 1),
             _ => None,
         };
-        self.latest().find_map(count).unwrap_or(0)
+        self.latest().find_map(count).unwrap_or_else(|| self.kept().first_message)
+    }
+
+    /// The records that a run keeps.
+    pub fn kept(&self) -> Kept {
+        let batch = self.latest().find(|record| matches!(record, Record::History { .. }));
+        batch.and_then(Record::kept).unwrap_or_default()
+    }
+
+    /// Drops the records that a run no longer keeps, and those of its earlier owners.
+    pub(super) fn trim(&mut self, kept: Kept) {
+        if self.kept() != kept {
+            self.records.retain(|(_, record)| match record {
+                Record::History { number, .. } => *number >= kept.first_batch,
+                Record::Message { number, .. } => *number >= kept.first_message,
+                Record::Adopted { epoch, .. } => *epoch == self.epoch,
+                _ => true,
+            });
+        }
     }
 
     /// The part of the run's summary that decides about this record.

@@ -56,6 +56,10 @@ impl AnswerSink for Sink {
         self.inner.owner_died();
     }
 
+    fn published(&self, run: &CoordinationId) {
+        self.inner.published(run);
+    }
+
     fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         self.inner.message_arrived(run, messages, is_suspended);
     }

@@ -1,0 +1,77 @@
+//! Converts queues and schedules. Their declarations cross the boundary as JSON.
+
+use std::sync::Arc;
+
+use pyo3::prelude::*;
+use unanimity::model::dispatcher::{self, KEYS_PREFIX, QUEUE, SCHEDULE};
+use unanimity::model::notes::{CALL_KEY, OPTIONS_KEY};
+use unanimity::model::queue::QueueSpec;
+use unanimity::model::run::RunLog;
+use unanimity::model::schedule::{Plan, ScheduleCommand, ScheduleDefinition};
+use unanimity::protocol::workflow::NEVER_BEGAN;
+use unanimity::protocol::workflow::dispatch::{Schedule, Timetable};
+
+use super::activation::unknown;
+use super::history::records_of;
+use super::values::{COMPACT_TOPIC, json_error, recordable};
+use crate::errors;
+
+/// A schedule rewrites its arguments with every change of its state.
+const ARGUMENT_BYTES_MAX: usize = 1 << 20;
+
+pub(super) fn queue_of(json: Option<&str>) -> PyResult<Option<QueueSpec>> {
+    json.map(serde_json::from_str).transpose().map_err(json_error)
+}
+
+/// Converts the name of a command, or a tuple of a plan, its arguments and its metadata.
+pub(super) fn command_of(command: &Bound<'_, PyAny>) -> PyResult<ScheduleCommand> {
+    if let Ok(name) = command.extract::<String>() {
+        return serde_json::from_value(name.as_str().into()).map_err(|_| unknown("command", &name));
+    }
+    let (plan, arguments, metadata): (String, Bound<'_, PyAny>, Bound<'_, PyAny>) =
+        command.extract()?;
+    let plan: Plan = serde_json::from_str(&plan).map_err(json_error)?;
+    Timetable::new(&plan.times).map_err(|problem| {
+        let message = format!("cannot define the schedule '{}': {problem}", plan.id);
+        errors::exception(command.py(), "InvalidRequest", &message, &[])
+    })?;
+    let arguments = recordable(&arguments, "input of the schedule", ARGUMENT_BYTES_MAX)?;
+    let metadata = recordable(&metadata, "metadata", ARGUMENT_BYTES_MAX)?;
+    Ok(ScheduleCommand::Define(Arc::new(ScheduleDefinition { plan, arguments, metadata })))
+}
+
+/// The id under which the journal stores a schedule.
+#[pyfunction]
+fn schedule_id(name: &str) -> String {
+    dispatcher::schedule_id(name).to_string()
+}
+
+/// Describes the schedule in the result of `read_run`, as JSON. None if it was deleted.
+#[pyfunction]
+fn schedule_in(text: &str) -> PyResult<Option<String>> {
+    let (batches, messages) = records_of(text)?;
+    let schedule = Schedule::of(&RunLog { batches, messages, ..RunLog::default() });
+    let state = schedule.state();
+    Ok(state.definition.as_ref().map(|definition| {
+        let described = serde_json::json!({
+            "plan": definition.plan,
+            "is_paused": state.is_paused,
+            "is_running": state.is_running,
+            "last_run": state.last_run,
+            "next": schedule.next_time(),
+        });
+        described.to_string()
+    }))
+}
+
+pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("CALL_KEY", CALL_KEY)?;
+    module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
+    module.add("KEYS_PREFIX", KEYS_PREFIX)?;
+    module.add("NEVER_BEGAN", NEVER_BEGAN)?;
+    module.add("OPTIONS_KEY", OPTIONS_KEY)?;
+    module.add("QUEUE_WORKFLOW", QUEUE)?;
+    module.add("SCHEDULE_WORKFLOW", SCHEDULE)?;
+    module.add_function(wrap_pyfunction!(schedule_id, module)?)?;
+    module.add_function(wrap_pyfunction!(schedule_in, module)?)
+}

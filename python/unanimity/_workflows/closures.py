@@ -1,0 +1,35 @@
+"""Steps without a registered function. After a restart, the replay supplies the function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from .._exceptions import InvalidUse
+from .._stores import is_async
+from .definitions import StepFunction, StepOptions, checked_name, for_call
+from .queues import check_queue_use
+from .run import current_run
+from .values import Shape
+
+__all__ = ["call_closure"]
+
+_DEFAULTS = StepOptions()
+
+
+class _Closure(StepFunction[..., Any]):
+    def __init__(self, name: str, function: Callable[[], Any], options: StepOptions) -> None:
+        self.name, self.module = checked_name(_Closure, name), ""
+        self.function, self.options = function, options
+        self.shape, self.is_async = Shape(function), is_async(function)
+        check_queue_use(name, frozenset(), options.queue, None)
+
+
+def call_closure(
+    name: str, function: Callable[[], Any], options: StepOptions = _DEFAULTS
+) -> Coroutine[Any, Any, Any]:
+    """Call a function as a step, and record only its name and its result."""
+    run = current_run("durable.call()")
+    if not callable(function):
+        raise InvalidUse(f"durable.call() needs a function without arguments, got {function!r}")
+    return run.later(name, {}, options, for_call(_Closure(name, function, options), run, {}))

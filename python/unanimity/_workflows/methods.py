@@ -1,0 +1,86 @@
+"""Binds steps and workflows that are methods. The object is not recorded.
+
+A replay supplies the object again. An aborted run is compensated without a replay, so a call that
+may be needed then records where its object is found.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import copy
+from dataclasses import replace
+from inspect import isfunction, unwrap
+from types import MethodType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from .._exceptions import InvalidUse
+from .._values.annotations import signature_of
+
+if TYPE_CHECKING:
+    from .definitions import WorkflowFunction
+
+__all__ = ["bind", "bind_step", "class_of", "location_of", "object_at"]
+
+_Wrapper = TypeVar("_Wrapper")
+
+
+def class_of(function: Callable[..., Any]) -> str | None:
+    """Return the name of the class whose method this is, or None for another callable."""
+    scopes = function.__qualname__.split(".") if isfunction(function) else []
+    if len(scopes) < 2 or scopes[-2] == "<locals>":
+        return None
+    return scopes[-2] if list(signature_of(function).parameters)[:1] == ["self"] else None
+
+
+def bind(wrapper: _Wrapper, instance: object) -> _Wrapper:
+    """Return a copy of a step or a workflow that calls its function on an object."""
+    bound: Any = copy(wrapper)
+    bound.function = bound.__wrapped__ = MethodType(bound.function, instance)
+    bound.shape, bound.class_name, bound.unbound = bound.shape.of_method, None, wrapper
+    return bound  # type: ignore[no-any-return]
+
+
+def bind_step(step: Any, instance: object) -> Any:
+    """Like `bind`, and also bind a compensation that is a method."""
+    if instance is None or step.class_name is None:
+        return step
+    bound, compensation = bind(step, instance), step.options.compensation
+    bound.policy = step.policy
+    if compensation is not None and "self" in signature_of(compensation).parameters:
+        bound.options = replace(step.options, compensation=MethodType(compensation, instance))
+    return bound
+
+
+def _locations(workflow: WorkflowFunction[..., Any]) -> Iterator[tuple[str, object]]:
+    function = workflow.function
+    if isinstance(function, MethodType):
+        owner = function.__self__
+        yield "self", owner
+        slots = [name for kind in type(owner).__mro__ for name in getattr(kind, "__slots__", ())]
+        for name in [*getattr(owner, "__dict__", ()), *slots]:
+            yield f"self.{name}", getattr(owner, name, None)
+    plain = unwrap(function)
+    for name, cell in zip(plain.__code__.co_freevars, plain.__closure__ or (), strict=True):
+        try:
+            yield name, cell.cell_contents
+        except ValueError:
+            # The variable has not been assigned.
+            continue
+    yield from list(plain.__globals__.items())
+
+
+def location_of(step: Any, workflow: WorkflowFunction[..., Any]) -> str:
+    """Return the name under which a workflow reaches the object of a bound step."""
+    for name, found in _locations(workflow):
+        if found is step.function.__self__:
+            return name
+    raise InvalidUse(
+        f"{step.name}() is a pivot or has a compensation, so its object must be found after a "
+        "restart; keep the object in a global variable of the workflow's module, or in an "
+        "attribute of the workflow's own object"
+    )
+
+
+def object_at(location: str, workflow: WorkflowFunction[..., Any]) -> object:
+    """Return the object for a result of `location_of`, or None."""
+    return next((found for name, found in _locations(workflow) if name == location), None)

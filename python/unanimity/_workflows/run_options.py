@@ -1,0 +1,134 @@
+"""The options that decide when a run may begin, and their form in the run's request."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import Any
+
+from .._engine import KEYS_PREFIX
+from .._exceptions import ConfigError, InvalidRequest, InvalidUse
+from .queues import Queue, check_queue_use, digest_of_key, micros_of
+
+__all__ = ["NO_OPTIONS", "RunOptions", "check_step_queue"]
+
+_PRIORITY_MAX = 2**31 - 1
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """What a workflow's decorator and its `options()` say about its runs."""
+
+    queue: Queue | None = None
+    key: str | None = None
+    debounce_seconds: float | timedelta | None = None
+    debounce_max_seconds: float | timedelta | None = None
+    replaces: bool = False
+    priority: int = 0
+    start_at: datetime | None = None
+    held: tuple[list[str], ...] = ()
+    """The queue and key of each slot that an ancestor holds."""
+
+    def check(self, name: str, parameters: frozenset[str]) -> None:
+        """Validate the arguments of the decorator."""
+        check_queue_use(name, parameters, self.queue, self.key)
+        if type(self.replaces) is not bool:
+            raise ConfigError(f"replace of {name}() must be True or False, got {self.replaces!r}")
+        self._succession(name)
+        if self.key is None and self.queue is not None and self.queue.max_per_key is not None:
+            raise ConfigError(
+                f"the queue '{self.queue.name}' has max_per_key, so {name}() needs a key; name one "
+                "of its parameters with key=..."
+            )
+
+    def _succession(self, name: str) -> dict[str, Any] | None:
+        delay, longest = (
+            None if (it := getattr(self, field)) is None else micros_of(it, f"{field} of {name}()")
+            for field in ("debounce_seconds", "debounce_max_seconds")
+        )
+        if longest is not None and (delay is None or delay > longest):
+            raise ConfigError(
+                f"debounce_max_seconds of {name}() needs a debounce_seconds that is not greater, "
+                f"got {self.debounce_max_seconds!r} and {self.debounce_seconds!r}"
+            )
+        if delay is None and not self.replaces:
+            return None
+        return {"debounce": delay, "debounce_max": longest, "replaces": self.replaces}
+
+    def with_start(self, priority: int | None, start_at: datetime | None) -> RunOptions:
+        """Add the arguments of `options()`."""
+        if priority is not None and (type(priority) is not int or abs(priority) > _PRIORITY_MAX):
+            raise InvalidRequest(f"priority must be a 32-bit integer, got {priority!r}")
+        is_aware = isinstance(start_at, datetime) and start_at.utcoffset() is not None
+        if start_at is not None and not is_aware:
+            raise InvalidRequest(
+                "start_at must be a datetime with a time zone, such as datetime.now(timezone.utc), "
+                f"got {start_at!r}"
+            )
+        priority = self.priority if priority is None else priority
+        return replace(self, priority=priority, start_at=start_at or self.start_at)
+
+    def _digest(self, name: str, arguments: dict[str, Any]) -> str:
+        if self.key is not None:
+            return digest_of_key(name, self.key, arguments)
+        # Without a key, all runs of a debounced workflow compete with each other.
+        return "" if self._succession(name) is None else "all"
+
+    def _limits_per_key(self, name: str) -> dict[str, int]:
+        limits = {} if self._succession(name) is None else {KEYS_PREFIX + name: 1}
+        if self.queue is not None and self.queue.max_per_key is not None:
+            limits[self.queue.name] = self.queue.max_per_key
+        return limits
+
+    def for_child(self, name: str, arguments: dict[str, Any], parent: str | None) -> RunOptions:
+        """Add the slots from the parent's recorded options. Rejects a child that cannot begin."""
+        if self.debounce_seconds is not None:
+            raise InvalidUse(
+                f"{name}() is debounced, so it cannot be a child workflow; start it with "
+                "tx.start_workflow(...) in a durable.transaction()"
+            )
+        held = [] if parent is None else json.loads(parent).get("held", [])
+        for queue, limit in self._limits_per_key(name).items():
+            if held.count([queue, self._digest(name, arguments)]) >= limit:
+                raise InvalidUse(
+                    f"the child {name}() could never begin, because its ancestors hold every slot "
+                    f"of its key in the queue '{queue}'; give it another queue or key"
+                )
+        return replace(self, held=tuple(held))
+
+    def recorded(self, name: str, arguments: dict[str, Any]) -> str | None:
+        """Return the options of a run with these arguments as JSON, or None if it has none."""
+        if self is NO_OPTIONS:
+            return None
+        key = self._digest(name, arguments)
+        options = {
+            "queue": self.queue and self.queue._for_engine(),
+            "succession": self._succession(name),
+            "key": key,
+            "priority": self.priority,
+            "start_at": self.start_at and round(self.start_at.timestamp() * 1e6),
+            "held": [*self.held, *([queue, key] for queue in self._limits_per_key(name))],
+        }
+        given = {field: value for field, value in options.items() if value}
+        return json.dumps(given) if given else None
+
+
+NO_OPTIONS = RunOptions()
+
+
+def check_step_queue(name: str, queue: Queue, key: str | None, of_run: str | None) -> None:
+    """Reject a step that its queue could never admit. `of_run` has the run's recorded options."""
+    run = {} if of_run is None else json.loads(of_run)
+    is_own = run.get("queue", {}).get("name") == queue.name
+    key = key or run.get("key")
+    if (is_own and queue.max_running is not None) or [queue.name, key] in run.get("held", []):
+        raise InvalidUse(
+            f"{name}() would wait for a slot in the queue '{queue.name}' while its run or an "
+            "ancestor holds one; use separate queues for workflows and their steps"
+        )
+    if key is None and queue.max_per_key is not None:
+        raise InvalidUse(
+            f"the queue '{queue.name}' has max_per_key, so {name}() needs a key; name a parameter "
+            "of the step or of its workflow with key=..."
+        )

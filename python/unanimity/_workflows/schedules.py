@@ -1,0 +1,142 @@
+"""Defines schedules and sends them commands. The engine decides when they start a run."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime, timezone
+from typing import TYPE_CHECKING, Any
+
+from .._base.arguments import checked_text
+from .._engine import schedule_id
+from .._exceptions import InvalidRequest
+from .._values.annotations import signature_of
+from .dispatchers import ScheduleSummary, read_schedule
+from .handle import WorkflowRun
+from .inbox import checked_id
+from .queues import micros_of
+
+if TYPE_CHECKING:
+    from .definitions import WorkflowFunction
+    from .runtime import Workflows
+
+__all__ = ["Schedule", "define", "times_of"]
+
+# The id of a run appends a time to that of its schedule.
+_ID_MAX = 72
+_POLICIES = ("last", "all", "none")
+
+
+class Schedule:
+    """A schedule that starts runs of a workflow. Any process can find it again by its `id`.
+
+    Examples:
+        >>> from datetime import datetime
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def tidy(at: datetime, user: str) -> str:
+        ...     return f"tidied for {user}"
+        >>> service = memory_service(workflows=[tidy])
+        >>> nightly = await service.schedule(tidy, "ann", id="tidy-ann", cron="30 2 * * *")
+        >>> await (await nightly.run_now()).result()
+        'tidied for ann'
+    """
+
+    def __init__(self, workflows: Workflows, id: str) -> None:
+        """Keep the id. Handles are created by a service's `schedule` and `get_schedule`."""
+        self._workflows = workflows
+        self.id = checked_text(id, "id")
+
+    async def describe(self) -> ScheduleSummary:
+        """Return the definition, the next time and the latest run."""
+        found = await read_schedule(self._workflows.service, schedule_id(self.id))
+        if found is None:
+            message = f"there is no schedule '{self.id}'; create it with service.schedule(...)"
+            raise InvalidRequest(message, code="request.not_found")
+        return found
+
+    async def pause(self) -> None:
+        """Drop all times until `resume` is called. An open run continues."""
+        await self.describe()
+        await self._send("pause")
+
+    async def resume(self) -> None:
+        """Continue with the next time from now."""
+        await self.describe()
+        await self._send("resume")
+
+    async def run_now(self) -> WorkflowRun[Any]:
+        """Start an additional run, even during a pause or while a scheduled run is open."""
+        await self.describe()
+        workflows = self._workflows
+        return WorkflowRun(
+            workflows, await workflows.call(workflows.runs.run_schedule_now, self.id)
+        )
+
+    async def delete(self) -> None:
+        """Delete the schedule, if it exists. An open run continues."""
+        await self._send("delete")
+
+    async def _send(self, command: object) -> None:
+        await self._workflows.service._ready()
+        await self._workflows.call(self._workflows.runs.command_schedule, self.id, command)
+
+    def __repr__(self) -> str:
+        return f"Schedule({self.id!r})"
+
+
+def times_of(cron: Any, every_seconds: Any, zone: Any) -> dict[str, Any]:
+    """Convert the times of a schedule. The engine validates the expression and the zone."""
+    if (cron is None) == (every_seconds is None):
+        raise InvalidRequest("a schedule needs exactly one of cron= and every_seconds=")
+    if cron is None:
+        if zone is not None:
+            raise InvalidRequest("zone applies only to cron=; an interval follows real time")
+        return {"every": micros_of(every_seconds, "every_seconds", InvalidRequest)}
+    name = "UTC" if zone is None or zone is timezone.utc else getattr(zone, "key", zone)
+    return {"cron": {"pattern": checked_text(cron, "cron"), "zone": checked_text(name, "zone")}}
+
+
+async def define(
+    schedule: Schedule,
+    workflow: WorkflowFunction[..., Any],
+    call: tuple[tuple[Any, ...], dict[str, Any]],
+    times: dict[str, Any],
+    missed: str,
+) -> None:
+    """Create a schedule, or change its definition."""
+    if len(schedule.id) > _ID_MAX:
+        raise InvalidRequest(
+            f"the id of a schedule must have at most {_ID_MAX} characters, got {len(schedule.id)}"
+        )
+    if missed not in _POLICIES:
+        raise InvalidRequest(f"missed must be 'last', 'all' or 'none', got {missed!r}")
+    if workflow.run_id is not None or workflow.run_options.start_at is not None:
+        raise InvalidRequest(
+            "a schedule chooses the id and the time of its runs; remove them from options()"
+        )
+    workflow = workflow.options(labels={"schedule": checked_id(schedule.id)})
+    parameter, arguments = _bind(workflow, *call)
+    metadata = workflow.metadata(arguments)
+    arguments.pop(parameter or "", None)
+    plan = {"id": schedule.id, "workflow": workflow.name, "time_parameter": parameter}
+    await schedule._send(
+        (json.dumps({**plan, "times": times, "missed": missed}), arguments, metadata)
+    )
+
+
+def _bind(
+    workflow: WorkflowFunction[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[str | None, dict[str, Any]]:
+    """Return the parameter for the scheduled time, and the arguments with a placeholder for it."""
+    first = next(iter(signature_of(workflow.function).parameters.values()), None)
+    hint = f"a schedule passes its time first, as in {workflow.name}(at: datetime, ...)"
+    if first is not None:
+        annotation = "Any" if first.annotation is first.empty else str(first.annotation)
+        is_time = "datetime" in annotation.lower() or annotation.endswith("Any")
+        if first.kind > first.POSITIONAL_OR_KEYWORD or not is_time:
+            raise InvalidRequest(f"the first parameter of {workflow.name}() is `{first}`; {hint}")
+        args = (datetime.fromtimestamp(0, timezone.utc), *args)
+    try:
+        return first.name if first else None, workflow.shape.bind(args, kwargs, workflow.name)
+    except TypeError as problem:
+        raise InvalidRequest(f"cannot schedule {workflow.name}(): {problem}; {hint}") from None

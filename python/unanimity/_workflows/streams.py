@@ -1,0 +1,181 @@
+"""Publishes values to the streams of a run, and reads them from any process.
+
+Invariant: a reader receives consecutive positions, or an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Generator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from .._base.arguments import checked_text
+from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
+from .._values.hints import hint_of
+from .._values.recording import UnknownClass, WrongMessage, read_message
+from .causes import PAUSE_SECONDS, is_journal_outage
+from .keys import CURRENT_TASK
+from .run import run_here
+from .values import plain
+
+if TYPE_CHECKING:
+    from .runtime import Workflows
+
+__all__ = ["StreamItem", "follow", "latest", "publish"]
+
+_Value = TypeVar("_Value")
+
+_NAME_MAX = 100
+# The journal announces values. Polling finds the end of the run, and makes up for lost notices.
+_POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.01, 1.0
+_NO_BATCH = 2**63 - 1
+
+
+@dataclass(frozen=True)
+class StreamItem(Generic[_Value]):
+    """A value in a stream. Positions start at 1.
+
+    If a step has published it, `step` is the step's name, `call` the number of the call within the
+    run, and `attempt` the number of the attempt. A higher `attempt` of the same `call` means that
+    the earlier one was abandoned. All three are None for a value from the workflow function.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def greet() -> None:
+        ...     await durable.publish("words", "hello")
+        >>> run = await memory_service(workflows=[greet]).start_workflow(greet)
+        >>> [(item.position, item.value) async for item in run.follow("words", str)]
+        [(1, 'hello')]
+    """
+
+    position: int
+    value: _Value
+    call: int | None = None
+    step: str | None = None
+    attempt: int | None = None
+
+
+class _Published:
+    """The result of `publish`, which a synchronous function need not await."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        if run_here() is None:
+            # A step that publishes in a loop must not keep readers in its process waiting.
+            yield
+
+
+def publish(stream: str, value: Any) -> Awaitable[None]:
+    """Append a value to a stream of the current run."""
+    if len(checked_text(stream, "stream")) > _NAME_MAX:
+        raise InvalidUse(
+            f"the name of a stream must have at most {_NAME_MAX} characters, got {len(stream)}"
+        )
+    run, current = run_here(), CURRENT_TASK.get(None)
+    try:
+        record = plain(value, "the published value")
+        if run is not None:
+            run.published.append(("publish", stream, record))
+        elif current is not None:
+            current[0].runs.publish(current[1], stream, record)
+    except InvalidRequest as problem:
+        # As with a result that cannot be recorded, a retry would not help.
+        raise InvalidUse(f"cannot publish to the stream '{stream}': {problem}") from problem
+    if run is None and current is None:
+        raise InvalidUse("durable.publish() can be used only inside a workflow or one of its steps")
+    return _Published()
+
+
+class _Reader:
+    def __init__(self, workflows: Workflows, run_id: str, stream: str, kind: Any) -> None:
+        self.workflows, self.run_id = workflows, run_id
+        self._stream = checked_text(stream, "stream")
+        self._hint = hint_of(Any if kind is None else kind)
+
+    async def page(self, batch: int, after: int | None) -> dict[str, Any]:
+        await self.workflows.service._ready()
+        read = self.workflows.runs.read_stream
+        while True:
+            page: dict[str, Any] | None
+            page = await self.workflows.call(read, self.run_id, self._stream, (batch, after))
+            if page is None:
+                raise InvalidRequest(f"there is no run '{self.run_id}'", code="request.not_found")
+            if not (page["is_sealed"] and page["joined"]):
+                return page
+            self.run_id, batch = page["joined"], 0
+
+    def item(self, position: int, record: Any, source: Any) -> StreamItem[Any]:
+        try:
+            return StreamItem(position, read_message(record, self._hint), *(source or ()))
+        except (UnknownClass, WrongMessage) as problem:
+            raise InvalidRequest(
+                f"the value {position} of the stream '{self._stream}' of the run '{self.run_id}' "
+                f"cannot be read: {problem}; pass the type that was published"
+            ) from None
+
+
+async def latest(workflows: Workflows, run_id: str, stream: str, kind: Any) -> Any:
+    """Return the last value of a stream, or None. Reads the history from its end."""
+    reader, first, count = _Reader(workflows, run_id, stream, kind), _NO_BATCH, 1
+    while True:
+        page = await reader.page(first, None)
+        if page["items"]:
+            return reader.item(*page["items"][-1]).value
+        if first == 0:
+            return None
+        count *= 16
+        first = max(0, page["batches"] - count)
+
+
+async def follow(
+    workflows: Workflows, run_id: str, stream: str, kind: Any, after: int | None
+) -> AsyncIterator[StreamItem[Any]]:
+    """Yield the values of a stream after a position, until the run has finished."""
+    if after is not None and (type(after) is not int or not 0 <= after <= _NO_BATCH):
+        raise InvalidRequest(f"after must be the position of an item, or 0, got {after!r}")
+    reader, batch, pause = _Reader(workflows, run_id, stream, kind), 0, _POLL_SECONDS_MIN
+    await workflows.service._ready()
+    if not workflows.runs.is_enabled():
+        # This makes a service without workflows listen to the journal.
+        await workflows.call(workflows.runs.enable)
+    notice = workflows.call(workflows.runs.watch, run_id)
+    try:
+        while True:
+            if run_id != reader.run_id:
+                workflows.runs.wake_watchers(run_id)
+            if notice.done():
+                run_id = reader.run_id
+                notice = workflows.call(workflows.runs.watch, run_id)
+            try:
+                page = await reader.page(batch, after or 0)
+            except UnanimityError as error:
+                if not is_journal_outage(error):
+                    raise
+                await asyncio.sleep(PAUSE_SECONDS)
+                continue
+            for row in page["items"]:
+                if after is not None and row[0] != after + 1:
+                    raise InvalidRequest(
+                        f"the values {after + 1} to {row[0] - 1} of the stream '{stream}' were "
+                        f"dropped when the run '{reader.run_id}' continued as new; omit `after` to "
+                        "start at the oldest value that is kept"
+                    )
+                after = row[0]
+                yield reader.item(*row)
+            if page["is_sealed"] or (not page["batches"] and await _has_ended(reader)):
+                return
+            pause = _POLL_SECONDS_MIN if page["items"] else min(2 * pause, _POLL_SECONDS_MAX)
+            batch, after = page["batches"], after or 0
+            await asyncio.wait([notice], timeout=pause)
+    finally:
+        notice.cancel()
+        workflows.runs.wake_watchers(run_id)
+
+
+async def _has_ended(reader: _Reader) -> bool:
+    """Whether a coordination has finished without a history, as those of earlier releases did."""
+    record = await reader.workflows.service._describe(reader.run_id)
+    if record is None or record._run is None:
+        raise InvalidRequest(f"there is no run '{reader.run_id}'", code="request.not_found")
+    return record.completed_at is not None and not record._run["is_recorded"]

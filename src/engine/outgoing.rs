@@ -1,0 +1,126 @@
+//! Executes the writes of runs and dispatchers to other coordinations.
+//!
+//! These writes are only accepted, not synced. The journal orders them before every record that
+//! depends on them.
+
+use std::sync::{Arc, Mutex};
+
+use crate::base::sync::lock;
+use crate::journal::Append;
+use crate::model::ids::InstanceId;
+use crate::model::outcome::{CoordinationResult, OutcomeKind};
+use crate::model::record::{Durability, Record};
+use crate::model::request::CoordinationRequest;
+use crate::model::run::MessageBody;
+use crate::model::schedule::ScheduleCommand;
+use crate::protocol::Input;
+use crate::protocol::workflow::{Outgoing, RunInput, Sent};
+
+use super::Found;
+use super::core::{Core, Message};
+use super::drive::EngineState;
+use super::error::EngineError;
+use super::messages::{SendReply, append_of, unavailable};
+use super::table::SlotKey;
+
+impl EngineState {
+    /// Gives the machine one response when all of its writes have ended.
+    pub(super) fn send_all(&mut self, core: &Core, key: SlotKey, outgoing: Vec<Outgoing>) {
+        let progress = Arc::new(Mutex::new((vec![Sent::Failed; outgoing.len()], outgoing.len())));
+        for (index, item) in outgoing.into_iter().enumerate() {
+            let progress = Arc::clone(&progress);
+            let reply = core.reply(move |core, sent: Result<bool, EngineError>| {
+                let complete = {
+                    let (results, left) = &mut *lock(&progress);
+                    // The machine repeats a failed write, and the journal reports its own errors.
+                    if let Ok(is_open) = sent {
+                        results[index] = if is_open { Sent::Recorded } else { Sent::Closed };
+                    }
+                    *left -= 1;
+                    (*left == 0).then(|| std::mem::take(results))
+                };
+                if let Some(results) = complete {
+                    core.post_input(key, Input::Run(RunInput::Sent(results)));
+                }
+            });
+            match item {
+                Outgoing::Message(to, message) => {
+                    let append = append_of(0, to, core.clock.now(), message);
+                    let append = Append { durability: Durability::Accepted, ..append };
+                    let reply = core.redirected(&append, reply);
+                    self.send(core, append, reply);
+                }
+                Outgoing::Start(request) => core.start_run(request, reply),
+            }
+        }
+    }
+}
+
+impl Core {
+    /// Starts a run or a dispatcher, unless it exists. Responds with whether it is open.
+    pub(super) fn start_run(&self, request: Arc<CoordinationRequest>, reply: SendReply) {
+        if self.worker_of(&request).is_none() && !request.is_dispatcher() {
+            // A process that has the workflow adopts the run.
+            let (id, epoch, at) = (request.id.clone(), 1, self.clock.now());
+            let record =
+                Record::Begin { request, owner: InstanceId::nobody(), epoch, locks: Vec::new() };
+            let append = Append { token: 0, id, epoch, at, record, durability: Durability::Forced };
+            return self.post(Message::Send(append, reply));
+        }
+        let waiter = reply.from_answer(|result: Result<CoordinationResult, EngineError>| {
+            let outcome = result?.outcome;
+            match (outcome.kind, outcome.code.as_deref()) {
+                (_, Some("request.conflict")) => Ok(false),
+                (OutcomeKind::Refused, _) | (_, Some("journal.unconfirmed")) => {
+                    Err(unavailable(outcome.message.unwrap_or_default()))
+                }
+                (kind, _) => Ok(kind == OutcomeKind::Unknown),
+            }
+        });
+        self.submit(request, (None, None), waiter, true);
+    }
+
+    /// Wraps the reply for a message. If the journal rejects the message, it is sent again: after
+    /// its dispatcher has been created, or to the run that its run has joined.
+    pub(super) fn redirected(&self, append: &Append, reply: SendReply) -> SendReply {
+        let Record::Message { message, .. } = &append.record else { return reply };
+        let resend = match message.body {
+            MessageBody::Value { .. } | MessageBody::Cancel { .. } => Self::send_to_joined,
+            MessageBody::Report(_)
+            | MessageBody::Declare(..)
+            | MessageBody::Schedule(ScheduleCommand::Define(_)) => Self::send_to_new_dispatcher,
+            _ => return reply,
+        };
+        let append = append.clone();
+        self.reply(move |core, sent: Result<bool, EngineError>| match sent {
+            Ok(false) => resend(core, append, reply),
+            sent => reply.send(sent),
+        })
+    }
+
+    fn send_to_new_dispatcher(&self, append: Append, reply: SendReply) {
+        let Some(request) = CoordinationRequest::of_dispatcher(&append.id, self.run_time()) else {
+            return reply.send(Ok(false));
+        };
+        let created = self.reply(|core, is_open: Result<bool, EngineError>| match is_open {
+            Ok(true) => core.post(Message::Send(append, reply)),
+            other => reply.send(other),
+        });
+        self.start_run(Arc::new(request), created);
+    }
+
+    fn send_to_joined(&self, append: Append, reply: SendReply) {
+        let id = append.id.clone();
+        let follow = self.reply(move |core, found: Result<Option<Found>, EngineError>| match found
+            .map(|found| found?.stored.joined().cloned())
+        {
+            Ok(Some(id)) => {
+                let append = Append { id, ..append };
+                let reply = core.redirected(&append, reply);
+                core.post(Message::Send(append, reply));
+            }
+            other => reply.send(other.map(|_| false)),
+        });
+        self.find_stored(&id, follow);
+    }
+}

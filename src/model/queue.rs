@@ -1,0 +1,225 @@
+//! Queues: their limits, the tickets with which runs wait in them, and the messages between the
+//! two. This is a stored format.
+//!
+//! Invariants: a ticket's stage only advances, and a run never reuses a ticket number. A message
+//! about a ticket may therefore be repeated or delayed.
+
+use serde::{Deserialize, Serialize};
+
+use super::history::CallNumber;
+use super::ids::{CoordinationId, InstanceId};
+use super::time::Timestamp;
+use super::value::Text;
+
+/// Identifies a ticket within its run.
+pub type TicketNumber = u64;
+
+/// Identifies a ticket within its queue.
+pub type TicketId = (CoordinationId, TicketNumber);
+
+/// At most `starts` starts in any window of `micros` microseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rate {
+    /// The number of starts.
+    pub starts: usize,
+    /// The length of the window.
+    pub micros: i64,
+}
+
+/// The limits of a queue, as one instance declares them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Limits {
+    /// The number of runs or attempts that may be working.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_running: Option<usize>,
+    /// The number of runs or attempts of one key that may be open.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_per_key: Option<usize>,
+    /// The rate of starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Rate>,
+}
+
+/// The declaration of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueSpec {
+    /// The name.
+    pub name: Text,
+    /// The limits.
+    pub limits: Limits,
+}
+
+/// What a run does to the earlier runs of its workflow that have the same key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Succession {
+    /// How long the run waits for a later one that supersedes it, in microseconds.
+    pub debounce: Option<i64>,
+    /// The longest wait, counted from the first of the runs that it has superseded.
+    pub debounce_max: Option<i64>,
+    /// Whether it cancels a run that has begun.
+    pub replaces: bool,
+}
+
+/// The options that a run was started with.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunOptions {
+    /// The queue that limits the run.
+    pub queue: Option<QueueSpec>,
+    /// Set if the run is debounced, or replaces others.
+    pub succession: Option<Succession>,
+    /// A digest of the run's key. Empty if it has none.
+    pub key: Text,
+    /// Among the runs of a key, the highest priority goes first.
+    pub priority: i32,
+    /// The earliest time at which the run begins.
+    pub start_at: Option<Timestamp>,
+}
+
+/// A request for a slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Claim {
+    /// See [`RunOptions::key`].
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub key: Text,
+    /// See [`RunOptions::priority`].
+    pub priority: i32,
+    /// When it was made.
+    pub at: Timestamp,
+    /// Whether a run that has begun wants to continue. Only `max_running` applies then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_resumption: bool,
+    /// See [`RunOptions::succession`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Succession>,
+}
+
+/// How far a ticket has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// It waits for a slot.
+    Requested,
+    /// It has a slot. Under a rate limit, it counts in every window until its work starts.
+    Granted,
+    /// Its work has started.
+    Started,
+    /// It counts for its key, but no longer for `max_running`.
+    Paused,
+    /// It counts for nothing.
+    Released,
+}
+
+/// What a run needs a ticket for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Holder {
+    /// To be the only open run of its workflow with its key. See [`Succession`].
+    Key,
+    /// To begin.
+    Run,
+    /// To continue after a wait.
+    Resumption,
+    /// For the next attempt of a step.
+    Call(CallNumber),
+    /// For nothing: a delayed copy of a request was granted, and the slot must be returned.
+    Nobody,
+}
+
+/// A ticket in the history of its run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ticket {
+    /// The number.
+    pub number: TicketNumber,
+    /// What it is for.
+    pub holder: Holder,
+    /// The queue, as it was declared when the ticket was created.
+    pub queue: QueueSpec,
+    /// The request.
+    pub claim: Claim,
+    /// The stage.
+    pub stage: Stage,
+    /// Whether the queue needs no report of this stage.
+    pub is_reported: bool,
+}
+
+/// A message from a run to a queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The ticket.
+    pub ticket: TicketId,
+    /// Its stage.
+    pub stage: Stage,
+    /// With [`Stage::Requested`]: the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<Claim>,
+    /// The limits of the queue.
+    pub limits: Limits,
+    /// The instance whose code declares these limits. `None` if they come from the history.
+    pub declared_by: Option<InstanceId>,
+}
+
+/// A message from a queue to a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Notice {
+    /// The runs that this one supersedes have been notified.
+    Accepted,
+    /// The ticket has a slot.
+    Granted {
+        /// Whether the run must report the start of its work.
+        is_rated: bool,
+    },
+    /// This later run does the work instead.
+    Joined(CoordinationId),
+}
+
+/// A ticket in the history of its queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The request.
+    pub claim: Claim,
+    /// The stage.
+    pub stage: Stage,
+    /// Orders claims that were made at the same time.
+    pub arrival: u64,
+    /// Whether it was granted under a rate limit, and has not started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rated: bool,
+    /// The time of the first claim that it has superseded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_at: Option<Timestamp>,
+    /// The run that has superseded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<CoordinationId>,
+}
+
+/// An entry of a queue's history. A snapshot consists of entries that change nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueEntry {
+    /// Adds, replaces or removes a ticket.
+    Member(TicketId, Option<Member>),
+    /// A ticket of this key was granted.
+    Served(Text),
+    /// Work has started. The number counts the earlier starts.
+    Start(u64, Timestamp),
+    /// The declarations that apply, oldest first.
+    Declared(Vec<(InstanceId, Limits)>),
+    /// Every run has been notified of the state of its ticket.
+    Notified,
+}
+
+/// The load of a queue, for display.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueLoad {
+    /// The tickets that wait for a slot.
+    pub waiting: usize,
+    /// The tickets that count for `max_running`.
+    pub running: usize,
+    /// The lowest of the declared limits.
+    pub limits: Limits,
+}

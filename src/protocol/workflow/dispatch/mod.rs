@@ -1,0 +1,371 @@
+//! The state machine of a dispatcher: a queue or a schedule.
+//!
+//! A dispatcher is stored like a workflow run. It has one owner at a time, any instance can send it
+//! a message, and it is suspended while it has nothing to do. This file reads its inbox, records
+//! its decisions and sends them. `queue` and `schedule` make the decisions.
+//!
+//! Invariants: a decision is sent only after the journal has accepted its record from this owner,
+//! and is sent until it has arrived. It needs no sync, because nothing leaves the journal before a
+//! later record of the receiving run is on disk. A decision that is due at some time follows all
+//! messages that were sent before that time.
+
+mod lanes;
+mod queue;
+mod schedule;
+#[cfg(test)]
+mod tests;
+mod timetable;
+
+pub use schedule::{Schedule, run_of_schedule};
+pub use timetable::Timetable;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::queue::Queue;
+use super::boundary::{Outgoing, RunEffect, RunInput, Sent};
+use super::ending::WAKE_AT_MAX;
+use super::inbox::Reads;
+use super::{PAUSE, Phase, RunMachine, Settings, batches, running_outcome};
+use crate::model::dispatcher::QUEUE;
+use crate::model::history::{Entry, HISTORY_VERSION};
+use crate::model::record::{Durability, Record};
+use crate::model::run::{Kept, Message, MessageBody, RunLog, RunStatus};
+use crate::model::time::Timestamp;
+use crate::protocol::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
+
+/// The idle time before a suspension grows with the state, as does the cost of loading it.
+const IDLE_PER_ITEM: Duration = Duration::from_millis(10);
+/// How often a queue whose declarations differ checks which of their instances have exited.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The decisions of one kind of dispatcher. Times are those of runs.
+trait Rules {
+    /// Restores the state from a history. Decisions that may not have been sent are sent again.
+    fn load(&mut self, entries: &mut dyn Iterator<Item = &Entry>);
+    fn receive(&mut self, time: Timestamp, message: &Message);
+    /// Makes the decisions that are due by this time.
+    fn decide(&mut self, time: Timestamp);
+    fn next_due(&self) -> Option<Timestamp>;
+    /// The entries for the changes since the last call. `is_last` precedes a suspension.
+    fn take_changes(&mut self, is_last: bool) -> Vec<Entry>;
+    /// The entries that rebuild the state. Any prefix of them leaves the state unchanged.
+    fn snapshot(&self) -> Vec<Entry>;
+    /// The number of entries after which a snapshot is worth its cost.
+    fn entries_max(&self) -> usize;
+    /// The decisions to send next. [`Self::sent`] follows unless there are none.
+    fn take_outgoing(&mut self, time: Timestamp) -> Vec<Outgoing>;
+    fn sent(&mut self, time: Timestamp, results: &[Sent]);
+    fn status(&self) -> RunStatus;
+}
+
+#[derive(Clone, Debug)]
+enum Kind {
+    Queue(Box<Queue>),
+    Schedule(Box<Schedule>),
+}
+
+/// The state machine of a queue or a schedule.
+#[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub struct Dispatcher {
+    assignment: Assignment,
+    began_at: Timestamp,
+    settings: Settings,
+    kind: Kind,
+    phase: Phase,
+    is_closing: bool,
+    may_suspend: bool,
+    reads: Reads,
+    /// The number of messages whose effects are in the history.
+    handled: u64,
+    batches: u64,
+    /// The number of entries and messages since the latest snapshot.
+    entries: usize,
+    wants_snapshot: bool,
+    status: Arc<RunStatus>,
+    is_sending: bool,
+    send_at: Option<Timestamp>,
+    check_liveness_at: Option<Timestamp>,
+    idle_until: Option<Timestamp>,
+}
+
+/// The number of a log's messages whose effects are in its history.
+fn handled_in(log: &RunLog) -> usize {
+    let handled = |entry: &Entry| match entry {
+        Entry::Handled { messages } => Some(*messages),
+        _ => None,
+    };
+    entries_of(log).rev().find_map(handled).unwrap_or(0)
+}
+
+fn entries_of(log: &RunLog) -> impl DoubleEndedIterator<Item = &Entry> {
+    log.batches.iter().flat_map(|batch| batch.iter())
+}
+
+impl Dispatcher {
+    /// Creates the machine, which then receives [`Input::Started`] or [`Input::Resumed`].
+    pub fn new(assignment: Assignment, settings: Settings, now: Timestamp) -> Self {
+        let kind = match assignment.request.id.as_str().split_once('/') {
+            Some((QUEUE, name)) => Kind::Queue(Box::new(Queue::new(name.into()))),
+            _ => Kind::Schedule(Box::default()),
+        };
+        Self {
+            assignment,
+            began_at: now,
+            settings,
+            kind,
+            phase: Phase::New,
+            is_closing: false,
+            may_suspend: false,
+            reads: Reads::default(),
+            handled: 0,
+            batches: 0,
+            entries: 0,
+            wants_snapshot: false,
+            status: Arc::default(),
+            is_sending: false,
+            send_at: None,
+            check_liveness_at: None,
+            idle_until: None,
+        }
+    }
+
+    fn rules(&mut self) -> &mut dyn Rules {
+        match &mut self.kind {
+            Kind::Queue(queue) => &mut **queue,
+            Kind::Schedule(schedule) => &mut **schedule,
+        }
+    }
+
+    fn run_time(&self, now: Timestamp) -> Timestamp {
+        Timestamp(now.0.saturating_add(self.settings.clock_offset))
+    }
+
+    fn handle(&mut self, now: Timestamp, input: RunInput) {
+        match input {
+            RunInput::Read(log) => self.read(now, log),
+            RunInput::Notified(messages) => self.reads.notified(messages),
+            RunInput::Sent(results) => {
+                let time = self.run_time(now);
+                self.rules().sent(time, &results);
+                self.is_sending = false;
+                self.send_at = results.contains(&Sent::Failed).then_some(now + PAUSE);
+            }
+            RunInput::FoundDead(dead) => {
+                if let Kind::Queue(queue) = &mut self.kind {
+                    queue.forget_declarations(&dead);
+                }
+            }
+            RunInput::Outdated => {
+                self.phase = Phase::Active;
+                self.reads.expect_more();
+            }
+            RunInput::ClockMoved(offset) => self.settings.clock_offset = offset,
+            RunInput::Closing => self.is_closing = true,
+            _ => {}
+        }
+    }
+
+    fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
+        let Some((log, with_history)) = self.reads.finish(now, log) else { return };
+        let (handled, time) = (handled_in(&log), self.run_time(now));
+        if with_history {
+            self.rules().load(&mut entries_of(&log));
+            (self.batches, self.status) = (log.summary.batches, Arc::clone(&log.summary.status));
+            self.handled = self.status.kept.first_message + handled as u64;
+            (self.phase, self.entries) = (Phase::Active, entries_of(&log).count());
+        }
+        self.entries += log.messages.len();
+        for message in log.messages.iter().skip(handled) {
+            self.wants_snapshot |= message.body == MessageBody::Compact;
+            self.rules().receive(time, message);
+        }
+    }
+
+    fn advance(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
+        let time = self.run_time(now);
+        if let Some(current_at) = self.reads.current_at().filter(|_| !self.is_closing) {
+            self.rules().decide(current_at);
+        }
+        self.write(false, out);
+        if self.is_closing {
+            return;
+        }
+        self.send_at.take_if(|at| *at <= now);
+        if !self.is_sending && self.send_at.is_none() {
+            let outgoing = self.rules().take_outgoing(time);
+            self.is_sending = !outgoing.is_empty();
+            out.extend(self.is_sending.then_some(Effect::Run(RunEffect::Send(outgoing))));
+        }
+        if self.next_due().is_some_and(|at| at <= time) {
+            self.reads.want_messages();
+        }
+        self.check_liveness(now, out);
+        self.advance_idle(now, out);
+    }
+
+    /// Records the changes, and replaces a history that has grown too long with a snapshot.
+    fn write(&mut self, is_last: bool, out: &mut Vec<Effect>) {
+        let (mut entries, received) = (self.rules().take_changes(is_last), self.reads.received());
+        if entries.is_empty() && received == self.handled {
+            return;
+        }
+        let kept = self.status.kept;
+        let messages = usize::try_from(received - kept.first_message).unwrap_or(usize::MAX);
+        entries.push(Entry::Handled { messages });
+        (self.entries, self.handled) = (self.entries + entries.len(), received);
+        self.record(entries, kept, out);
+        let is_long = self.entries > self.rules().entries_max();
+        if std::mem::take(&mut self.wants_snapshot) || is_long {
+            let kept = Kept { first_batch: self.batches, first_message: received, first_call: 0 };
+            let snapshot = self.rules().snapshot();
+            self.entries = snapshot.len();
+            self.record(snapshot, kept, out);
+        }
+    }
+
+    fn record(&mut self, mut entries: Vec<Entry>, kept: Kept, out: &mut Vec<Effect>) {
+        if self.batches == kept.first_batch {
+            entries
+                .insert(0, Entry::Started { version: HISTORY_VERSION, converted: 0, next_call: 0 });
+        }
+        let status = Arc::new(RunStatus { kept, ..self.rules().status() });
+        let before = std::mem::replace(&mut self.status, status).kept;
+        batches::write(
+            entries,
+            &mut self.batches,
+            (before, &self.status),
+            Durability::Accepted,
+            out,
+        );
+    }
+
+    fn check_liveness(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
+        let Kind::Queue(queue) = &mut self.kind else { return };
+        let is_new = std::mem::take(&mut queue.has_new_declaration);
+        let instances = queue.instances_to_check(is_new);
+        if instances.is_empty() {
+            self.check_liveness_at.take_if(|at| *at <= now);
+        } else if is_new || self.check_liveness_at.is_none_or(|at| at <= now) {
+            self.check_liveness_at = Some(now + LIVENESS_INTERVAL);
+            out.push(Effect::Run(RunEffect::FindDead(instances)));
+        }
+    }
+
+    fn advance_idle(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
+        let soon = self.run_time(now) + self.settings.suspension_min;
+        let is_needed =
+            self.check_liveness_at.is_some() || self.next_due().is_some_and(|at| at < soon);
+        if is_needed || !self.may_suspend || !self.is_idle() {
+            self.idle_until = None;
+            return;
+        }
+        let waiting = self.status.load.as_ref().map_or(0, |load| load.waiting);
+        let reload = IDLE_PER_ITEM.saturating_mul(u32::try_from(waiting).unwrap_or(u32::MAX));
+        if *self.idle_until.get_or_insert(now + self.settings.idle_before_suspension + reload) > now
+        {
+            return;
+        }
+        self.write(true, out);
+        let wake_at =
+            self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
+        let record = Record::Suspended { seen: self.handled, epoch: self.epoch() + 1, wake_at };
+        (self.phase, self.idle_until) = (Phase::Leaving, None);
+        out.push(Effect::Record { record, durability: Durability::Accepted });
+        out.push(Effect::Run(RunEffect::Leave));
+    }
+}
+
+impl RunMachine for Dispatcher {
+    fn allow_suspension(&mut self, is_allowed: bool) {
+        self.may_suspend = is_allowed;
+    }
+
+    fn status(&self) -> &RunStatus {
+        &self.status
+    }
+
+    fn is_idle(&self) -> bool {
+        self.phase == Phase::Active
+            && !self.reads.is_active()
+            && !self.is_sending
+            && self.send_at.is_none()
+    }
+
+    fn is_outcome_current(&self) -> bool {
+        true
+    }
+
+    fn next_due(&self) -> Option<Timestamp> {
+        match &self.kind {
+            Kind::Queue(queue) => queue.next_due(),
+            Kind::Schedule(schedule) => schedule.next_due(),
+        }
+    }
+}
+
+impl Machine for Dispatcher {
+    fn step(&mut self, now: Timestamp, input: Input) -> Result<Vec<Effect>, ProtocolError> {
+        let mut out = Vec::new();
+        match (self.phase, input) {
+            (Phase::New, Input::Started) => {
+                let Assignment { request, owner, epoch, .. } = self.assignment.clone();
+                let record = Record::Begin { request, owner, epoch, locks: Vec::new() };
+                out.push(Effect::Record { record, durability: Durability::Accepted });
+                out.push(Effect::Answer(running_outcome()));
+                self.phase = Phase::Active;
+            }
+            (Phase::New, Input::Resumed) => {
+                self.phase = Phase::Loading;
+                self.reads.want_history();
+            }
+            (_, Input::Run(input)) => self.handle(now, input),
+            (_, Input::TimeReached) => {}
+            (_, input) => {
+                return Err(ProtocolError::Impossible { input: input.name(), state: "dispatcher" });
+            }
+        }
+        if self.phase == Phase::Active {
+            self.advance(now, &mut out);
+        }
+        if matches!(self.phase, Phase::Loading | Phase::Active) && !self.is_closing {
+            out.extend(self.reads.begin(now, self.run_time(now)));
+        }
+        Ok(out)
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        if self.is_closing || !matches!(self.phase, Phase::Loading | Phase::Active) {
+            return None;
+        }
+        let due = self.next_due().filter(|_| !self.reads.is_active());
+        let due = due.map(|at| Timestamp(at.0.saturating_sub(self.settings.clock_offset)));
+        let own = [self.reads.retry_at(), self.send_at, self.check_liveness_at, self.idle_until];
+        own.into_iter().flatten().chain(due).min()
+    }
+
+    fn view(&self) -> View {
+        let outcome = running_outcome();
+        View {
+            state: outcome.state,
+            decision: None,
+            outcome,
+            stores: Vec::new(),
+            steps: Vec::new(),
+        }
+    }
+
+    fn header(&self) -> Header<'_> {
+        Header {
+            assignment: &self.assignment,
+            began_at: self.began_at,
+            awaits_response: self.phase == Phase::New,
+            is_unrecorded: false,
+        }
+    }
+
+    fn is_aborting(&self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,211 @@
+//! The rules of a schedule: which of its times get a run.
+//!
+//! Invariants: one record advances the schedule and chooses the run, whose id contains its time.
+//! The runs of a schedule never overlap. A command takes effect as of the time when it was sent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::super::boundary::{Outgoing, Sent};
+use super::timetable::Timetable;
+use super::{Rules, entries_of, handled_in};
+use crate::model::history::Entry;
+use crate::model::ids::CoordinationId;
+use crate::model::notes::SCHEDULE_KEY;
+use crate::model::request::CoordinationRequest;
+use crate::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
+use crate::model::schedule::{Missed, ScheduleCommand, ScheduleDefinition, ScheduleState, Times};
+use crate::model::time::Timestamp;
+use crate::model::value::{Typed, Value};
+
+/// A time counts as missed after this delay, or after half of the time until the next one.
+const DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// A schedule.
+#[derive(Clone, Debug, Default)]
+pub struct Schedule {
+    state: ScheduleState,
+    timetable: Option<Timetable>,
+    /// The first time after the position.
+    next: Option<Timestamp>,
+    has_changed: bool,
+    /// The run whose start is outstanding.
+    outstanding: Option<CoordinationId>,
+}
+
+fn run_id(definition: &ScheduleDefinition, at: Timestamp) -> Option<CoordinationId> {
+    let time = at.to_rfc3339().replace(".000000", "").replace("+00:00", "Z");
+    CoordinationId::new(&format!("{}@{time}", definition.plan.id)).ok()
+}
+
+/// The request of a schedule's run for the time `at`. If `is_awaited`, the run reports its end.
+pub fn run_of_schedule(
+    definition: &ScheduleDefinition,
+    (at, is_awaited): (Timestamp, bool),
+    now: Timestamp,
+) -> Option<CoordinationRequest> {
+    let ScheduleDefinition { plan, arguments, metadata } = definition.clone();
+    let (Value::Map(mut arguments), Value::Map(mut metadata)) = (arguments, metadata) else {
+        return None;
+    };
+    if let Some(name) = plan.time_parameter {
+        let time = at.to_rfc3339().replace(".000000", "");
+        arguments.insert(0, (name, Value::Typed(Box::new(Typed::new("datetime", time.as_str())))));
+    }
+    metadata.extend(is_awaited.then(|| (SCHEDULE_KEY.into(), plan.id.into())));
+    let call = (plan.workflow.as_str(), Value::Map(arguments));
+    CoordinationRequest::of_run(run_id(definition, at)?, call, metadata, now)
+}
+
+impl Schedule {
+    /// The schedule in these records, including the commands that its owner has not read yet.
+    pub fn of(log: &RunLog) -> Self {
+        let mut schedule = Self::default();
+        schedule.load(&mut entries_of(log));
+        for message in log.messages.iter().skip(handled_in(log)) {
+            schedule.receive(message.sent_at, message);
+        }
+        schedule
+    }
+
+    /// The state.
+    pub fn state(&self) -> &ScheduleState {
+        &self.state
+    }
+
+    /// The first time that has neither got its run nor been dropped, unless the schedule is paused.
+    pub fn next_time(&self) -> Option<Timestamp> {
+        self.next.filter(|_| !self.state.is_paused)
+    }
+
+    fn set_definition(&mut self, definition: Option<Arc<ScheduleDefinition>>) {
+        // The times were validated before the definition was sent.
+        self.timetable = definition.as_ref().and_then(|it| Timetable::new(&it.plan.times).ok());
+        self.state.definition = definition;
+        self.advance_to(self.state.position);
+    }
+
+    fn advance_to(&mut self, time: Timestamp) {
+        let state = &mut self.state;
+        state.position = state.position.max(time);
+        self.next = self.timetable.as_ref().and_then(|it| it.after(state.anchor, state.position));
+    }
+
+    fn define(&mut self, at: Timestamp, definition: &Arc<ScheduleDefinition>) {
+        if self.state.definition.is_none() {
+            // Round times make readable ids.
+            let is_fine = matches!(definition.plan.times, Times::Every(it) if it % 1_000_000 != 0);
+            let unit = if is_fine { 1_000 } else { 1_000_000 };
+            (self.state.anchor, self.state.is_paused) = (Timestamp(at.0 - at.0 % unit), false);
+        }
+        // The new times do not apply to a past in which nothing was missed.
+        self.advance_to(self.next.map_or(at, |next| at.min(Timestamp(next.0 - 1))));
+        self.set_definition(Some(Arc::clone(definition)));
+    }
+
+    fn run_ended(&mut self, at: Timestamp) {
+        (self.state.is_running, self.state.starting) = (false, None);
+        match &self.state.definition {
+            Some(definition) if definition.plan.missed == Missed::None => self.advance_to(at),
+            Some(_) => {}
+            None => self.state.last_run = None,
+        }
+    }
+}
+
+impl Rules for Schedule {
+    fn load(&mut self, entries: &mut dyn Iterator<Item = &Entry>) {
+        for entry in entries {
+            if let Entry::Schedule(state) = entry {
+                self.state = (**state).clone();
+            }
+        }
+        self.set_definition(self.state.definition.clone());
+    }
+
+    fn receive(&mut self, _: Timestamp, message: &Message) {
+        let MessageBody::Schedule(command) = &message.body else { return };
+        let (state, at) = (&mut self.state, message.sent_at);
+        match command {
+            ScheduleCommand::Define(definition) => self.define(at, definition),
+            ScheduleCommand::Pause => state.is_paused = true,
+            ScheduleCommand::Resume if state.is_paused => {
+                state.is_paused = false;
+                self.advance_to(at);
+            }
+            ScheduleCommand::Delete => {
+                state.last_run.take_if(|_| !state.is_running);
+                self.set_definition(None);
+            }
+            ScheduleCommand::RunEnded(run)
+                if state.is_running && state.last_run.as_ref() == Some(run) =>
+            {
+                self.run_ended(at);
+            }
+            ScheduleCommand::Resume | ScheduleCommand::RunEnded(_) => return,
+        }
+        self.has_changed = true;
+    }
+
+    fn decide(&mut self, time: Timestamp) {
+        let first = self.next_due().filter(|at| *at <= time);
+        let (Some(first), Some(timetable), Some(definition)) =
+            (first, &self.timetable, self.state.definition.clone())
+        else {
+            return;
+        };
+        let at = match definition.plan.missed {
+            Missed::All => first,
+            Missed::Last | Missed::None => timetable.latest(self.state.anchor, first, time),
+        };
+        self.advance_to(at);
+        self.has_changed = true;
+        let tolerance = self.next.map_or(DELAY_MAX, |next| DELAY_MAX.min(next.since(at) / 2));
+        if definition.plan.missed != Missed::None || time.since(at) <= tolerance {
+            let state = &mut self.state;
+            (state.anchor, state.last_run, state.is_running) = (at, run_id(&definition, at), true);
+            state.starting = Some((definition, at));
+        }
+    }
+
+    fn next_due(&self) -> Option<Timestamp> {
+        self.next_time().filter(|_| !self.state.is_running)
+    }
+
+    fn take_changes(&mut self, _: bool) -> Vec<Entry> {
+        if std::mem::take(&mut self.has_changed) { self.snapshot() } else { Vec::new() }
+    }
+
+    fn snapshot(&self) -> Vec<Entry> {
+        vec![Entry::Schedule(Box::new(self.state.clone()))]
+    }
+
+    fn entries_max(&self) -> usize {
+        // A deleted schedule must not keep its arguments.
+        if self.state.definition.is_some() { 32 } else { 0 }
+    }
+
+    fn take_outgoing(&mut self, time: Timestamp) -> Vec<Outgoing> {
+        let starting = self.state.starting.as_ref();
+        let request =
+            starting.and_then(|(definition, at)| run_of_schedule(definition, (*at, true), time));
+        self.outstanding = request.as_ref().map(|request| request.id.clone());
+        request.map(|request| Outgoing::Start(Arc::new(request))).into_iter().collect()
+    }
+
+    fn sent(&mut self, _: Timestamp, results: &[Sent]) {
+        if self.outstanding.take() != self.state.last_run || self.state.starting.is_none() {
+            return;
+        }
+        match results {
+            [Sent::Recorded] => self.state.starting = None,
+            [Sent::Closed] => self.run_ended(self.state.position),
+            _ => return,
+        }
+        self.has_changed = true;
+    }
+
+    fn status(&self) -> RunStatus {
+        RunStatus { state: RunState::Waiting, due: self.next_time(), ..RunStatus::default() }
+    }
+}

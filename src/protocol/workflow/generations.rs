@@ -1,0 +1,87 @@
+//! Continues a run as new: replaces its history with what the next generation needs.
+//!
+//! Invariant: one record ends the old generation and begins the new. The inbox stays open, so a
+//! message is either carried over or read afterwards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::function::Function;
+use super::history::History;
+use super::values::ValueIndex;
+use super::{Effects, Workflow};
+use crate::model::history::{Entry, Event, Generation, HISTORY_VERSION};
+use crate::model::record::Durability;
+use crate::model::run::{Kept, Message, MessageBody, RunStatus};
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+
+/// The number of message ids that later generations recognize as repeats.
+const IDS_KEPT: usize = 1_000;
+
+impl Workflow {
+    /// Begins the next generation, once the calls that the function has abandoned are settled.
+    pub(super) fn advance_generation(&mut self, now: Timestamp, effects: &mut Effects) {
+        let is_settled = self.open.is_empty()
+            && self.to_undo.is_empty()
+            && self.scanned == self.history.inbox.len()
+            && !self.reads.wants_history();
+        let arguments = match &mut self.function {
+            Function::Continuing(arguments) if is_settled => std::mem::take(arguments),
+            _ => return,
+        };
+        if self.has_news() {
+            // The copies below may need several records, and must only repeat what is recorded.
+            self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.early);
+        }
+        let (old, (received, unread)) = (&self.history, self.sort_messages());
+        let next_call = old.next_call;
+        let mut entries =
+            vec![Entry::Started { version: HISTORY_VERSION, converted: 0, next_call }];
+        entries.extend(unread.into_iter().map(Entry::Imported));
+        entries.extend(old.streams.to_carry());
+        entries.extend(old.tickets.all().map(|ticket| Entry::Ticket(Box::new(ticket.clone()))));
+        let latest = old.events.last().map(|(_, at)| *at).max(old.began_at);
+        entries.push(Entry::Continued(Arc::new(Generation {
+            number: old.generation_number() + 1,
+            at: self.run_time(now).max(latest.unwrap_or_default()),
+            arguments,
+            next_ticket: old.tickets.next,
+            received,
+        })));
+        self.history = Arc::new(History::from_entries(entries.iter(), &[]));
+        (self.unwritten, self.value_index) = (entries, ValueIndex::default());
+        (self.function, self.scanned, self.buffered) = (Function::Absent, 0, Vec::new());
+        let (first_batch, first_message) = (self.batches, self.reads.received());
+        let kept = Kept { first_batch, first_message, first_call: next_call };
+        let status = RunStatus { kept, ..RunStatus::default() };
+        self.write_batches(status, Durability::Forced, &mut effects.early);
+        self.respond(&mut effects.early);
+    }
+
+    /// The ids of the latest messages that were received, and the unread messages, both in order.
+    fn sort_messages(&self) -> (Vec<Text>, Vec<Arc<Message>>) {
+        let (history, mut buffered) = (&self.history, BTreeMap::from_iter(self.buffered.clone()));
+        let (mut received, mut unread) = (Vec::new(), Vec::new());
+        for (event, _) in history.events.iter().rev() {
+            if let Event::Message(id) = event
+                && let Some(message) = history.message(id)
+                && let MessageBody::Value { topic, .. } = &message.body
+            {
+                match buffered.get_mut(topic).filter(|count| **count > 0) {
+                    Some(count) => {
+                        *count -= 1;
+                        unread.push(Arc::clone(message));
+                    }
+                    None => received.push(id.clone()),
+                }
+            }
+        }
+        received.extend(history.generation.iter().flat_map(|it| it.received.iter().rev().cloned()));
+        received.truncate(IDS_KEPT);
+        received.reverse();
+        unread.reverse();
+        unread.extend(history.undelivered().cloned());
+        (received, unread)
+    }
+}

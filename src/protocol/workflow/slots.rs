@@ -1,0 +1,272 @@
+//! Acquires and releases a run's slots in queues. `dispatch::queue` is the other side.
+//!
+//! Invariants: a queue learns of a ticket's stage only once that stage is in the run's history, so
+//! a replaced owner cannot release a slot. Every grant is eventually released, even one that the
+//! run no longer expects. A grant covers at most one attempt of a step.
+
+use super::boundary::{Outgoing, RunEffect, Sent};
+use super::function::Function;
+use super::open::{Activity, Group};
+use super::{Effects, PAUSE, Phase, Workflow};
+use crate::model::dispatcher::{KEYS_PREFIX, queue_id};
+use crate::model::history::{CallNumber, Entry};
+use crate::model::notes::WORKFLOW_KEY;
+use crate::model::queue::{
+    Claim, Holder, Limits, Notice, QueueSpec, Report, Stage, Ticket, TicketNumber,
+};
+use crate::model::run::MessageBody;
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+use crate::protocol::Effect;
+
+/// The prefix of the outcome of a run that was cancelled while it was queued.
+pub const NEVER_BEGAN: &str = "cancelled before it began: ";
+
+/// The reports of a run to its queues.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reports {
+    pub(super) outstanding: Vec<(TicketNumber, Stage)>,
+    pub(super) retry_at: Option<Timestamp>,
+}
+
+impl Workflow {
+    /// Whether the function may not be called yet.
+    pub(super) fn is_queued(&self) -> bool {
+        let (options, history) = (&self.options, &self.history);
+        (options.queue.is_some() || options.succession.is_some() || options.start_at.is_some())
+            && history.began_at.is_none()
+            && history.abort_reason.is_none()
+            && history.joined.is_none()
+    }
+
+    /// The start time, while the run is waiting for it.
+    pub(super) fn start_time(&self) -> Option<Timestamp> {
+        self.options.start_at.filter(|_| self.is_queued() && self.history.tickets.next == 0)
+    }
+
+    /// The run's queue: as the current code declares it, or else as it was recorded.
+    fn own_queue(&self) -> Option<&QueueSpec> {
+        let recorded = self.options.queue.as_ref()?;
+        self.declared_queue.as_ref().filter(|it| it.name == recorded.name).or(Some(recorded))
+    }
+
+    /// The name of a queue in which the run is waiting.
+    pub(super) fn awaited_queue(&self) -> Option<Text> {
+        let step = self.open.of(Group::Queued).next().map(Holder::Call);
+        let mut holders = [Holder::Key, Holder::Run, Holder::Resumption].into_iter().chain(step);
+        let tickets = &self.history.tickets;
+        Some(tickets.of(holders.find(|it| tickets.is_waiting(*it))?)?.queue.name.clone())
+    }
+
+    fn claim(&self, at: Timestamp) -> Claim {
+        let (key, priority) = (self.options.key.clone(), self.options.priority);
+        Claim { key, priority, at, ..Claim::default() }
+    }
+
+    /// Requests a slot, unless that has been done. Returns whether it was granted.
+    fn acquire(&mut self, holder: Holder, queue: QueueSpec, claim: Claim) -> bool {
+        if self.history.tickets.of(holder).is_none() {
+            let (number, stage) = (self.history.tickets.next, Stage::Requested);
+            let ticket = Ticket { number, holder, queue, claim, stage, is_reported: false };
+            self.note(Entry::Ticket(Box::new(ticket)));
+        }
+        !self.history.tickets.is_waiting(holder)
+    }
+
+    fn advance_ticket(&mut self, holder: Holder, stage: Stage) {
+        if let Some(ticket) = self.history.tickets.of(holder).filter(|it| it.stage < stage) {
+            self.note(Entry::TicketMoved { ticket: ticket.number, stage, is_reported: false });
+        }
+    }
+
+    /// Lets a queued run begin, once its time has come and it has its slots.
+    pub(super) fn advance_admission(&mut self, now: Timestamp, effects: &mut Effects) {
+        if !self.is_queued() {
+            return;
+        }
+        if let Some(reason) = self.history.undelivered_cancellation() {
+            return self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
+        }
+        let (time, request) = (self.run_time(now), &self.assignment.request);
+        if self.start_time().is_some_and(|at| at > time) {
+            return;
+        }
+        let started_at = request.metadata.get(WORKFLOW_KEY).and_then(Value::as_int).map(Timestamp);
+        let claim = self.claim(started_at.max(self.options.start_at).unwrap_or(time));
+        if let succession @ Some(_) = self.options.succession {
+            let name = format!("{KEYS_PREFIX}{}", request.operations[0].kind).into();
+            let queue =
+                QueueSpec { name, limits: Limits { max_per_key: Some(1), ..Limits::default() } };
+            if !self.acquire(Holder::Key, queue, Claim { succession, ..claim.clone() }) {
+                return;
+            }
+        }
+        let queue = self.own_queue().cloned();
+        if queue.is_none_or(|queue| self.acquire(Holder::Run, queue, claim)) && !self.is_closing {
+            self.note(Entry::Admitted { at: time });
+        }
+    }
+
+    /// Whether the run may work. If it has given up its slot, it requests another.
+    pub(super) fn acquire_run_slot(&mut self, now: Timestamp) -> bool {
+        if self.history.tickets.stage_of(Holder::Run) != Some(Stage::Paused) {
+            return true;
+        }
+        let Some(queue) = self.own_queue().filter(|it| it.limits.max_running.is_some()) else {
+            self.advance_ticket(Holder::Resumption, Stage::Released);
+            return true;
+        };
+        let claim = Claim { at: self.run_time(now), is_resumption: true, ..Claim::default() };
+        self.acquire(Holder::Resumption, queue.clone(), claim)
+    }
+
+    /// Whether a step may make an attempt. If not, it waits in its queue.
+    pub(super) fn acquire_step_slot(&mut self, now: Timestamp, call: CallNumber) -> bool {
+        let Some(policy) = self.policies.get(&call) else { return true };
+        let Some(queue) = policy.queue.clone() else { return true };
+        if self.open.get(call).is_some_and(|open| open.has_slot) {
+            self.step_queue = Some(queue);
+            return true;
+        }
+        let mut claim = self.claim(self.run_time(now));
+        claim.key = policy.key.clone().unwrap_or(claim.key);
+        if !self.history.is_queued(call) {
+            // An earlier owner may have made an attempt with this ticket.
+            self.release_step_slot(call);
+        }
+        self.acquire(Holder::Call(call), queue, claim);
+        self.open.update(call, |open| (open.activity, open.is_resumed) = (Activity::Queued, true));
+        false
+    }
+
+    pub(super) fn release_step_slot(&mut self, call: CallNumber) {
+        if self.history.tickets.of(Holder::Call(call)).is_some() {
+            self.advance_ticket(Holder::Call(call), Stage::Released);
+            self.leave_queue(call, false);
+        }
+    }
+
+    fn leave_queue(&mut self, call: CallNumber, has_slot: bool) {
+        self.open.update(call, |open| {
+            open.has_slot = has_slot;
+            if open.activity == Activity::Queued {
+                open.activity = Activity::Ready;
+            }
+        });
+    }
+
+    /// Starts the rate limit's window for work that has begun.
+    pub(super) fn began(&mut self, holder: Holder) {
+        if self.history.tickets.stage_of(holder) == Some(Stage::Granted) {
+            self.advance_ticket(holder, Stage::Started);
+        }
+    }
+
+    /// Gives up the run's slot in `max_running`, if it has nothing to do.
+    pub(super) fn yield_run_slot(&mut self, now: Timestamp) {
+        if self.options.queue.is_none() || self.history.began_at.is_none() {
+            return;
+        }
+        let are_calls_idle = self.open.are_all(&[Group::Delegated, Group::Parked, Group::Held]);
+        let is_idle = match &self.function {
+            Function::Parked { .. } => !self.open.has(Group::Working),
+            Function::Waiting(_) | Function::Evicted(_) => {
+                are_calls_idle && self.jobs.is_empty() && !self.is_timer_due(now)
+            }
+            function => {
+                let is_ending = !function.is_busy() && self.may_work();
+                is_ending && are_calls_idle && !self.open.is_empty()
+            }
+        };
+        if is_idle {
+            self.advance_ticket(Holder::Run, Stage::Paused);
+            self.advance_ticket(Holder::Resumption, Stage::Released);
+        }
+    }
+
+    /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
+    pub(super) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
+        self.respond_by = None;
+        let known = self.history.tickets.get(number).map(|it| (it.stage, it.holder));
+        match (notice, known) {
+            (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
+                let stage = if *is_rated { Stage::Granted } else { Stage::Started };
+                self.note(Entry::TicketMoved { ticket: number, stage, is_reported: true });
+                if let Holder::Call(call) = holder {
+                    self.leave_queue(call, true);
+                }
+            }
+            // The outstanding release may have preceded the request that was granted.
+            (Notice::Granted { .. }, Some((Stage::Released, _))) => {
+                return self.reports.outstanding.is_empty();
+            }
+            (Notice::Granted { .. }, None) => self.note(Entry::Ticket(Box::new(Ticket {
+                number,
+                holder: Holder::Nobody,
+                queue: QueueSpec { name: queue.clone(), ..QueueSpec::default() },
+                claim: Claim::default(),
+                stage: Stage::Released,
+                is_reported: false,
+            }))),
+            (Notice::Joined(run), _) if self.is_queued() => {
+                // An earlier cancellation must not be forwarded to the later run.
+                let mut earlier = self.history.inbox[..self.scanned].iter();
+                if !earlier.any(|it| matches!(it.body, MessageBody::Cancel { .. })) {
+                    self.note(Entry::Joined(run.clone()));
+                }
+            }
+            _ => {}
+        }
+        true
+    }
+
+    pub(super) fn report(&self, now: Timestamp, ticket: &Ticket, stage: Stage) -> Outgoing {
+        let declared = match ticket.holder {
+            Holder::Call(call) => self.policies.get(&call).and_then(|it| it.queue.as_ref()),
+            _ => self.declared_queue.as_ref(),
+        };
+        let declared =
+            declared.into_iter().chain(&self.step_queue).find(|it| it.name == ticket.queue.name);
+        let report = Report {
+            ticket: (self.assignment.request.id.clone(), ticket.number),
+            stage,
+            claim: (stage == Stage::Requested).then(|| ticket.claim.clone()),
+            limits: declared.unwrap_or(&ticket.queue).limits,
+            declared_by: declared.map(|_| self.assignment.owner.clone()),
+        };
+        let body = MessageBody::Report(Box::new(report));
+        Outgoing::command(queue_id(&ticket.queue.name), self.run_time(now), body)
+    }
+
+    /// Sends the reports whose stages are in a record.
+    pub(super) fn advance_reports(&mut self, now: Timestamp, effects: &mut Effects) {
+        self.reports.retry_at.take_if(|at| *at <= now);
+        let is_blocked = self.reports.retry_at.is_some() || !self.reports.outstanding.is_empty();
+        if is_blocked || self.phase != Phase::Active || self.has_news() {
+            return;
+        }
+        let tickets = self.history.tickets.unreported();
+        let (outstanding, reports): (_, Vec<_>) =
+            tickets.map(|it| ((it.number, it.stage), self.report(now, it, it.stage))).unzip();
+        self.reports.outstanding = outstanding;
+        if !reports.is_empty() {
+            effects.late.push(Effect::Run(RunEffect::Send(reports)));
+        }
+    }
+
+    pub(super) fn reported(&mut self, now: Timestamp, results: &[Sent]) {
+        let outstanding = std::mem::take(&mut self.reports.outstanding);
+        for ((ticket, stage), result) in outstanding.into_iter().zip(results) {
+            if *result != Sent::Recorded {
+                self.reports.retry_at = Some(now + PAUSE);
+            } else if self.history.tickets.get(ticket).is_some_and(|it| it.stage == stage) {
+                self.note_lazily(Entry::TicketMoved { ticket, stage, is_reported: true });
+            }
+        }
+    }
+
+    /// Whether the queues know the stage of every ticket.
+    pub(super) fn has_reported(&self) -> bool {
+        self.reports.outstanding.is_empty() && self.history.tickets.unreported().next().is_none()
+    }
+}

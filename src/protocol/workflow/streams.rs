@@ -1,0 +1,119 @@
+//! The streams of values that a run publishes.
+//!
+//! Invariants: the positions of a stream start at 1 and have no gaps, across all generations. A
+//! value of the function is recorded once, although every replay publishes it again. A value of a
+//! step precedes the outcome of its attempt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::boundary::Command;
+use super::{Phase, Workflow};
+use crate::model::history::{CallNumber, Entry, Publication};
+use crate::model::run::RunLog;
+use crate::model::value::{Text, Value};
+
+/// A new generation keeps the values of its predecessor, and older ones up to these totals.
+const VALUES_KEPT: usize = 1_000;
+const BYTES_KEPT: usize = 4 << 20;
+
+/// The values in a run's history.
+#[derive(Clone, Debug, Default)]
+pub struct Streams {
+    /// In order, each with whether it is from an earlier generation.
+    values: Vec<(Arc<Publication>, bool)>,
+    lengths: BTreeMap<Text, u64>,
+    /// The number of values that this generation's function has published.
+    by_function: BTreeMap<Text, u64>,
+}
+
+impl Streams {
+    /// The number of values that each stream has ever had.
+    pub fn lengths(&self) -> &BTreeMap<Text, u64> {
+        &self.lengths
+    }
+
+    pub(super) fn push(&mut self, value: &Arc<Publication>, is_carried: bool) {
+        let length = self.lengths.entry(value.stream.clone()).or_default();
+        if value.position > *length {
+            *length = value.position;
+            self.values.push((Arc::clone(value), is_carried));
+            if !is_carried && value.source.is_none() {
+                *self.by_function.entry(value.stream.clone()).or_default() += 1;
+            }
+        }
+    }
+
+    /// The values that the next generation keeps, in order. Each stream keeps its latest.
+    pub(super) fn to_carry(&self) -> Vec<Entry> {
+        let (mut kept, mut streams, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+        for (index, (value, is_carried)) in self.values.iter().rev().enumerate() {
+            bytes += value.value.json_size_bound();
+            let is_recent = !is_carried || (index < VALUES_KEPT && bytes <= BYTES_KEPT);
+            if streams.insert(&value.stream) || is_recent {
+                kept.push(Entry::Carried(Arc::clone(value)));
+            }
+        }
+        kept.reverse();
+        kept
+    }
+
+    /// Removes the commands of a replay whose values are recorded.
+    pub(super) fn skip_recorded(&self, commands: &mut Vec<Command>) {
+        let mut left = self.by_function.clone();
+        commands.retain(|command| {
+            let Command::Publish(stream, _) = command else { return true };
+            left.get_mut(stream).filter(|left| **left > 0).map(|left| *left -= 1).is_none()
+        });
+    }
+}
+
+/// The values of a stream in the batches that were read, in order.
+pub fn published_in<'a>(log: &'a RunLog, stream: &str) -> Vec<&'a Publication> {
+    // Carried values count only at the start. Later ones are from an interrupted continuation.
+    let first = log.summary.status.kept.first_batch;
+    let mut is_start = first > 0 && first + log.batches.len() as u64 == log.summary.batches;
+    let values = log.batches.iter().flat_map(|batch| batch.iter()).filter_map(|entry| {
+        is_start &= !matches!(entry, Entry::Continued(_));
+        match entry {
+            Entry::Published(value) => Some(&**value),
+            Entry::Carried(value) if is_start => Some(&**value),
+            _ => None,
+        }
+    });
+    values.filter(|value| value.stream == stream).collect()
+}
+
+/// Lets the values of steps share records: those that arrive during a write wait for its end.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ValueWrites {
+    pub(super) has_unwritten: bool,
+    pub(super) is_writing: bool,
+}
+
+impl Workflow {
+    pub(super) fn publication(
+        &self,
+        (stream, value): (Text, Value),
+        source: Option<(CallNumber, Text, u32)>,
+    ) -> Entry {
+        let position = self.history.streams.lengths.get(&stream).map_or(1, |length| length + 1);
+        Entry::Published(Arc::new(Publication { stream, position, value, source }))
+    }
+
+    /// Appends a value, unless the attempt that has published it is over.
+    pub(super) fn step_published(
+        &mut self,
+        (call, attempt): (CallNumber, u32),
+        item: (Text, Value),
+    ) {
+        let is_running =
+            self.open.get(call).is_some_and(|it| it.has_task() && it.attempt == attempt);
+        if let Some(target) =
+            self.target_of(call).filter(|_| is_running && self.phase == Phase::Active)
+        {
+            self.note_lazily(self.publication(item, Some((call, target.name.clone(), attempt))));
+            self.value_writes.has_unwritten = true;
+        }
+    }
+}
