@@ -56,6 +56,8 @@ PAGES = (
         _names(
             "unanimity.durable",
             "workflow step transaction saga sleep receive now random uuid4 run_id patched "
+            "call map start_child continue_as_new publish Queue QueueSummary Schedule "
+            "ScheduleSummary ChildRun StreamItem "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
             "WorkflowStep WorkflowMessage WorkflowSummary StepFailed WorkflowCancelled",
         ),

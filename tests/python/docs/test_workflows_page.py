@@ -1,4 +1,4 @@
-"""workflows.md is accurate: its program prints what it says, and it names every function."""
+"""The pages on workflows: their programs print what they say, and they name every function."""
 
 from __future__ import annotations
 
@@ -7,15 +7,28 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import durable
 
-TEXT = (ROOT / "docs" / "how-to" / "workflows.md").read_text(encoding="utf-8")
+NAMES = [
+    "workflows",
+    "queues",
+    "schedules",
+    "debounce",
+    "child-workflows",
+    "streams",
+    "continue-as-new",
+]
+PAGES = {name: (ROOT / "docs/how-to" / f"{name}.md").read_text(encoding="utf-8") for name in NAMES}
+TEXT = "".join(PAGES.values())
 
 
-def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:
-    ((program, shown),) = programs_of(TEXT)
+@pytest.mark.parametrize("name", NAMES)
+def test_its_program_runs_and_prints_what_is_shown(name: str, tmp_path: Path) -> None:
+    ((program, shown),) = programs_of(PAGES[name])
     done = run_program(program, tmp_path)
     assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
 
