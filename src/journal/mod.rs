@@ -209,7 +209,7 @@ pub struct OpenCoordination {
     pub records: Vec<(Timestamp, Record)>,
 }
 
-/// A filter for listing coordinations.
+/// A filter for listing coordinations. Queues and schedules are never listed or counted as such.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryFilter {
     /// Only these states; empty for all.
@@ -250,6 +250,7 @@ impl HistoryFilter {
     fn matches(&self, stored: &StoredCoordination) -> bool {
         let request = &stored.request;
         (self.states.is_empty() || self.states.contains(&stored.state))
+            && !request.is_dispatcher()
             && self.kind.is_none_or(|kind| kind == request.kind)
             && self.since.is_none_or(|since| stored.created_at >= since)
             && self.until.is_none_or(|until| stored.created_at <= until)

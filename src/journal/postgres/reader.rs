@@ -57,6 +57,10 @@ const REMOVE: &str = "WITH old AS (SELECT coordination_id FROM coordination_tran
          WHERE t.coordination_id = old.coordination_id RETURNING 1) \
      SELECT count(*) FROM removed";
 
+/// Excludes queues and schedules.
+const IS_WORK: &str = "coordination_id NOT LIKE 'unanimity.queue/%' \
+     AND coordination_id NOT LIKE 'unanimity.schedule/%'";
+
 const SERVER_FACTS: &str = "SELECT * FROM (VALUES \
      ('version', current_setting('server_version_num')), \
      ('fsync', current_setting('fsync')), \
@@ -293,7 +297,7 @@ pub(super) async fn history(
     let of_states =
         if states.is_empty() { "$1::text[] IS NOT NULL" } else { "t.state = ANY($1::text[])" };
     let sql = format!(
-        "SELECT {COLUMNS} FROM coordination_transactions t WHERE {of_states} \
+        "SELECT {COLUMNS} FROM coordination_transactions t WHERE {of_states} AND {IS_WORK} \
          AND ($2::text IS NULL OR t.coordination_type = $2::text) \
          AND ($3::text IS NULL OR $3 = ANY(t.participating_stores)) \
          AND ($4::timestamptz IS NULL OR t.created_at >= $4) \
@@ -329,9 +333,10 @@ pub(super) async fn history(
 }
 
 async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus> {
-    let sql = "SELECT state, count(*) FROM coordination_transactions GROUP BY state";
+    let sql =
+        format!("SELECT state, count(*) FROM coordination_transactions WHERE {IS_WORK} GROUP BY 1");
     let mut states = HashMap::new();
-    for row in connection.query(sql, &[]).await? {
+    for row in connection.query(&sql, &[]).await? {
         let name: &str = get(&row, 0)?;
         let state = TransactionState::parse(name)
             .ok_or_else(|| StorageError::Corrupt(format!("unknown state {name:?}")))?;

@@ -42,6 +42,7 @@ use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::cluster::{self, ClusterError, ReplicatedLog};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
+use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
@@ -330,6 +331,10 @@ impl Journal for ReplicatedJournal {
             for (state, count) in replica.count_archived().into_iter().filter(|it| it.1 > 0) {
                 *status.states.entry(state).or_default() += count;
             }
+            if let Some(count) = status.states.get_mut(&TransactionState::Preparing) {
+                *count = count.saturating_sub(replica.count_dispatchers());
+            }
+            status.states.retain(|_, count| *count > 0);
             status.instances_alive = replica.instances().cloned().collect();
             status
         });

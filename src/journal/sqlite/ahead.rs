@@ -16,6 +16,7 @@ use super::query::{history_query, states};
 use super::table;
 use super::view::Summary;
 use crate::journal::{HistoryFilter, StoredCoordination};
+use crate::model::dispatcher;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::TransactionState;
 use crate::model::time::Timestamp;
@@ -116,7 +117,9 @@ impl Overlay {
         let mut outdated = connection.prepare_cached(
             "SELECT state FROM coordination_transactions WHERE coordination_id = ?1",
         )?;
-        for (id, OverlayEntry { summary, .. }) in &self.0 {
+        for (id, OverlayEntry { summary, .. }) in
+            self.0.iter().filter(|(id, _)| dispatcher::kind_of(id).is_none())
+        {
             let row: Option<String> =
                 outdated.query_row([id.as_str()], |row| row.get(0)).optional()?;
             if let Some(count) = row

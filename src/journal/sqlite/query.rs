@@ -46,6 +46,10 @@ pub(super) const ENDED: &str = "FROM coordination_transactions \
             length(run.coordination_id) + 3, 10) AS INTEGER)) \
             >= coalesce(json_extract(run.steps_summary, '$.run.status.kept.first_call'), 0))";
 
+/// Selects queues and schedules, through the primary key.
+const IS_DISPATCHER: &str =
+    "(coordination_id GLOB 'unanimity.queue/*' OR coordination_id GLOB 'unanimity.schedule/*')";
+
 /// Builds the SQL and parameters for a history query. Each state gets a separate SELECT, which
 /// scans the state index in time order. SQLite merges the results and stops at the limit.
 /// `has_sleepers` says whether the owner index from [`table::index_sleepers`] exists.
@@ -91,7 +95,7 @@ fn awake() -> String {
 }
 
 fn conditions(filter: &HistoryFilter, state: Option<TransactionState>) -> (String, Vec<SqlValue>) {
-    let mut conditions = vec!["1".to_owned()];
+    let mut conditions = vec![format!("NOT {IS_DISPATCHER}")];
     let mut parameters = Vec::new();
     if let Some(state) = state {
         // Open coordinations have a separate index. The unary plus stops SQLite from using the
@@ -154,6 +158,12 @@ pub(super) fn states(connection: &Connection) -> Result<HashMap<TransactionState
         let count: i64 = row.get(1)?;
         states.insert(state, u64::try_from(count).unwrap_or(0));
     }
+    let sql = format!("SELECT count(*) FROM coordination_transactions WHERE {IS_DISPATCHER}");
+    let dispatchers: i64 = connection.prepare_cached(&sql)?.query_row([], |row| row.get(0))?;
+    if let Some(count) = states.get_mut(&TransactionState::Preparing) {
+        *count = count.saturating_sub(dispatchers.unsigned_abs());
+    }
+    states.retain(|_, count| *count > 0);
     Ok(states)
 }
 

@@ -339,6 +339,11 @@ impl Replica {
         self.ledger.count_archived()
     }
 
+    /// The number of queues and schedules.
+    pub fn count_dispatchers(&self) -> u64 {
+        self.ledger.count_dispatchers()
+    }
+
     /// Gives open sagas the maximum timeout, for a state restored from a backup. Their timeouts
     /// have expired, but they may have run more steps since the backup, and compensating only the
     /// known steps would leave the others in place.

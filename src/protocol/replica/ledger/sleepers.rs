@@ -8,9 +8,10 @@ use std::ops::Bound;
 use super::super::archive::{Owners, Sleeper};
 use super::super::command::Coordination;
 use super::Ledger;
+use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::sleep::{WOKEN_MAX, due_keys};
+use crate::model::sleep::{WOKEN_MAX, due_keys, wake_key};
 use crate::model::time::Timestamp;
 
 impl Ledger {
@@ -18,6 +19,14 @@ impl Ledger {
     pub(super) fn due(&self, stores: &[StoreName], at: Timestamp) -> Vec<CoordinationId> {
         let of_store = |store| self.sleepers(&due_keys(store, at), WOKEN_MAX);
         stores.iter().flat_map(of_store).map(|(_, id)| id).collect()
+    }
+
+    pub(in super::super) fn count_dispatchers(&self) -> u64 {
+        let asleep = dispatcher::stores().map(|store| {
+            let [first, _] = due_keys(&store, Timestamp::default());
+            self.sleepers(&[first, wake_key(&store, None)], usize::MAX).len()
+        });
+        (asleep.sum::<usize>() + self.open().filter(|it| it.request.is_dispatcher()).count()) as u64
     }
 
     /// The first `limit` runs in this owner range.
