@@ -14,6 +14,8 @@ from cluster_service import ClusterService
 from server_places import free_ports
 from unanimity import CoordinationService, durable
 from unanimity._workflows import retries
+from unanimity._workflows.runtime import SETTINGS
+from waiting import until
 
 NewService = Callable[..., CoordinationService]
 
@@ -34,6 +36,22 @@ def on_journal(request: Any, tmp_path: Path) -> NewService:
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the default delays between retries, in each module that imports this."""
     monkeypatch.setattr(retries, "DEFAULT_BACKOFF", durable.Backoff(0.001, 1, 0.001))
+
+
+@pytest.fixture
+def quick_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Suspend runs, queues and schedules as soon as they are idle."""
+    monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
+
+
+async def until_suspended(service: CoordinationService, *ids: str) -> None:
+    """Wait until no process has these runs, queues or schedules."""
+
+    async def are_suspended() -> bool:
+        records = [await service._describe(id) for id in ids]
+        return all(it is not None and it._run["owner"].startswith("asleep") for it in records)
+
+    await until(are_suspended, f"the suspension of {ids}")
 
 
 async def next_due(service: CoordinationService) -> float | None:

@@ -145,7 +145,7 @@ def test_invalid_labels_are_rejected(labels: Any, message: str) -> None:
 
 
 def test_an_unknown_state_is_rejected() -> None:
-    with pytest.raises(InvalidRequest, match="state must be one of running"):
+    with pytest.raises(InvalidRequest, match="state must be one of queued, running"):
         memory_service().list_workflows(state="stuck")
 
 

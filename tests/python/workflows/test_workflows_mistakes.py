@@ -227,7 +227,7 @@ def test_mistakes_are_named() -> None:
     search, delete = tool("search"), tool("delete")
 
     class Bank:
-        @durable.step
+        @durable.step(pivot=True)
         async def charge(self) -> None: ...
 
     async def forgotten() -> None:
@@ -240,7 +240,7 @@ def test_mistakes_are_named() -> None:
         await note(what_is_this)  # type: ignore[name-defined]  # noqa: F821
 
     async def method() -> None:
-        await Bank().charge()  # type: ignore[call-arg]
+        await Bank().charge()
 
     @durable.step
     async def odd() -> Any:
@@ -259,7 +259,7 @@ def test_mistakes_are_named() -> None:
         await wrong(forgotten, Exception, r"note\(\) was called but never awaited")
         await wrong(two_of_a_name, ConfigError, "several steps named 'act'")
         await wrong(misspelt, NameError, "what_is_this")
-        await wrong(method, InvalidUse, "charge.* is a method")
+        await wrong(method, InvalidUse, "charge.* its object must be found after a restart")
         await wrong(unrecordable, InvalidRequest, "cannot be recorded")
         async with service:
             await wrong(other_transaction, InvalidUse, r"durable\.transaction\(\)")

@@ -1,0 +1,108 @@
+"""Later starts of a key join or replace earlier ones."""
+
+
+import pytest
+
+from unanimity import durable
+from unanimity.testing import memory_service, skip_time
+from workflow_journals import next_due
+from workflow_journals import on_journal as on_journal
+from workflow_journals import quick_suspension as quick_suspension
+from workflow_journals import short_backoff as short_backoff
+from workflow_log import empty_log as empty_log
+from workflow_log import log, note, reserve
+
+
+@durable.workflow(key="user", debounce_seconds=3000, debounce_max_seconds=9000)
+async def summarize(user, turn, messages=0):
+    await note((user, turn))
+    await durable.publish("turn", turn)
+    return [turn] + [await durable.receive("says") for _ in range(messages)]
+
+
+@durable.step(pivot=True)
+async def go_live():
+    pass
+
+
+@durable.workflow(key="source", replace=True)
+async def index(source, version, is_final=False):
+    await reserve(version)
+    if is_final:
+        await go_live()
+    await durable.sleep(3600)
+    await note(f"done {version}")
+
+
+async def test_every_id_leads_to_the_run_with_the_newest_arguments(on_journal, quick_suspension):
+    async with on_journal(workflows=[summarize]) as service:
+        for turn in range(3):
+            await service.start_workflow(summarize, "ann", turn, 3, id=f"turn-{turn}")
+            await next_due(service)
+            assert await service.send("turn-0", "says", f"word {turn}")
+        await service.start_workflow(summarize, "bob", 7)
+    async with on_journal(workflows=[summarize]) as service:
+        await skip_time(service, 3000)
+        for turn in range(3):
+            run = await service.start_workflow(summarize, "ann", turn, 3, id=f"turn-{turn}")
+            assert await run.result() == [2, "word 0", "word 1", "word 2"]
+            assert (
+                [it.value async for it in run.follow("turn")] == [await run.latest("turn")] == [2]
+            )
+        assert [it.id async for it in service.list_workflows(state="joined")] == [
+            "turn-1",
+            "turn-0",
+        ]
+    assert sorted(log) == [("ann", 2), ("bob", 7)]
+
+
+async def test_endless_starts_fire_at_the_maximum():
+    async with memory_service(workflows=[summarize]) as service:
+        for turn in range(11):
+            await service.start_workflow(summarize, "ann", turn)
+            await skip_time(service, 2000)
+    assert log == [("ann", 4), ("ann", 9)]
+
+
+async def test_a_start_during_a_run_waits_for_its_end():
+    async with memory_service(workflows=[summarize]) as service:
+        first = await service.start_workflow(summarize, "ann", 0, 1)
+        for turn in (1, 2):
+            await skip_time(service, 20_000)
+            last = await service.start_workflow(summarize, "ann", turn)
+        assert log == [("ann", 0)]
+        await first.send("says")
+        assert await last.result() == [2]
+    assert log == [("ann", 0), ("ann", 2)]
+
+
+async def test_a_cancellation_reaches_the_joined_run_but_not_a_later_start():
+    async with memory_service(workflows=[summarize]) as service:
+        runs = [await service.start_workflow(summarize, "ann", turn) for turn in (0, 1)]
+        await next_due(service)
+        assert await runs[0].cancel("no need")
+        await service.start_workflow(summarize, "ann", 2)
+        await skip_time(service, 3000)
+        for run in runs:
+            with pytest.raises(durable.WorkflowCancelled, match="no need"):
+                await run.result()
+    assert log == [("ann", 2)]
+
+
+async def test_a_replaced_run_is_undone_first_or_completes(on_journal):
+    @durable.workflow
+    async def parent():
+        try:
+            await index("a", 1)
+        except durable.WorkflowCancelled as error:
+            return str(error)
+
+    async with on_journal(workflows=[index, parent]) as service:
+        run = await service.start_workflow(parent)
+        await next_due(service)
+        for version in (2, 3, 4):
+            await service.start_workflow(index, "a", version, True, id=f"v{version}")
+            await next_due(service)
+        await skip_time(service, 8000)
+        assert "replaced by the run 'v2'" in await run.result()
+    assert log == [1, "undo 1", 2, "done 2", 4, "done 4"]

@@ -1,0 +1,107 @@
+"""Readers receive the values that runs publish, in order and without gaps."""
+
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
+
+import pytest
+
+from unanimity import InvalidRequest, InvalidUse, durable
+from unanimity.testing import memory_service
+from workflow_journals import on_journal as on_journal
+from workflow_journals import quick_suspension as quick_suspension
+from workflow_journals import short_backoff as short_backoff
+from workflow_journals import until_suspended
+from workflow_log import empty_log as empty_log
+from workflow_log import gates, log
+
+
+@dataclass
+class Progress:
+    done: Decimal
+    at: datetime
+
+
+VALUES = [None, "\0", b"\xff", (1, {2}), Progress(Decimal("0.5"), datetime(2030, 1, 1))]
+
+
+@durable.workflow
+async def echo():
+    await durable.publish("first", "only")
+    while (value := await durable.receive("value")) != "end":
+        await durable.publish("values", value)
+
+
+async def test_the_values_of_a_workflow_appear_once_across_replays(on_journal, quick_suspension):
+    async with on_journal(workflows=[echo]) as service:
+        run = await service.start_workflow(echo, id="run")
+        assert await run.latest("values") is None
+        async with aclosing(run.follow("values")) as items:
+            for position, value in enumerate(VALUES, 1):
+                await until_suspended(service, "run")
+                await run.send("value", value)
+                assert await anext(items) == durable.StreamItem(position, value)
+        await run.send("value", "end")
+        await run.result()
+    async with on_journal(workflows=[]) as service:
+        run = service.get_workflow("run")
+        assert [it.value async for it in run.follow("values", after=2)] == VALUES[2:]
+        assert [it.value async for it in run.follow("first")] == [await run.latest("first")]
+        assert await run.latest("values", Progress) == VALUES[-1]
+        with pytest.raises(InvalidRequest, match="the value 5 of the stream 'values'"):
+            await run.latest("values", int)
+        with pytest.raises(InvalidRequest, match="there is no run 'other'"):
+            await service.get_workflow("other").latest("values")
+
+
+async def test_a_step_marks_its_attempts_and_is_read_while_it_runs(on_journal):
+    @durable.step
+    async def talk():
+        for number in range(100):
+            await durable.publish("tokens", number)
+        if not gates["read"].is_set():
+            await gates["read"].wait()
+            raise ValueError("cut off")
+
+    @durable.workflow
+    async def chat():
+        await talk()
+
+    async with on_journal(workflows=[chat]) as service:
+        async for item in (await service.start_workflow(chat)).follow("tokens", int):
+            log.append((item.step, item.attempt, item.value))
+            if item.value == 99:
+                gates["read"].set()
+    assert log == [("talk", attempt, number) for attempt in (1, 2) for number in range(100)]
+
+
+async def test_a_reader_is_told_when_generations_have_dropped_its_values():
+    @durable.workflow
+    async def count(first):
+        if first == 0:
+            await durable.publish("rare", "kept")
+        if first < 1800:
+            for number in range(first + 1, first + 601):
+                await durable.publish("numbers", number)
+            await durable.continue_as_new(count, first + 600)
+
+    async with memory_service(workflows=[count]) as service:
+        run = await service.start_workflow(count, 0)
+        await run.result()
+        items = [(it.position, it.value) async for it in run.follow("numbers")]
+        assert items == [(number, number) for number in range(801, 1801)]
+        assert await run.latest("rare") == "kept"
+        with pytest.raises(InvalidRequest, match="values 6 to 800"):
+            await anext(run.follow("numbers", after=5))
+
+
+@pytest.mark.parametrize("value", ["x" * (2 << 20), object()], ids=["large", "object"])
+async def test_a_value_that_cannot_be_recorded_is_a_programming_error(value):
+    @durable.workflow
+    async def wrong():
+        await durable.call("publish", lambda: durable.publish("values", value) and None)
+
+    async with memory_service(workflows=[wrong]) as service:
+        with pytest.raises(InvalidUse, match="cannot publish to the stream 'values'"):
+            await (await service.start_workflow(wrong)).result()
