@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from .._engine import KEYS_PREFIX, QUEUE_WORKFLOW, RUN_KEY, SCHEDULE_WORKFLOW, WORKFLOW_KEY
@@ -18,9 +18,11 @@ __all__ = [
     "activity_of",
     "call_in",
     "is_asleep",
+    "is_dispatcher",
     "is_run_of_workflow",
     "store_name",
     "waiting_words",
+    "without_dispatchers",
     "workflows_in",
 ]
 
@@ -45,6 +47,17 @@ def store_name(workflow: str) -> str:
 def is_asleep(owner: str) -> bool:
     """Whether this owner denotes a suspended run, which no process holds."""
     return owner.startswith(_ASLEEP)
+
+
+def is_dispatcher(id: str) -> bool:
+    """Whether the journal stores a queue or a schedule under this id."""
+    kind, separator, _ = id.partition("/")
+    return bool(separator) and kind in DISPATCHERS
+
+
+def without_dispatchers(ids: Iterable[str]) -> list[str]:
+    """Omit queues and schedules, which never finish, from the ids of open coordinations."""
+    return [id for id in ids if not is_dispatcher(id)]
 
 
 def call_in(id: str) -> tuple[str, int] | None:

@@ -9,14 +9,20 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of
-from .._base.workflow_names import call_in
+from .._base.workflow_names import call_in, is_dispatcher
 from .._engine import CANCEL_TOPIC, RunHistory
 from .._history.operators import unsigned
 from .._history.records import CoordinationRecord
 from .._runtime.http_server import Response
 from .._views.data import as_json
 from .._views.svg import svg_of_picture
-from .._workflows.description import WorkflowDescription, WorkflowStep, read_run
+from .._workflows.description import (
+    WorkflowDescription,
+    WorkflowStep,
+    current_arguments,
+    format_counts,
+    read_run,
+)
 from .actions import abort_run, actions, cancel_run, redrive, resolve_step, retry_run, send_message
 from .frame import Frame, notice, page, pager, section
 from .markup import (
@@ -70,6 +76,9 @@ def page_of_call(context: PageContext, frame: Frame, id: str) -> Response | None
 
 def page_of_run(context: PageContext, frame: Frame, record: CoordinationRecord) -> Response:
     """Show the run that has this record."""
+    if is_dispatcher(record.coordination_id):
+        words = f"{record.coordination_id} is a queue or a schedule. The Workflows tab lists them."
+        return page(frame, "/workflows", "Run not found", notice(words), status=404, is_live=False)
     return _page(context, frame, record, read_run(context.reader, record, context.alive))
 
 
@@ -120,7 +129,7 @@ def _page(
         "messages": _messages(run, records),
         "operators": _interventions(record, records),
         "facts": _facts(record, run),
-        "values": _values(record),
+        "values": _values(record, records if run.generation else None),
     }
     # Each part keeps its place, so that a refresh does not disturb a form that is being filled in.
     content = [tag("div", part, data_id=name, class_="part") for name, part in parts.items()]
@@ -130,6 +139,8 @@ def _page(
 def _message(run: WorkflowDescription) -> Markup:
     """Say what the run is doing, or why it is not making progress."""
     assert run.message is not None
+    if run.joined is not None:
+        return join(["This run has joined ", link_to_run(run.joined), ", which does its work."])
     if run.message == run.waits_for:
         return join([f"This run {run.message}."])
     if run.state == "orphaned":
@@ -233,17 +244,20 @@ def _facts(record: CoordinationRecord, run: WorkflowDescription) -> Markup:
     about = (
         ("labels", labels_of(run.labels)),
         ("activity", None if run.waits_for == run.message else run.waits_for),
+        ("queue", run.queue),
+        ("generation", run.generation or None),
+        ("streams", format_counts(run.streams)),
         ("started", run.started_at),
         ("finished", record.completed_at),
         ("duration", run.duration),
-        ("unread messages", ", ".join(f"{name} ({n})" for name, n in run.unread.items()) or None),
+        ("unread messages", format_counts(run.unread)),
     )
     return section("Facts", facts(fact for fact in about if fact[1] is not None))
 
 
-def _values(record: CoordinationRecord) -> Markup | None:
+def _values(record: CoordinationRecord, records: str | None) -> Markup | None:
     """Show the arguments of the run, and its result if it has one."""
-    arguments = record.operations[0].get("arguments")
+    arguments = current_arguments(record, records)
     result = record.steps[0].result if record.steps else None
     parts = [section("Input", json_block(arguments))] if arguments else []
     if isinstance(result, dict) and result.get("value") is not None:

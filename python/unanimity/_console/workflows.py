@@ -1,4 +1,4 @@
-"""The list of workflow runs.
+"""The list of workflow runs, below the queues and schedules.
 
 Invariant: it reads one page of the journal's index of runs, and never a run's history.
 """
@@ -11,10 +11,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import duration
-from .._base.workflow_names import workflows_in
+from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.http_server import Response
 from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
+from .dispatchers import KINDS, full_list, preview
 from .frame import Frame, notice, page, pager
 from .markup import Markup, age, link_to_run, pill, sentence, table, tag, time_ago, url_of
 from .run_page import labels_of, link_to_workflow, one
@@ -36,8 +37,12 @@ def listing(context: PageContext, frame: Frame) -> Response:
     query = {name: context.query.get(name, "") for name in _FIELDS}
     if query["id"]:
         return one(context, frame)
+    cursor = context.query.get("from", "")
+    if (kind := context.query.get("show", "")) in KINDS:
+        listed = full_list(context, kind, _position(cursor))
+        return page(frame, "/workflows", kind.capitalize(), listed)
     try:
-        runs, following = _read_page(context, _filter(query, context.query.get("from", "")))
+        runs, following = _read_page(context, _filter(query, cursor))
     except InvalidRequest as error:
         content = _form(context, query, ()), notice(sentence(str(error)), is_bad=True)
         return page(frame, "/workflows", "Workflows", content, status=400, is_live=False)
@@ -46,7 +51,10 @@ def listing(context: PageContext, frame: Frame) -> Response:
         empty = "No runs match so far. Earlier runs have not been searched yet."
     links = pager("/workflows", {**query, "from": context.query.get("from")}, following)
     rows = tag("section", table(_HEADERS, map(_row, runs), empty), links)
-    return page(frame, "/workflows", "Workflows", _form(context, query, runs), rows)
+    kinds = () if cursor or any(query.values()) else KINDS
+    # Each part keeps its position, so that a refresh does not disturb the form below it.
+    parts = [tag("div", preview(context, it), data_id=it, class_="part") for it in kinds]
+    return page(frame, "/workflows", "Workflows", parts, _form(context, query, runs), rows)
 
 
 def _filter(query: Mapping[str, str], cursor: str) -> dict[str, Any]:
@@ -58,11 +66,16 @@ def _filter(query: Mapping[str, str], cursor: str) -> dict[str, Any]:
         )
     states = OPEN_STATES if query["state"] == _OPEN else query["state"] or None
     chosen = run_filter(query["workflow"].strip() or None, states, {name: value} if name else None)
+    # The extra row tells whether there is another page.
+    return {**chosen, **_position(cursor), "limit": _ROWS + 1}
+
+
+def _position(cursor: str) -> dict[str, Any]:
+    """Convert a cursor to the fields of a filter. An invalid cursor selects the first page."""
     at, _, run_id = cursor.partition("-")
     if at.isdecimal() and len(at) <= _TIME_DIGITS_MAX and run_id:
-        chosen.update(before_time=int(at), before_id=run_id)
-    # The extra row tells whether there is another page.
-    return {**chosen, "limit": _ROWS + 1}
+        return {"before_time": int(at), "before_id": run_id}
+    return {}
 
 
 def _read_page(
@@ -78,7 +91,8 @@ def _read_page(
         rows = context.reader.list_runs(chosen)
         for row in rows:
             run = summary_of(row, context.alive)
-            if not chosen["wanted"] or run.state in chosen["wanted"]:
+            is_wanted = not chosen["wanted"] or run.state in chosen["wanted"]
+            if is_wanted and not is_dispatcher(run.id):
                 if len(found) == _ROWS:
                     return found, cursor
                 found.append(run)
@@ -145,4 +159,4 @@ def _registered_workflows(context: PageContext) -> list[str]:
         # The names are only suggestions, so a service that does not respond can be skipped.
         with suppress(UnanimityError):
             names += workflows_in([row["store"] for row in service.stores()])
-    return names
+    return [name for name in names if name not in DISPATCHERS]

@@ -18,7 +18,7 @@ from .._base.workflow_names import call_in
 from .._engine import CANCEL_TOPIC, RETRY_TOPIC
 from .._exceptions import InvalidRequest
 from .._history.steps import cause_of
-from .._workflows.listing import summary_of
+from .._workflows.listing import reject_dispatcher, summary_of
 from .._workflows.values import plain
 from .redriving import Choice, plan_of
 
@@ -62,6 +62,7 @@ class Source:
     @contextmanager
     def _driver_of(self, coordination_id: str) -> Iterator[tuple[Reader, Service | None]]:
         """Yield the reader that can change a coordination, and its service if one is running."""
+        reject_dispatcher(coordination_id)
         row = self.reader.describe(coordination_id)
         if row is None:
             raise InvalidRequest(f"the journal has no coordination {coordination_id}")
@@ -125,6 +126,7 @@ class Source:
 
     def cancel_run(self, run_id: str, reason: str) -> None:
         """Ask a run to cancel itself. Only the first request has an effect."""
+        run_id = self._follow_joins(run_id)
         if self._open_run(run_id)["is_stuck"]:
             raise InvalidRequest(
                 f"the run {run_id} is parked after its pivot, so it cannot be cancelled; fix the "
@@ -140,8 +142,17 @@ class Source:
 
     def send(self, run_id: str, topic: str, value: Any, reason: str) -> None:
         """Send a message to a run."""
+        run_id = self._follow_joins(run_id)
         self._open_run(run_id)
         self._send(run_id, topic, plain(value, "the message"), mint() + SENT_BY_OPERATOR + reason)
+
+    def _follow_joins(self, run_id: str) -> str:
+        """Return the run that does this run's work, which is a later one after a debounce."""
+        seen = set()
+        while run_id not in seen:
+            seen.add(run_id)
+            run_id = (self.reader.describe(run_id) or {}).get("run", {}).get("joined") or run_id
+        return run_id
 
     def _open_run(self, run_id: str) -> dict[str, Any]:
         """Return the engine's row of a run. Raises InvalidRequest unless the run is open."""

@@ -27,6 +27,7 @@ class State(str):
 _TONES = {
     "committed": "good",
     "completed": "good",
+    "active": "good",
     "held": "good",
     "leader": "good",
     "failed": "bad",
@@ -34,6 +35,7 @@ _TONES = {
     "shutdown": "bad",
     "aborted": "",
     "compensated": "",
+    "joined": "",
     "pending": "",
     "follower": "",
     "voter": "",

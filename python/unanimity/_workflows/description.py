@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import count_of, duration
 from .._base.times import utc_time, utc_time_or_none
 from .._base.workflow_names import NOBODY
+from .._engine import KEYS_PREFIX, RunHistory
 from .._history.records import CoordinationRecord
 from .._views.model import Facts, Lane, Lanes, Section, Span, State, Table, View
 from .._views.viewed import Drawn
@@ -19,22 +20,25 @@ from .listing import summary_of
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
-    from .._engine import RecordedCall, RunHistory
+    from .._engine import RecordedCall
     from .._history.reader import HistoryReader
 
 __all__ = [
     "WorkflowDescription",
     "WorkflowMessage",
     "WorkflowStep",
+    "current_arguments",
     "describe_in",
     "describe_with",
     "display_as_run",
+    "format_counts",
     "history_in",
     "read_run",
 ]
 
 _COLUMNS = ("step", "state", "attempts", "started", "duration", "error", "id")
 _LANES_MAX = 40
+_COUNTS_MAX = 50
 _LEGEND = {"wait": "run", "decide": "message", "fail": "failure"}
 # Keeps the display of `service.describe` short for a run of any length.
 _DISPLAYED_STEPS_MAX = 100
@@ -103,6 +107,11 @@ class WorkflowDescription(Drawn):
     is parked or has failed. `children` has the ids of its child workflows, and `unread` counts the
     messages of each topic that a finished run has not received.
 
+    `generation` counts how often the run has continued as new; the steps and messages are those of
+    the current generation. `streams` counts the values published to each stream. `queue` is the
+    queue in which the run or one of its steps is waiting. `joined` is the id of the later run that
+    a debounced run has joined.
+
     Examples:
         >>> from unanimity import durable
         >>> @durable.workflow
@@ -126,6 +135,10 @@ class WorkflowDescription(Drawn):
     parent: str | None = None
     labels: dict[str, str] = field(default_factory=dict, hash=False)
     unread: dict[str, int] = field(default_factory=dict, hash=False)
+    generation: int = 0
+    streams: dict[str, int] = field(default_factory=dict, hash=False)
+    queue: str | None = None
+    joined: str | None = None
 
     def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [
@@ -135,9 +148,13 @@ class WorkflowDescription(Drawn):
             ("started", self.started_at),
             ("duration", self.duration),
             ("message", self.message),
+            ("queue", self.queue),
+            ("joined", self.joined),
+            ("generation", self.generation or None),
+            ("streams", format_counts(self.streams)),
             ("parent", self.parent),
             ("labels", ", ".join(f"{name}={it}" for name, it in self.labels.items()) or None),
-            ("unread", ", ".join(f"{name} ({it})" for name, it in self.unread.items()) or None),
+            ("unread", format_counts(self.unread)),
         ]
         return [fact for fact in facts if fact[1] is not None]
 
@@ -154,7 +171,8 @@ class WorkflowDescription(Drawn):
             )
             for it in self.steps[:most]
         ]
-        return Table(title, _COLUMNS, rows, "No step has started yet.")
+        empty = "The run had no steps." if self.joined else "No step has started yet."
+        return Table(title, _COLUMNS, rows, empty)
 
     def _messages_table(self) -> Table:
         rows = [
@@ -190,6 +208,19 @@ class WorkflowDescription(Drawn):
 
     def __str__(self) -> str:
         return self.to_text()
+
+
+def format_counts(counts: Mapping[str, int]) -> str | None:
+    """Format names with their counts. Returns None if there are none."""
+    parts = [f"{name} ({count})" for name, count in counts.items()]
+    more = f" and {len(parts) - _COUNTS_MAX} more" if len(parts) > _COUNTS_MAX else ""
+    return ", ".join(parts[:_COUNTS_MAX]) + more or None
+
+
+def current_arguments(run: CoordinationRecord, records: str | None) -> Any:
+    """Return the arguments of a run's current generation. `records` is from `reader.read_run`."""
+    later = None if records is None else RunHistory(records).arguments()
+    return run.operations[0].get("arguments") if later is None else later
 
 
 def _lane_of(step: WorkflowStep) -> Lane:
@@ -252,6 +283,7 @@ def _description(
     run = summary_of(record._run, alive)
     steps = tuple(_step_of(call, run.id) for call in history.calls())
     messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
+    queue = record._run.get("queue") if run.duration is None else None
     return WorkflowDescription(
         *(run.id, run.workflow, run.state, run.message, run.started_at, run.duration, steps),
         waits_for=run.waits_for,
@@ -260,6 +292,10 @@ def _description(
         parent=run.parent,
         labels=run.labels,
         unread=record._run["unread"],
+        generation=history.generation,
+        streams=history.streams(),
+        queue=None if queue is None or queue.startswith(KEYS_PREFIX) else queue,
+        joined=record._run.get("joined"),
     )
 
 

@@ -10,17 +10,32 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
 from .._engine import COMPACT_TOPIC, KEYS_PREFIX, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, schedule_in
-from .listing import list_rows, run_filter
+from .._views.model import Facts, State, Table, View
+from .._views.viewed import Viewed
+from .listing import list_rows, read_runs, run_filter
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
+    from .._history.reader import HistoryReader
     from .runtime import Workflows
 
-__all__ = ["QueueSummary", "ScheduleSummary", "list_queues", "list_schedules", "read_schedule"]
+__all__ = [
+    "QueueList",
+    "QueueSummary",
+    "ScheduleList",
+    "ScheduleSummary",
+    "find_queues",
+    "find_schedules",
+    "list_queues",
+    "list_schedules",
+    "queues_in",
+    "read_schedule",
+    "schedules_in",
+]
 
 
 @dataclass(frozen=True)
-class QueueSummary:
+class QueueSummary(Viewed):
     """The load of a queue, and the limits that apply to it.
 
     Examples:
@@ -41,9 +56,16 @@ class QueueSummary:
     max_starts: int | None
     per_seconds: float | None
 
+    def _row(self) -> tuple[object, ...]:
+        rate = self.per_seconds and f"{self.max_starts} per {_period(self.per_seconds)}"
+        return self.name, self.waiting, self.running, self.max_running, self.max_per_key, rate
+
+    def _view(self) -> View:
+        return _card(self, QueueList._COLUMNS)
+
 
 @dataclass(frozen=True)
-class ScheduleSummary:
+class ScheduleSummary(Viewed):
     """The definition and the state of a schedule.
 
     `next_time` is in UTC, and None during a pause. It is in the past while a time is being missed.
@@ -71,8 +93,52 @@ class ScheduleSummary:
     last_run: str | None
     is_running: bool
 
+    def _row(self) -> tuple[object, ...]:
+        state = State("paused" if self.is_paused else "running" if self.is_running else "active")
+        every = self.every_seconds
+        times = f"{self.cron} ({self.zone})" if every is None else f"every {_period(every)}"
+        return self.id, self.workflow, state, times, self.missed, self.next_time, self.last_run
 
-def queues_in(rows: Iterable[Mapping[str, Any]]) -> list[QueueSummary]:
+    def _view(self) -> View:
+        return _card(self, ScheduleList._COLUMNS)
+
+
+class QueueList(list[QueueSummary], Viewed):
+    """A list of queues, which notebooks display as a table."""
+
+    _COLUMNS = ("queue", "waiting", "running", "max running", "max per key", "max starts")
+
+    def _table(self) -> Table:
+        return Table("", self._COLUMNS, [it._row() for it in self], "no queues")
+
+    def _view(self) -> View:
+        return View("", self, (self._table(),))
+
+
+class ScheduleList(list[ScheduleSummary], Viewed):
+    """A list of schedules, which notebooks display as a table."""
+
+    _COLUMNS = ("schedule", "workflow", "state", "times", "missed", "next time", "last run")
+
+    def _view(self) -> View:
+        table = Table("", self._COLUMNS, [it._row() for it in self], "no schedules")
+        return View("", self, (table,))
+
+
+def _card(summary: QueueSummary | ScheduleSummary, names: Iterable[str]) -> View:
+    facts = zip(names, summary._row(), strict=True)
+    return View("", summary, (Facts([fact for fact in facts if fact[1] is not None]),))
+
+
+def _period(seconds: float) -> str:
+    """Format a declared period without rounding it."""
+    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
+        if seconds % size == 0:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.15g} s"
+
+
+def queues_in(rows: Iterable[Mapping[str, Any]]) -> QueueList:
     """Convert the engine's rows of queues, and sort them by name."""
     queues = []
     for row in rows:
@@ -87,7 +153,7 @@ def queues_in(rows: Iterable[Mapping[str, Any]]) -> list[QueueSummary]:
                     *(rate and rate["starts"], rate and rate["micros"] / 1e6),
                 )
             )
-    return sorted(queues, key=lambda it: it.name)
+    return QueueList(sorted(queues, key=lambda it: it.name))
 
 
 def schedule_of(records: str | None) -> ScheduleSummary | None:
@@ -105,6 +171,25 @@ def schedule_of(records: str | None) -> ScheduleSummary | None:
     )
 
 
+def _sorted_schedules(found: Iterable[ScheduleSummary | None]) -> ScheduleList:
+    return ScheduleList(sorted(filter(None, found), key=lambda it: it.id))
+
+
+def schedules_in(reader: HistoryReader, rows: Iterable[Mapping[str, Any]]) -> ScheduleList:
+    """Read the schedules that have these rows, except deleted ones, and sort them by id."""
+    return _sorted_schedules(schedule_of(reader.read_run(row["id"])) for row in rows)
+
+
+def find_queues(reader: HistoryReader) -> QueueList:
+    """Like `list_queues`, through a reader that blocks."""
+    return queues_in(read_runs(reader, run_filter(QUEUE_WORKFLOW, None, None)))
+
+
+def find_schedules(reader: HistoryReader) -> ScheduleList:
+    """Like `list_schedules`, through a reader that blocks."""
+    return schedules_in(reader, read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None)))
+
+
 async def _rows(service: ServiceCore, kind: str) -> list[dict[str, Any]]:
     return [row async for row in list_rows(service, run_filter(kind, None, None))]
 
@@ -115,16 +200,15 @@ async def read_schedule(service: ServiceCore, stored_id: str) -> ScheduleSummary
     return schedule_of(records)
 
 
-async def list_queues(service: ServiceCore) -> list[QueueSummary]:
+async def list_queues(service: ServiceCore) -> QueueList:
     """List the queues, sorted by name."""
     return queues_in(await _rows(service, QUEUE_WORKFLOW))
 
 
-async def list_schedules(service: ServiceCore) -> list[ScheduleSummary]:
+async def list_schedules(service: ServiceCore) -> ScheduleList:
     """List the schedules, sorted by id."""
     rows = await _rows(service, SCHEDULE_WORKFLOW)
-    found = [await read_schedule(service, row["id"]) for row in rows]
-    return sorted(filter(None, found), key=lambda it: it.id)
+    return _sorted_schedules([await read_schedule(service, row["id"]) for row in rows])
 
 
 async def wake_for_test(workflows: Workflows) -> None:

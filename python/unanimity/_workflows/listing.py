@@ -8,7 +8,14 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
-from .._base.workflow_names import DISPATCHERS, NEEDS_CODE, activity_of, is_asleep, store_name
+from .._base.workflow_names import (
+    DISPATCHERS,
+    NEEDS_CODE,
+    activity_of,
+    is_asleep,
+    is_dispatcher,
+    store_name,
+)
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._views.model import State, Table
@@ -26,6 +33,7 @@ __all__ = [
     "list_rows",
     "list_runs",
     "read_runs",
+    "reject_dispatcher",
     "run_filter",
     "runs_table",
     "summary_of",
@@ -96,6 +104,15 @@ def summary_of(row: Mapping[str, Any], alive: Collection[str] | None = None) -> 
         *(row["id"], row["workflow"], state, message or waits_for, waits_for),
         *(utc_time(row["started_at"]), duration, row["labels"], row["parent"]),
     )
+
+
+def reject_dispatcher(id: str) -> None:
+    """Raise InvalidRequest if an operator's command for a run names a queue or a schedule."""
+    if is_dispatcher(id):
+        raise InvalidRequest(
+            f"{id} is a queue or a schedule, not a run; act on its runs instead, or change a "
+            "schedule with service.get_schedule(id)"
+        )
 
 
 def run_filter(

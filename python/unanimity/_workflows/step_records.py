@@ -29,6 +29,7 @@ _STATES = {
     "completed": ("committed", "completed"),
     "failed": ("committed", "completed"),
     "aborted": ("aborted", "compensated"),
+    "queued": ("preparing", "pending"),
     "parked": ("failed", "parked"),
 }
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from .. import _engine
 from .._base.journal_address import is_postgres_journal, shown_journal
+from .._base.workflow_names import without_dispatchers
 from .._exceptions import ConfigError
 from .._runtime.system import sync_folder
 from .journal import open_journal
@@ -26,12 +27,15 @@ from .services import CLUSTER, is_in_cluster
 BUS = "-bus"
 
 
-@dataclass(frozen=True)
+@dataclass
 class Summary:
     """The number of coordinations in a backup, and the ids of the open ones."""
 
     coordinations: int
     open: list[str]
+
+    def __post_init__(self) -> None:
+        self.open = without_dispatchers(self.open)
 
 
 def backup_verb(arguments: Namespace) -> int:

@@ -24,7 +24,7 @@ from .._exceptions import InvalidRequest, JournalError
 from .._history.disk_space import full_disk
 from .._history.records import ALL, CoordinationRecord, History, history_filter
 from .._views.shortened import shortened
-from .._workflows.listing import summary_of
+from .._workflows.listing import reject_dispatcher, summary_of
 from .._workflows.step_records import describe_or_step
 from .output import pairs, print_json, print_json_list, say, warn
 from .services import CLUSTER as IN_CLUSTER
@@ -154,6 +154,10 @@ def list_verb(arguments: Namespace) -> int:
         from .workflows import list_runs
 
         return list_runs(arguments)
+    if arguments.queues or arguments.schedules:
+        from .workflows import list_dispatchers
+
+        return list_dispatchers(arguments)
     # The table does not show values, so do not load them; they may be large.
     chosen = {**filter_of(arguments, arguments.limit), "outline": True}
     with open_reader(arguments.journal) as reader:
@@ -241,6 +245,7 @@ def unknown_id(arguments: Namespace) -> InvalidRequest:
 
 def resolve_verb(arguments: Namespace) -> int:
     """Record an operator's decision."""
+    reject_dispatcher(arguments.id)
     if arguments.dry_run:
         return _preview(arguments)
     with open_reader(arguments.journal) as reader:
@@ -299,6 +304,7 @@ def _preview(arguments: Namespace) -> int:
 
 def abort_verb(arguments: Namespace) -> int:
     """Abort a coordination that is still undecided. Returns 1 if it is committed."""
+    reject_dispatcher(arguments.id)
     with open_reader(arguments.journal) as reader:
         driver = driver_of(reader, arguments.journal, arguments.id)
         if isinstance(driver, ServiceClient):

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 from .._base.formatting import count_of
 from .._base.journal_address import is_postgres_journal, shown_journal
+from .._base.workflow_names import without_dispatchers
 from .._engine import JournalMove
 from .._exceptions import ConfigError, JournalError
 from .journal import existing_journal, open_reader
@@ -50,7 +51,7 @@ def move_verb(arguments: Namespace) -> int:
         return 0
     move.end_old()
     _wait_for_others(move, old)
-    still_open = move.hand_over()
+    still_open = without_dispatchers(move.hand_over())
     if arguments.json:
         print_json({**facts, "state": "moved", "open": still_open})
     else:

@@ -112,10 +112,17 @@ def _add_inspection(verbs: Verbs) -> None:
         metavar="N",
         help="maximum number of rows (default: 100)",
     )
-    listing.add_argument(
+    kinds = listing.add_mutually_exclusive_group()
+    kinds.add_argument(
         "--runs",
         action="store_true",
         help=("list only workflow runs, with the current activity of each"),
+    )
+    kinds.add_argument(
+        "--queues", action="store_true", help="list workflow queues, with their loads and limits"
+    )
+    kinds.add_argument(
+        "--schedules", action="store_true", help="list workflow schedules, with their next times"
     )
     listing.add_argument(
         "--label",

@@ -17,6 +17,7 @@ from .. import _engine
 from .._base.formatting import moment, plain
 from .._base.shell import command
 from .._base.times import utc_time_or_none
+from .._base.workflow_names import without_dispatchers
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of, known_node_id
 from .._exceptions import ConfigError, ConsensusError
@@ -91,7 +92,7 @@ def _print_summary(
                 "last entry": facts["last_applied"],
                 "latest record": "none" if latest is None else moment(latest),
                 "coordinations": facts["coordinations"],
-                "open": len(facts["open"]),
+                "open": len(without_dispatchers(facts["open"])),
             }
         )
     )

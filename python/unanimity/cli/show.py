@@ -8,15 +8,19 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import plain
+from .._base.workflow_names import is_dispatcher
 from .._control.stuck import AFTER_SECONDS, OpenWork, find_open_work
+from .._engine import QUEUE_WORKFLOW
 from .._history.records import CoordinationRecord
 from .._views.data import as_json
 from .._views.model import View
+from .._views.shortened import shortened
 from .._views.text import text_of, text_table
-from .._workflows.description import read_run
+from .._workflows.description import current_arguments, read_run
+from .._workflows.dispatchers import queues_in, schedules_in
 from .._workflows.step_records import describe_or_step
 from .journal import open_reader, print_record, short_record, unknown_id
 from .output import pairs, print_json, say
@@ -35,6 +39,8 @@ def show(arguments: Namespace) -> int:
         row = describe_or_step(reader, arguments.id)
         if row is None:
             raise unknown_id(arguments)
+        if "run" in row and is_dispatcher(arguments.id):
+            return _print_dispatcher(reader, row["run"], arguments)
         is_open = row["completed_at"] is None
         services = services_by_owner(reader, arguments.journal) if is_open else {}
         service = services.get(row["owner"])
@@ -60,11 +66,24 @@ def show(arguments: Namespace) -> int:
     return 0
 
 
+def _print_dispatcher(reader: Reader, row: dict[str, Any], arguments: Namespace) -> int:
+    """Print a queue or a schedule."""
+    found = queues_in([row]) if row["workflow"] == QUEUE_WORKFLOW else schedules_in(reader, [row])
+    if not found:
+        raise unknown_id(arguments)
+    if arguments.json:
+        print_json(found[0])
+    else:
+        say(found[0].to_text())
+    return 0
+
+
 def _print_run(reader: Reader, run: CoordinationRecord, alive: Collection[str]) -> None:
     """Print a workflow run with its timeline, its steps and its messages."""
     described = read_run(reader, run, alive)
     facts, steps = dict(described._facts()), described._table()
-    facts["arguments"] = as_json(short_record(run).operations[0]["arguments"])
+    records = reader.read_run(described.id) if described.generation else None
+    facts["arguments"] = as_json(shortened(current_arguments(run, records)))
     facts["owner"] = f"{run.owner}, epoch {run.epoch}"
     say(pairs({name: value for name, value in facts.items() if value is not None}))
     if described.steps:

@@ -19,9 +19,10 @@ from .._runtime.blocking import async_of
 from .._service import CoordinationService
 from .._views.text import text_table
 from .._workflows.check import check_open_runs
-from .._workflows.listing import RUN_STATES, find_runs, run_filter, runs_table
+from .._workflows.dispatchers import find_queues, find_schedules
+from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
 from .journal import existing_journal, filter_of, open_reader
-from .output import UsageError, print_json, say
+from .output import UsageError, print_json, say, warn
 from .services import is_in_cluster, reader_in_cluster, services_of
 
 if TYPE_CHECKING:
@@ -56,6 +57,24 @@ def list_runs(arguments: Namespace) -> int:
     return 0
 
 
+def list_dispatchers(arguments: Namespace) -> int:
+    """List the queues or the schedules, sorted by name."""
+    kind = "queues" if arguments.queues else "schedules"
+    for option in ("state", "type", "store", "since", "until", "label"):
+        if getattr(arguments, option) is not None:
+            raise UsageError(f"--{option} cannot be used with --{kind}")
+    with open_reader(arguments.journal) as reader:
+        found = find_queues(reader) if arguments.queues else find_schedules(reader)
+    if len(found) > arguments.limit:
+        warn(f"showing {arguments.limit} of {len(found)} {kind}; raise --limit to see more")
+        del found[arguments.limit :]
+    if arguments.json:
+        print_json(found)
+    else:
+        say(found.to_text())
+    return 0
+
+
 def _labels_of(given: list[str] | None) -> dict[str, str]:
     for label in given or ():
         if "=" not in label:
@@ -65,6 +84,7 @@ def _labels_of(given: list[str] | None) -> dict[str, str]:
 
 def send_verb(arguments: Namespace) -> int:
     """Send a message. Returns 1 if the run has finished."""
+    reject_dispatcher(arguments.id)
     try:
         value = None if arguments.value is None else json.loads(arguments.value)
     except ValueError as error:

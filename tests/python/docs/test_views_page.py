@@ -10,7 +10,7 @@ from pathlib import Path
 
 import unanimity
 from suite import ROOT
-from unanimity import CoordinationService, History
+from unanimity import CoordinationService, History, durable
 from unanimity._coordination.inspection import ServiceInspection
 from unanimity._history.frames import _KINDS
 from unanimity._views.svg import _PHASES
@@ -38,9 +38,10 @@ def test_its_table_names_every_view_and_the_forms_that_it_has() -> None:
     rows = [line.strip("|").split("|") for line in TEXT.splitlines() if line.startswith("| `")]
     told = {row[0].strip(" `"): [cell.strip() == "yes" for cell in row[2:]] for row in rows}
     able = {
-        name: [hasattr(getattr(unanimity, name), form) for form in FORMS]
-        for name in unanimity.__all__
-        if hasattr(getattr(unanimity, name), "to_html")
+        name: [hasattr(getattr(module, name), form) for form in FORMS]
+        for module in (unanimity, durable)
+        for name in module.__all__
+        if hasattr(getattr(module, name), "to_html")
     }
     assert told == able
 
