@@ -8,6 +8,7 @@
 //! dumps and restores the tables, and `arrival` receives a journal moved from a file. `events`
 //! appends the events of begin records, `streams` implements the port for event readers and
 //! projections, and `event_table` holds their SQL. `runs` and `run_table` store workflow runs.
+//! `contention` locks rows that several processes write to.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -19,6 +20,7 @@ mod adopt;
 mod arrival;
 mod backup;
 mod batch;
+mod contention;
 mod deliveries;
 mod error;
 mod event_table;

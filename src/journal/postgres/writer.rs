@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::batch::Statements;
+use super::contention::{self, Contention};
 use super::error::{Connection, Result, StorageError};
 use super::queue::{Request, Work};
 use super::shared::{HealthSource, Inner};
@@ -62,6 +63,7 @@ pub(super) struct Writer<'a> {
     reader: UnboundedSender<Request>,
     streams: UnboundedSender<Box<dyn StreamQuery>>,
     view: View,
+    contention: Contention,
     /// Coordinations that may have changed in the database. They are reloaded before the next
     /// validation.
     stale: HashSet<CoordinationId>,
@@ -93,6 +95,7 @@ impl<'a> Writer<'a> {
             reader,
             streams,
             view: View::default(),
+            contention: Contention::default(),
             stale: HashSet::new(),
             abandoned: HashSet::new(),
             unconfirmed: HashSet::new(),
@@ -229,7 +232,15 @@ impl<'a> Writer<'a> {
         let mut conflicts = 0;
         loop {
             self.connect().await?;
-            self.load_missing(batch).await?;
+            let is_locking = self.contention.affects(batch);
+            if is_locking {
+                match self.lock_rows(batch).await {
+                    Err(StorageError::Aborted) => continue,
+                    locked => locked?,
+                }
+            } else {
+                self.load_missing(batch).await?;
+            }
             let Some((connection, statements)) = &self.connection else { continue };
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
             let mut answers: Vec<Answer> =
@@ -239,13 +250,25 @@ impl<'a> Writer<'a> {
             // New rows stay in the order of their begins.
             changes.sort_by_key(|it| it.before.as_ref().map(|before| before.request.id.clone()));
             let began = Instant::now();
-            let written = if changes.is_empty() {
+            let mut written = if changes.is_empty() {
                 Ok(Vec::new())
             } else {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
                 batch::write(connection, statements, changes.iter(), has_runs).await
             };
+            match &written {
+                Ok(_) if is_locking => {
+                    written = connection.batch_execute("COMMIT").await.and(written)
+                }
+                // After any other error, the connection is closed.
+                Err(
+                    StorageError::Conflict | StorageError::Aborted | StorageError::InvalidData(_),
+                ) if is_locking => {
+                    connection.batch_execute("ROLLBACK").await?;
+                }
+                _ => {}
+            }
             let error = match written {
                 Ok(appended) => {
                     if !changes.is_empty() {
@@ -283,6 +306,7 @@ impl<'a> Writer<'a> {
                 self.stale.insert(change.stored.request.id.clone());
             }
             conflicts += 1;
+            self.contention.note_conflict(batch);
             if conflicts > CONFLICTS_MAX && has_begin && matches!(error, StorageError::Conflict) {
                 let reason = "the journal's tables still contain rows of a removed coordination \
                     with the same id";
@@ -316,6 +340,19 @@ impl<'a> Writer<'a> {
             }
             None => Err(StorageError::Unavailable("not connected".to_owned())),
         }
+    }
+
+    /// Like [`Self::load_missing`], in a new transaction that locks the rows.
+    async fn lock_rows(&mut self, batch: &[&Pending]) -> Result<()> {
+        let Some((connection, _)) = &self.connection else { return Ok(()) };
+        let ids = batch.iter().flat_map(|pending| ids_of(&pending.append)).collect();
+        // Stale coordinations are not in the view, so they are loaded too.
+        let locked = contention::lock(connection, &ids, &mut self.view).await;
+        match locked {
+            Ok(()) => self.stale.retain(|id| !ids.contains(id)),
+            Err(_) => self.connection = None,
+        }
+        locked
     }
 
     /// Loads the batch's coordinations that are missing from the view or stale.
@@ -588,6 +625,7 @@ mod tests {
             streams: unbounded_channel().0,
             view: View::default(),
             stale: HashSet::new(),
+            contention: Contention::default(),
             abandoned: HashSet::new(),
             unconfirmed: HashSet::new(),
             batch: Vec::new(),

@@ -1,0 +1,60 @@
+"""Four real processes share a queue, a schedule and a stream, and are killed in turn."""
+
+import random
+import subprocess
+import sys
+from contextlib import aclosing
+from datetime import datetime
+from itertools import pairwise
+
+import pytest
+
+import queue_worker
+import suite
+from queue_worker import NAMES
+from test_workflows_processes import journal_of
+from unanimity import CoordinationService
+from waiting import until
+
+
+@pytest.mark.parametrize("kind", ["file", "postgres"])
+async def test_kills_break_no_limit_and_lose_nothing(kind, tmp_path, postgres):
+    journal, count = journal_of(kind, tmp_path, postgres), suite.sized(gate=6, long=60)
+    # Fewer than five kills, because a step that is interrupted five times is parked.
+    total, echoed = count * len(NAMES), []
+    kills = dict(zip(random.Random(suite.seed()).sample(range(1, total), 4), NAMES, strict=True))
+
+    def start(name):
+        command = [sys.executable, queue_worker.__file__, journal, name, str(count)]
+        return subprocess.Popen(command, cwd=tmp_path)
+
+    def kill(name):
+        workers[name].kill()
+        return workers[name].wait()
+
+    async def is_drained():
+        loads = [(it.waiting, it.running) for it in await service.queues()]
+        return loads == [(0, 0)] and not (await schedule.describe()).is_running
+
+    async with CoordinationService({}, journal=journal, workflows=[]) as service:
+        workers, schedule = {name: start(name) for name in NAMES}, service.get_schedule("tick")
+        try:
+            await until(lambda: service.describe("echo"))
+            async with aclosing(service.get_workflow("echo").follow("echo")) as items:
+                while len(echoed) < total:
+                    echoed.append((await anext(items)).value)
+                    if name := kills.get(len(echoed)):
+                        assert kill(name) == -9
+                        workers[name] = start(name)
+            for name, number in echoed:
+                await service.get_workflow(f"{name}{number}").result()
+            await schedule.pause()
+            await until(is_drained)
+        finally:
+            for name in NAMES:
+                kill(name)
+        ticks = [datetime.fromisoformat(it.id[5:-1]) async for it in service.list_workflows("tick")]
+    assert list(tmp_path.glob("exceeded*")) == []
+    for name in NAMES:
+        assert [number for sender, number in echoed if sender == name] == list(range(count))
+    assert all((later - earlier).seconds == 1 for later, earlier in pairwise(ticks))
