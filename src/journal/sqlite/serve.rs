@@ -183,6 +183,8 @@ impl Writer {
         reply: JournalReply<u64>,
     ) {
         let cutoff = now() - age;
+        // An empty list requests the erasure of the records that runs have dropped.
+        self.needs_erasure |= matches!(&removable, Removable::WithIds(ids) if ids.is_empty());
         self.removals.push_back(Removal { cutoff, removable, removed: 0, at_most, reply });
     }
 
