@@ -30,7 +30,7 @@ from typing import Any, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, o
 from uuid import UUID
 
 from ._base.log import logger as named_logger
-from ._exceptions import InvalidUse
+from ._exceptions import InvalidRequest, InvalidUse
 from ._workflows import fan_out, streams
 from ._workflows.closures import call_closure
 from ._workflows.definitions import (
@@ -380,10 +380,17 @@ def continue_as_new(
     own = run.workflow
     if not isinstance(workflow, WorkflowFunction) or workflow.name != own.name:
         raise InvalidUse(
-            f"a run of {own.name}() can continue only as {own.name}(), got {workflow!r}; start "
-            "another workflow with tx.start_workflow(...) in a durable.transaction()"
+            f"the first argument of continue_as_new() must be the run's own workflow, {own.name}, "
+            f"got {workflow!r}"
         )
-    return _in_run("continue_as_new", run.continue_as_new, own.shape.bind(args, kwargs, own.name))
+    if workflow.has_options:
+        raise InvalidUse("a run keeps its options when it continues as new; remove .options(...)")
+    try:
+        arguments = own.shape.bind(args, kwargs, own.name)
+    except InvalidRequest as problem:
+        # A programming error parks the run, whereas another error would end it.
+        raise InvalidUse(f"the run cannot continue as new: {problem}") from problem
+    return _in_run("continue_as_new", run.continue_as_new, arguments)
 
 
 def _in_run(name: str, function: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:

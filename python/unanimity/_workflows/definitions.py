@@ -38,6 +38,7 @@ from .._values.annotations import signature_of
 from . import retries
 from .fingerprint import fingerprint
 from .inbox import checked_id
+from .keys import unrecorded
 from .labels import checked_labels
 from .methods import bind, bind_step, class_of, location_of
 from .queues import Queue, check_queue_use, digest_of_key
@@ -243,13 +244,18 @@ class StepFunction(Generic[_Parameters, _Result]):
             if sys.is_finalizing():
                 # The interpreter is closing the coroutines of runs that were never evicted.
                 return _never()
-            if self._is_called_plainly:
-                return self.function(*args, **kwargs)  # type: ignore[return-value]
-            return self.run(*args, **kwargs)
+            if self._is_called_plainly and not self.is_async:
+                with unrecorded():
+                    return self.function(*args, **kwargs)  # type: ignore[return-value]
+            return self._run_unrecorded(args, kwargs)
         if _STEPS[self.name][self.module] is not self and self.unbound is None:
             self._check_name()
         arguments = self.shape.bind(args, kwargs, self.name)
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
+
+    async def _run_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Result:
+        with unrecorded():
+            return await self.run(*args, **kwargs)
 
     def _check_name(self) -> None:
         """Reject a step whose name refers to another function, which a restart would call."""
@@ -325,6 +331,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         self.shape = Shape(function)
         self.labels: dict[str, str] = {}
         self.run_id: str | None = None
+        self.has_options = False
         run_options.check(name, self.shape.names - {"self"})
         self.run_options = NO_OPTIONS if run_options == NO_OPTIONS else run_options
         look_like(self, function)
@@ -367,6 +374,7 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         is the id of the run, also for a child.
         """
         configured = copy(self)
+        configured.has_options = True
         if labels is not None:
             configured.labels = checked_labels({**self.labels, **checked_labels(labels)})
         configured.run_options = self.run_options.with_start(priority, start_at)

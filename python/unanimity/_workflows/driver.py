@@ -16,6 +16,7 @@ from math import ceil
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from .._engine import CANCEL_TOPIC
 from .._exceptions import InvalidUse, TransactionFailed, UnanimityError
 from .causes import is_mistake, uses_foreign_loop
 from .errors import WorkflowCancelled
@@ -265,7 +266,8 @@ class Driver:
         run.check_no_open_calls()
         _check_awaited(run.forgotten())
         commands, bytes_max = self._take_commands(run), self._workflows.limits[0]
-        activation.continued(commands, run.continuation, run.unread(), bytes_max)
+        unread = {**run.unread(), **({CANCEL_TOPIC: 1} if run.has_deferred_cancel else {})}
+        activation.continued(commands, run.continuation, unread, bytes_max)
         self._activation = None
         self.evict()
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from inspect import isawaitable
 from typing import Any, Generic, TypeVar, cast
 
 from .._base.arguments import checked_text
@@ -41,7 +42,12 @@ async def map_calls(
     async def work() -> None:
         for index, item in remaining:
             try:
-                results[index] = await function(item)
+                if not isawaitable(call := function(item)):
+                    raise InvalidUse(
+                        "durable.map() needs a step, a workflow or an async function, got "
+                        f"{function!r}; to make several calls per item, use a child workflow"
+                    )
+                results[index] = await call
             except Exception as error:
                 if not keeps_errors or is_mistake(error):
                     raise
@@ -152,6 +158,8 @@ async def start_child(
     run = current_run("durable.start_child()")
     if not isinstance(workflow, WorkflowFunction):
         raise InvalidUse(f"start_child() needs a function with @durable.workflow, got {workflow!r}")
+    if "id" in kwargs and "id" not in workflow.shape.names:
+        workflow = workflow.options(id=kwargs.pop("id"))
     id = workflow.run_id or f"{run.id[:70]}-{run.random.getrandbits(96):024x}"
     task = asyncio.ensure_future(workflow.options(id=id)(*args, **kwargs))
     child = ChildRun(id, task)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -9,11 +11,24 @@ if TYPE_CHECKING:
     from .._engine import Task
     from .runtime import Workflows
 
-__all__ = ["CURRENT_KEY", "CURRENT_TASK", "key_of", "run_of_key"]
+__all__ = ["CURRENT_KEY", "CURRENT_TASK", "IS_UNRECORDED", "key_of", "run_of_key", "unrecorded"]
 
 CURRENT_KEY: ContextVar[str | None] = ContextVar("unanimity_idempotency_key", default=None)
 """The idempotency key of the current step, which is the same for all of its attempts."""
 CURRENT_TASK: ContextVar[tuple[Workflows, Task]] = ContextVar("unanimity_task")
+IS_UNRECORDED = ContextVar("unanimity_unrecorded", default=False)
+
+
+@contextmanager
+def unrecorded() -> Iterator[None]:
+    """Mark a step that was called outside a workflow, as an ordinary function."""
+    # The garbage collector may close a coroutine in another context, where a token is invalid.
+    before = IS_UNRECORDED.get()
+    IS_UNRECORDED.set(True)
+    try:
+        yield
+    finally:
+        IS_UNRECORDED.set(before)
 
 
 def key_of(run_id: str, call_path: str, generation: int) -> str:

@@ -103,10 +103,17 @@ def check_queue_use(name: str, parameters: frozenset[str], queue: object, key: o
         )
 
 
+def _normalized(key: Any) -> Any:
+    """Give equal numbers the same form."""
+    if isinstance(key, (list, tuple)):
+        return [_normalized(part) for part in key]
+    return int(key) if isinstance(key, float) and key.is_integer() else key
+
+
 def digest_of_key(name: str, key: str, arguments: dict[str, Any]) -> str:
     """Return the key of a call. Queues store only this digest, because a key may name a person."""
     try:
-        text = json.dumps(untagged(arguments[key]), sort_keys=True, default=str)
+        text = json.dumps(_normalized(untagged(arguments[key])), sort_keys=True, default=str)
     except (TypeError, ValueError) as problem:
         raise InvalidRequest(
             f"the argument {key} of {name}() cannot be a key ({problem}); use a string or a number"

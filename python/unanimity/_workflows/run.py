@@ -115,6 +115,8 @@ class Run:
     options: str | None = None
     """The run's recorded options, as JSON."""
     generation = 0
+    has_deferred_cancel = False
+    """Whether a pivot has kept a cancellation from the function."""
     continuation: dict[str, Any] | None = None
     """The arguments of the next generation, once the function has asked for one."""
 
@@ -295,13 +297,14 @@ class Run:
 
     def _cancel(self, reason: str) -> None:
         """Cancel the function, unless it is past its pivot. A running pivot is awaited first."""
+        self.has_deferred_cancel = True
         if self.task is None or self.is_past_pivot:
             return
         calls = self.calls.values()
         if any(call.options.is_pivot and not call.future.done() for call in calls):
             self._cancel_after_pivot = reason
         else:
-            self.cancelled_because = reason
+            self.cancelled_because, self.has_deferred_cancel = reason, False
             self.task.cancel(reason)
 
     def deliver_time(self, at: int) -> None:
@@ -520,7 +523,7 @@ class Run:
         if names:
             raise InvalidUse(
                 f"continue_as_new() was called while {', '.join(sorted(names))} had not finished; "
-                "await or cancel all steps and children first"
+                "first await all steps and children, or cancel the tasks that await them"
             )
 
     def begin_block(self) -> int:

@@ -13,6 +13,7 @@ from .queues import Queue, check_queue_use, digest_of_key, micros_of
 
 __all__ = ["NO_OPTIONS", "RunOptions", "check_step_queue"]
 
+_YEAR_MAX = 9998
 _PRIORITY_MAX = 2**31 - 1
 
 
@@ -66,6 +67,13 @@ class RunOptions:
                 "start_at must be a datetime with a time zone, such as datetime.now(timezone.utc), "
                 f"got {start_at!r}"
             )
+        if start_at is not None and (
+            start_at.year > _YEAR_MAX or self.debounce_seconds is not None
+        ):
+            raise InvalidRequest(
+                f"start_at must be in the year {_YEAR_MAX} or earlier, and cannot be combined with "
+                f"debounce_seconds, got {start_at!r}"
+            )
         priority = self.priority if priority is None else priority
         return replace(self, priority=priority, start_at=start_at or self.start_at)
 
@@ -91,9 +99,10 @@ class RunOptions:
         held = [] if parent is None else json.loads(parent).get("held", [])
         for queue, limit in self._limits_per_key(name).items():
             if held.count([queue, self._digest(name, arguments)]) >= limit:
+                where = "" if queue.startswith(KEYS_PREFIX) else f" in the queue '{queue}'"
                 raise InvalidUse(
                     f"the child {name}() could never begin, because its ancestors hold every slot "
-                    f"of its key in the queue '{queue}'; give it another queue or key"
+                    f"of its key{where}; give it another key or queue"
                 )
         return replace(self, held=tuple(held))
 

@@ -74,7 +74,11 @@ class Schedule:
 
     async def delete(self) -> None:
         """Delete the schedule, if it exists. An open run continues."""
-        await self._send("delete")
+        try:
+            await self._send("delete")
+        except InvalidRequest as error:
+            if error.code != "request.not_found":
+                raise
 
     async def _send(self, command: object) -> None:
         await self._workflows.service._ready()

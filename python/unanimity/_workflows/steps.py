@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from copy import copy
-from inspect import iscoroutine
+from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
 from .._exceptions import InvalidRequest, Permanent
+from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
 from .._runtime.steps import waiting_for_thread
 from .._values.errors import safe_to_report
@@ -95,15 +96,16 @@ def _is_own(error: BaseException) -> bool:
 
 async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
     """Call a step that is synchronous or has a timeout."""
-    work = step.run(*args, **kwargs)
-    if not step.is_async:
-        # A thread cannot be interrupted, and nothing may follow before it has finished.
+    work: Any
+    if step.is_async:
+        work = step.function(*args, **kwargs)
+    else:
+        # A thread cannot be interrupted, and nothing may follow before it has finished. A coroutine
+        # that a lambda returns can be, so the list keeps it from being awaited as part of the call.
         with waiting_for_thread():
-            result = await work
-        if not iscoroutine(result):
-            return result
-        # A lambda that calls an async function.
-        work = result
+            (work,) = await in_step_thread(lambda: [step.function(*args, **kwargs)])
+        if not isawaitable(work):
+            return work
     seconds = step.options.timeout_seconds
     try:
         return await asyncio.wait_for(work, seconds)

@@ -15,7 +15,7 @@ from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
 from .causes import PAUSE_SECONDS, is_journal_outage
-from .keys import CURRENT_TASK
+from .keys import CURRENT_TASK, IS_UNRECORDED
 from .run import run_here
 from .values import plain
 
@@ -82,7 +82,7 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
     except InvalidRequest as problem:
         # As with a result that cannot be recorded, a retry would not help.
         raise InvalidUse(f"cannot publish to the stream '{stream}': {problem}") from problem
-    if run is None and current is None:
+    if run is None and current is None and not IS_UNRECORDED.get():
         raise InvalidUse("durable.publish() can be used only inside a workflow or one of its steps")
     return _Published()
 
@@ -91,6 +91,8 @@ class _Reader:
     def __init__(self, workflows: Workflows, run_id: str, stream: str, kind: Any) -> None:
         self.workflows, self.run_id = workflows, run_id
         self._stream = checked_text(stream, "stream")
+        if isinstance(kind, int):
+            raise InvalidRequest(f"kind must be a type, got {kind!r}; pass a position as after=")
         self._hint = hint_of(Any if kind is None else kind)
 
     async def page(self, batch: int, after: int | None) -> dict[str, Any]:
@@ -158,8 +160,8 @@ async def follow(
                 if after is not None and row[0] != after + 1:
                     raise InvalidRequest(
                         f"the values {after + 1} to {row[0] - 1} of the stream '{stream}' were "
-                        f"dropped when the run '{reader.run_id}' continued as new; omit `after` to "
-                        "start at the oldest value that is kept"
+                        f"dropped when the run '{reader.run_id}' continued as new; call follow() "
+                        "again without `after` to start at the oldest value that is kept"
                     )
                 after = row[0]
                 yield reader.item(*row)

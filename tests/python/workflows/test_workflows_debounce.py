@@ -1,5 +1,6 @@
 """Later starts of a key join or replace earlier ones."""
 
+from datetime import datetime, timedelta, timezone
 
 import pytest
 
@@ -106,3 +107,31 @@ async def test_a_replaced_run_is_undone_first_or_completes(on_journal):
         await skip_time(service, 8000)
         assert "replaced by the run 'v2'" in await run.result()
     assert log == [1, "undo 1", 2, "done 2", 4, "done 4"]
+
+
+async def test_a_later_start_replaces_a_run_with_a_later_start_time():
+    async with memory_service(workflows=[index]) as service:
+        for version, days in ((1, 3), (2, 1)):
+            at = datetime.now(timezone.utc) + timedelta(days=days)
+            await service.start_workflow(index.options(start_at=at), "a", version)
+        await skip_time(service, 3600)
+        assert log == []
+        await skip_time(service, 4 * 86_400)
+    assert log == [2, "done 2"]
+
+
+async def test_a_loop_with_a_pivot_is_replaced_at_its_next_generation():
+    @durable.workflow(replace=True)
+    async def subscription(plan):
+        await go_live()
+        await reserve(plan)
+        await durable.sleep(3600)
+        await durable.continue_as_new(subscription, plan)
+
+    async with memory_service(workflows=[subscription]) as service:
+        for plan in ("old", "new"):
+            await service.start_workflow(subscription, plan, id=plan)
+            await skip_time(service, 4000)
+        assert log == ["old", "old", "new"]
+        with pytest.raises(durable.WorkflowCancelled, match="replaced"):
+            await service.get_workflow("old").result()

@@ -1,5 +1,6 @@
 """Steps and workflows that are methods or closures."""
 
+import asyncio
 
 import pytest
 
@@ -85,3 +86,13 @@ async def test_a_replay_supplies_the_function_of_an_open_call(tmp_path):
             await skip_time(service, seconds)
             assert not seconds or await run.result() == ["FIRST", "SECOND"]
     assert log == ["first", "second", "second"]
+
+
+async def test_the_timeout_applies_to_a_coroutine_from_a_lambda():
+    @durable.workflow
+    async def slow():
+        await durable.call("wait", lambda: asyncio.sleep(3600), timeout_seconds=0.01, max_retries=0)
+
+    async with CoordinationService({}, journal="memory:", workflows=[slow]) as service:
+        with pytest.raises(TimeoutError, match="took more than"):
+            await (await service.start_workflow(slow)).result()

@@ -131,3 +131,4 @@ async def test_an_invalid_schedule_is_rejected(arguments, words):
         with pytest.raises(InvalidRequest, match=words):
             await service.schedule(tick, id="wrong", **arguments)
         assert await service.schedules() == []
+        await service.get_schedule("wrong").delete()

@@ -7,12 +7,12 @@ from decimal import Decimal
 
 import pytest
 
-from unanimity import InvalidRequest, InvalidUse, durable
+from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable
 from unanimity.testing import memory_service
+from workflow_journals import next_due, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
 from workflow_journals import short_backoff as short_backoff
-from workflow_journals import until_suspended
 from workflow_log import empty_log as empty_log
 from workflow_log import gates, log
 
@@ -100,8 +100,39 @@ async def test_a_reader_is_told_when_generations_have_dropped_its_values():
 async def test_a_value_that_cannot_be_recorded_is_a_programming_error(value):
     @durable.workflow
     async def wrong():
-        await durable.call("publish", lambda: durable.publish("values", value) and None)
+        await durable.call("publish", lambda: durable.publish("values", value))
 
     async with memory_service(workflows=[wrong]) as service:
         with pytest.raises(InvalidUse, match="cannot publish to the stream 'values'"):
             await (await service.start_workflow(wrong)).result()
+
+
+async def test_new_code_that_publishes_earlier_repeats_no_value(tmp_path):
+    @durable.workflow
+    async def report():
+        for word in words:
+            await durable.publish("words", word)
+        await durable.publish("words", await durable.receive("last"))
+
+    words = ["one"]
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[report]) as service:
+        await service.start_workflow(report, id="run")
+        await next_due(service)
+    words = ["zero", "one"]
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[report]) as service:
+        await service.send("run", "last", "two")
+        assert [it.value async for it in service.get_workflow("run").follow("words")] == [
+            "one",
+            "two",
+        ]
+
+
+async def test_a_step_that_publishes_is_an_ordinary_function_outside_a_workflow():
+    @durable.step
+    def talk():
+        durable.publish("words", "hello")
+        return "done"
+
+    assert await talk() == "done"
+    with pytest.raises(InvalidUse, match="only inside a workflow"):
+        durable.publish("words", "hello")
