@@ -84,6 +84,14 @@ _ON_EVERY_JOURNAL = (
     Subject(_TWO_PUTS, "cases.two_puts", ""),
 )
 _FLOOR_GOALS = {1: 0.7, 64: 0.5}
+_QUEUED_AND_NOT = (Subject("queued workflow", "cases.w1", ""), Subject(_WORKFLOW, "cases.w1", ""))
+
+
+def _at_scale(setups: dict[str, str]) -> tuple[Subject, ...]:
+    return tuple(
+        Subject(name, "cases.workflow_scale", how, per_round=False) for name, how in setups.items()
+    )
+
 
 WORKLOADS = (
     Workload(
@@ -313,6 +321,71 @@ WORKLOADS = (
         callers=(1,),
         count=1_000_000,
         limits={(_OURS, "seconds"): 2.0, (_OURS, "memory_mib"): 200},
+    ),
+    Workload(
+        "workflow-queue",
+        "Workflow runs in a queue, on a journal in a file",
+        _QUEUED_AND_NOT,
+        callers=(1, 64),
+        relative_goals={_WORKFLOW: {1: 0.7, 64: 0.7}},
+        note="The workflow is that of `w1`. Its queue has all three limits, set so high that they "
+        "hold no caller back.",
+    ),
+    Workload(
+        "workflow-queue-postgres",
+        "The same queue on a journal in PostgreSQL",
+        (
+            *_QUEUED_AND_NOT,
+            Subject(
+                "DBOS queue",
+                "cases.w1_dbos",
+                "the queue has a global concurrency limit and a rate limit. The queue and the "
+                "callers poll every 50 ms, instead of the default of one second",
+                is_apart=True,
+            ),
+        ),
+        callers=(1, 64),
+        server="database",
+        journal="postgres",
+        relative_goals={_WORKFLOW: {1: 0.7, 64: 0.7}},
+    ),
+    Workload(
+        "workflow-scale",
+        "Long queues, many children and many generations",
+        _at_scale(
+            {
+                "10,000 queued runs": "one tenant fills a blocked queue with 64 slots, which is "
+                "then drained. The run of a second tenant must get the first free slot",
+                "100,000 queued runs": "",
+                "10,000 children": "one `durable.map` with a window of 64",
+                "100,000 children": "",
+                "1,000 generations": "each has one step with a result of 1 KB",
+                "10,000 generations": "",
+                "a year of a schedule": "it must fire at 02:30 in Berlin on every day, through "
+                "`skip_time`, both clock changes and eleven restarts",
+            }
+        ),
+        callers=(1,),
+        count=100_000,
+        limits={("10,000 generations", "mib"): 5},
+        note="The last column is the size of the journal file afterwards.",
+    ),
+    Workload(
+        "workflow-idle",
+        "Idle queues and schedules",
+        _at_scale({"one of each": "", "1,000 of each": ""}),
+        callers=(1,),
+        count=1_000,
+        server="database",
+        journal="postgres",
+        note="The count is that of the transactions per second in the journal's database.",
+    ),
+    Workload(
+        "workflow-stream",
+        "A published value for a reader in another process",
+        _at_scale({_OURS: "the median delay of 200 values, through a journal file"}),
+        callers=(1,),
+        limits={(_OURS, "ms"): 10},
     ),
     Workload(
         "w3",

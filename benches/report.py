@@ -87,6 +87,7 @@ _TOPICS = {
     "Sagas and workflows": (
         *("w1", "w1-postgres", "w1-cluster", "processes"),
         *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
+        *(f"workflow-{it}" for it in ("queue", "queue-postgres", "scale", "idle", "stream")),
     ),
     "Agent memory": ("turns", "turns-sqlite"),
     "Consistent reads": ("reads", "searches", "writes-beside-reads"),

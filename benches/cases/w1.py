@@ -113,12 +113,12 @@ async def by_step_functions(case: Case) -> Row:
     return await _sagas(case, counted, trips, start)
 
 
-async def as_workflow(case: Case) -> Row:
+async def as_workflow(case: Case, queue: durable.Queue | None = None) -> Row:
     """The same three steps, called by the function of a workflow."""
     counted = Counted()
     steps = [durable.step(_step_function(name, counted)) for name in NAMES]
 
-    @durable.workflow
+    @durable.workflow(queue=queue, key=queue and "number")
     async def trip(number: int) -> list[object]:
         return [await step(number) for step in steps]
 
@@ -134,9 +134,18 @@ async def as_workflow(case: Case) -> Row:
     return row
 
 
+async def in_queue(case: Case) -> Row:
+    """The same workflow in a queue with all three limits, none of which holds a caller back."""
+    queue = durable.Queue(
+        "trips", max_running=case.callers, max_per_key=1, max_starts=100_000, per_seconds=1
+    )
+    return await as_workflow(case, queue)
+
+
 if __name__ == "__main__":
     main(
         {
+            "queued workflow": in_queue,
             "saga": by_builder,
             "saga, as a request": by_request,
             "saga, step functions": by_step_functions,

@@ -14,6 +14,7 @@ from typing import Any
 from measure import Case, Row, main, run_callers
 from three_steps import NAMES, Counted
 
+_POLL_SECONDS = 0.05
 _Step = Callable[[int], Awaitable[object]]
 
 
@@ -27,13 +28,27 @@ async def _measure(case: Case, database: str) -> Row:
 
     workflow = dbos.workflow(name="trip")(three_steps)
 
+    async def enqueued(number: int) -> Any:
+        handle = await dbos.enqueue_workflow_async("trips", workflow, number)
+        return await handle.get_result(polling_interval_sec=_POLL_SECONDS)
+
+    is_queued = case.subject == "DBOS queue"
+    call = enqueued if is_queued else workflow
+
     async def saga(number: int) -> None:
-        if len(await workflow(number)) != len(NAMES):
+        if len(await call(number)) != len(NAMES):
             raise AssertionError(f"workflow {number} did not give three results")
         counted.ended()
 
     dbos(config={"name": "bench-w1", "system_database_url": database, "log_level": "ERROR"})
     dbos.launch()
+    if is_queued:
+        await dbos.register_queue_async(
+            "trips",
+            global_concurrency=case.callers,
+            limiter={"limit": 100_000, "period": 1},
+            polling_interval_sec=_POLL_SECONDS,
+        )
     row = await run_callers(case, saga)
     dbos.destroy()
     counted.check(row["operations"])
@@ -63,4 +78,4 @@ async def over_postgres(case: Case) -> Row:
 
 
 if __name__ == "__main__":
-    main({"DBOS, SQLite": over_sqlite, "DBOS": over_postgres})
+    main({"DBOS, SQLite": over_sqlite, "DBOS": over_postgres, "DBOS queue": over_postgres})
