@@ -168,8 +168,8 @@ metrics! {
         Sum,
         "Workflow runs that finished; `outcome` is `completed` or `failed`.";
     RUNS = "coordination_workflow_runs", Kind::Gauge, "", ["state"], Sum,
-        "Workflow runs in this process; `state` is `running`, `waiting`, `retrying`, `parked` or \
-         `undoing`. A suspended run belongs to no process.";
+        "Workflow runs in this process; `state` is `running`, `waiting`, `retrying`, `parked`, \
+         `undoing` or `queued`. A suspended run belongs to no process.";
     ATTEMPTS_FAILED = "coordination_workflow_attempts_failed_total", Kind::Counter, "", ["cause"],
         Sum,
         "Failed attempts of workflow steps, transactions and compensations; `cause` is `error`, \
