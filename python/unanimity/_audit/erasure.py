@@ -35,10 +35,11 @@ from .._views.viewed import Viewed
 from ..staged import StagedStore
 from ..stores import SqliteStore, SqlStore
 from .conversations import Conversations
+from .dispatchers import Dispatchers, is_named_in
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
 from .literals import literals_of
 from .open_coordinations import OpenCoordinations
-from .records import operations_in, records_of
+from .records import operations_in, read_records, records_of, strings_in
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
@@ -310,17 +311,24 @@ class Eraser:
     async def _clean_journal(self, receipt: Erasure) -> None:
         """Remove the coordinations that contain the subject or one of its ids."""
         ended, still_open, elsewhere = [], 0, 0
+        ended_runs, has_open_run = [], False
         texts = [self._subject, *self._journal_names(), *self._conversations.deleted]
         async for record in records_of(self._service, texts=texts):
             if not self._concerns(record) and not self._conversations.concerns(record):
                 continue
             if record["completed_at"] is None:
-                still_open += record["coordination_id"] in self._open_at_erasure
+                # Every run counts, because the list of open coordinations omits suspended ones.
+                still_open += "run" in record or record["coordination_id"] in self._open_at_erasure
+                has_open_run |= "run" in record
             elif self._has_steps_elsewhere(record):
                 elsewhere += 1
             else:
                 ended.append(record["coordination_id"])
+                if "run" in record:
+                    ended_runs.append(record["coordination_id"])
                 await self._uncovered.add(record)
+        dispatchers = Dispatchers(self._service, self._subject, self._timeout_seconds)
+        receipt.left += await dispatchers.erase(ended_runs)
         receipt.events = await self._remove_event_data()
         try:
             # The stores delete their step records first, as they do when retention removes old
@@ -330,22 +338,38 @@ class Eraser:
                 receipt.journal += await Internals(self._service).call_engine(
                     partial(_remove, some)
                 )
+            if not receipt.journal and not Internals(self._service).is_journal_in_cluster:
+                # A removal also purges the files of records that runs and schedules have dropped.
+                await Internals(self._service).call_engine(partial(_remove, []))
         except UnanimityError as error:
             receipt.left.append(
                 f"the journal, which keeps its records until every store responds: {error}. "
                 "Erase again once all stores are available"
             )
+        else:
+            if receipt.journal < len(ended) and not still_open:
+                await self._report_kept_children(ended_runs, receipt)
         if still_open:
+            hint = ". A workflow run may wait indefinitely; cancel it, or let it finish"
             receipt.left.append(
                 f"{count_of(still_open, 'coordination')} still open; run "
                 f"`{Internals(self._service).command('stuck')}` to see what to do, then erase "
-                "again"
+                f"again{hint if has_open_run else ''}"
             )
         receipt.left += self._uncovered.left()
         if elsewhere:
             receipt.left.append(
                 f"{count_of(elsewhere, 'coordination')} with steps in stores that this service "
                 "does not have; erase again with a service that is configured with those stores"
+            )
+
+    async def _report_kept_children(self, run_ids: list[str], receipt: Erasure) -> None:
+        """Report finished runs that the journal keeps for a parent without the subject's data."""
+        kept = [id for id in run_ids if await read_records(self._service, id) is not None]
+        if kept:
+            receipt.left.append(
+                f"{count_of(len(kept), 'finished child workflow')} of runs that are still open; "
+                "erase again once the parents have finished or continued as new"
             )
 
     def _has_steps_elsewhere(self, record: dict[str, Any]) -> bool:
@@ -362,6 +386,10 @@ class Eraser:
     def _concerns(self, record: dict[str, Any]) -> bool:
         """Whether a coordination contains the subject's data."""
         if self._subject in _strings_in_record(record):
+            return True
+        # The runs of a schedule have copies of its id.
+        schedule = record.get("run", {}).get("labels", {}).get("schedule", "")
+        if is_named_in(schedule, self._subject):
             return True
         return not self._journal_ids.isdisjoint(_ids_in(record, self._stores))
 
@@ -382,7 +410,7 @@ class Eraser:
                 event.global_position
                 for event in events
                 if event.stream_id in names
-                or self._subject in set(_strings_in([event.data, event.metadata]))
+                or self._subject in set(strings_in([event.data, event.metadata]))
             ]
         if not found:
             return 0
@@ -441,7 +469,7 @@ class Eraser:
         while parked is not None and len(events) == limit:
             limit *= 8
             events = await parked(limit)
-        count = sum(self._subject in set(_strings_in(one.event)) for one in events)
+        count = sum(self._subject in set(strings_in(one.event)) for one in events)
         if count:
             receipt.left.append(
                 f"{count_of(count, 'parked event')} on the event bus; fix the handler, then call "
@@ -496,23 +524,9 @@ def _strings_in_record(record: dict[str, Any]) -> set[Any]:
         for operation in operations_in(record)
     ]
     results = [step["result"] for step in record.get("steps", ())]
-    texts = set(_strings_in([operations, record["metadata"], results]))
+    texts = set(strings_in([operations, record["metadata"], results]))
     statements = (operation.get("statement") for operation in operations_in(record))
     return texts.union(*map(literals_of, statements))
-
-
-def _strings_in(value: Any) -> Iterator[str]:
-    """Yield every str in a value."""
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, Mapping):
-        for key, inner in value.items():
-            yield str(key)
-            yield from _strings_in(inner)
-    # Checking the types first is much faster for an embedding than visiting each number.
-    elif isinstance(value, (list, tuple)) and not set(map(type, value)) <= {float, int}:
-        for inner in value:
-            yield from _strings_in(inner)
 
 
 def _files_of(store: Any) -> Iterable[str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import json
+from collections.abc import AsyncIterator, Iterator, Mapping
 from datetime import datetime
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+from .._base.workflow_names import is_dispatcher
 from .._coordination.internals import Internals
 from .._engine import RunHistory
 from .._history.records import history_filter
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator
 
-__all__ = ["operations_in", "records_of"]
+__all__ = ["operations_in", "read_records", "records_of", "run_rows_with", "strings_in"]
 
 _RECORDS_PER_PAGE = 200
 _BLOCKS = "operations_of_blocks"
@@ -59,16 +62,24 @@ async def records_of(
 
 async def _runs_with(service: ServiceCore, texts: list[str]) -> AsyncIterator[dict[str, Any]]:
     """Yield the workflow runs whose histories contain a string, with those histories."""
+    async for run in run_rows_with(service, texts):
+        if is_dispatcher(run["id"]):
+            continue
+        record = await Internals(service).call_engine(partial(_describe, run["id"]))
+        records = await read_records(service, run["id"])
+        if record is not None and records is not None:
+            yield _with_history(record, records)
+
+
+async def run_rows_with(service: ServiceCore, texts: list[str]) -> AsyncIterator[dict[str, Any]]:
+    """Yield the rows of the runs, queues and schedules whose records contain a string."""
     call = Internals(service).call_engine
     chosen: dict[str, Any] = {"texts": texts, "limit": _RECORDS_PER_PAGE}
     while True:
         rows: Any = await call(lambda engine, future: engine.runs().list(chosen, future))
         page = rows.take(_RECORDS_PER_PAGE)
         for run in page:
-            record = await call(partial(_describe, run["id"]))
-            records = await call(partial(_read, run["id"]))
-            if record is not None and records is not None:
-                yield _with_history(record, RunHistory(records))
+            yield run
         if len(page) < _RECORDS_PER_PAGE:
             return
         chosen.update(before_time=page[-1]["started_at"], before_id=page[-1]["id"])
@@ -78,13 +89,17 @@ def _describe(id: str, engine: Coordinator, future: Future[Any]) -> None:
     engine.describe(id, future)
 
 
-def _read(id: str, engine: Coordinator, future: Future[Any]) -> None:
-    engine.runs().read(id, future)
+async def read_records(service: ServiceCore, id: str) -> str | None:
+    """Return the records of a run, a queue or a schedule, as JSON."""
+    return await Internals(service).call_engine(lambda it, future: it.runs().read(id, future))
 
 
-def _with_history(run: dict[str, Any], history: RunHistory) -> dict[str, Any]:
+def _with_history(run: dict[str, Any], records: str) -> dict[str, Any]:
     """Add the values in a run's history as a step, and the operations of its transaction blocks."""
-    values: list[Any] = []
+    history = RunHistory(records)
+    values: list[Any] = [history.arguments()]
+    if history.streams():
+        values += _published_in(records)
     operations: list[dict[str, Any]] = []
     for call in history.calls():
         arguments = call.arguments()
@@ -96,6 +111,28 @@ def _with_history(run: dict[str, Any], history: RunHistory) -> dict[str, Any]:
     messages = (history.message(id) for id, *_ in history.messages())
     values += [message[2] for message in messages if message is not None]
     return {**run, "steps": [*run["steps"], {"result": values}], _BLOCKS: operations}
+
+
+def _published_in(records: str) -> Iterator[tuple[str, Any]]:
+    """Yield each published value in its stored form, with the name of its stream."""
+    batches, _ = json.loads(records)
+    for entry in chain.from_iterable(batches):
+        if item := entry.get("published") or entry.get("carried"):
+            yield item["stream"], item["value"]
+
+
+def strings_in(value: Any) -> Iterator[str]:
+    """Yield every str in a value."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping):
+        for key, inner in value.items():
+            yield str(key)
+            yield from strings_in(inner)
+    # Checking the types first is much faster for an embedding than visiting each number.
+    elif isinstance(value, (list, tuple)) and not set(map(type, value)) <= {float, int}:
+        for inner in value:
+            yield from strings_in(inner)
 
 
 def operations_in(record: dict[str, Any]) -> list[dict[str, Any]]:
