@@ -152,7 +152,8 @@ PAGES = (
         + _names("unanimity.contrib.langgraph", "LangGraphCheckpointer LangGraphStore")
         + _names("unanimity.contrib.langchain", "LangChainStore")
         + _names("unanimity.contrib.llama_index", "LlamaIndexStore")
-        + _names("unanimity.contrib.openai_agents", "MemorySession"),
+        + _names("unanimity.contrib.openai_agents", "MemorySession")
+        + _names("unanimity.contrib.pydantic_ai", "UnanimityDurability send_answer"),
     ),
     Page(
         "errors",

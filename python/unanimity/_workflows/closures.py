@@ -7,7 +7,7 @@ from typing import Any
 
 from .._exceptions import InvalidUse
 from .._stores import is_async
-from .definitions import StepFunction, StepOptions, checked_name, for_call
+from .definitions import StepFunction, StepOptions, checked_name, for_call, policy_of
 from .queues import check_queue_use
 from .run import current_run
 from .values import Shape
@@ -18,18 +18,32 @@ _DEFAULTS = StepOptions()
 
 
 class _Closure(StepFunction[..., Any]):
-    def __init__(self, name: str, function: Callable[[], Any], options: StepOptions) -> None:
+    def __init__(
+        self, name: str, function: Callable[[], Any], options: StepOptions, code: Callable[..., Any]
+    ) -> None:
         self.name, self.module = checked_name(_Closure, name), ""
-        self.function, self.options = function, options
         self.shape, self.is_async = Shape(function), is_async(function)
         check_queue_use(name, frozenset(), options.queue, None)
+        # The policy has the fingerprint of `code`.
+        self.function, self.options = code, options
+        self.policy = policy_of(self)
+        self.function = function
 
 
 def call_closure(
-    name: str, function: Callable[[], Any], options: StepOptions = _DEFAULTS
+    name: str,
+    function: Callable[[], Any],
+    options: StepOptions = _DEFAULTS,
+    *,
+    code: Callable[..., Any] | None = None,
 ) -> Coroutine[Any, Any, Any]:
-    """Call a function as a step, and record only its name and its result."""
+    """Call a function as a step, and record only its name and its result.
+
+    `code` is the user's function, if `function` only wraps it. A call that was parked because of a
+    programming error is retried when that code changes.
+    """
     run = current_run("durable.call()")
     if not callable(function):
         raise InvalidUse(f"durable.call() needs a function without arguments, got {function!r}")
-    return run.later(name, {}, options, for_call(_Closure(name, function, options), run, {}))
+    step = _Closure(name, function, options, code or function)
+    return run.later(name, {}, options, for_call(step, run, {}))

@@ -1,0 +1,153 @@
+"""Maps the operations of pydantic-ai to steps, and its external events to messages.
+
+Invariants: only the name and the result of an operation are recorded, so the journal grows linearly
+with the conversation; step names and topics are stored data, and must not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from hashlib import sha256
+from typing import Any, Literal, cast
+
+from pydantic import JsonValue
+from pydantic_ai.durable_exec import (
+    DurableOperationId,
+    ExternalEventError,
+    ExternalEventWaiter,
+    JournalCallableOperationBackend,
+    RoleBasedOperationConfig,
+    ToolsetCallToolId,
+    is_non_retryable,
+    model_error_retry_after,
+)
+from pydantic_ai.exceptions import ModelRequestRejectedError
+from pydantic_core import PydanticSerializationError, to_jsonable_python
+
+from .. import durable
+from .._base.arguments import checked_text
+from .._exceptions import InvalidRequest
+from .._workflows.closures import call_closure
+from .._workflows.definitions import StepFunction, StepOptions, WorkflowFunction
+from .._workflows.keys import CURRENT_TASK
+from .._workflows.transactions import TransactionFunction
+
+__all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "message_for"]
+
+_NAME_MAX = 64
+_RETRY_AFTER_SECONDS_MAX = 3600
+_TOPIC_PREFIX = "answer-"
+_RECORDED = (StepFunction, TransactionFunction, WorkflowFunction)
+
+
+class _ByPredicate(type):
+    def __instancecheck__(cls, error: Any) -> bool:
+        return is_non_retryable(error) or isinstance(error, ModelRequestRejectedError)
+
+
+class NotRetryable(Exception, metaclass=_ByPredicate):
+    """Matches the errors that a retry cannot fix. For a group, that depends on its members."""
+
+
+@dataclass(frozen=True)
+class _Config:
+    options: StepOptions
+    tool_function: Callable[..., Any] | None = None
+
+
+def _step_name(name: str) -> str:
+    """Shorten a long name. It begins with the agent's name, and ends with the tool's."""
+    if len(name) <= _NAME_MAX:
+        return name
+    return f"{name[:20]}~{sha256(name.encode()).hexdigest()[:8]}~{name[-34:]}"
+
+
+async def _call(name: str, body: Callable[[], Awaitable[object]], config: _Config) -> object:
+    async def attempt() -> Any:
+        try:
+            return await body()
+        except Exception as error:
+            seconds = model_error_retry_after(error, maximum=_RETRY_AFTER_SECONDS_MAX)
+            # A delay of zero gets the usual back-off, which prevents a busy loop.
+            if seconds and not isinstance(error, config.options.permanent):
+                raise durable.RetryAfter(seconds) from error
+            raise
+
+    return await call_closure(_step_name(name), attempt, config.options, code=config.tool_function)
+
+
+def _tool_config(
+    default: _Config, operation_id: DurableOperationId, tool: object, name: str
+) -> _Config | Literal[False]:
+    """Return False for a tool that records itself, so that the workflow calls it directly."""
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    function = getattr(schema, "function", None)
+    if isinstance(operation_id, ToolsetCallToolId) and isinstance(function, _RECORDED):
+        return False
+    return replace(default, tool_function=function)
+
+
+class StepBackend(JournalCallableOperationBackend[_Config]):
+    """Runs each operation of an agent as a step."""
+
+    def __init__(
+        self, agent_name: str, model_id: str | None, *, model: StepOptions, others: StepOptions
+    ) -> None:
+        """Set the options for model requests, and for all other operations."""
+        default = _Config(others)
+        config = RoleBasedOperationConfig(
+            model=_Config(model),
+            event=default,
+            capability=default,
+            tool=default,
+            resolve_tool=partial(_tool_config, default),
+        )
+        super().__init__(agent_name=agent_name, default_model_id=model_id, config=config)
+
+    async def execute(
+        self, *, name: str, body: Callable[[], Awaitable[object]], config: _Config, **_: object
+    ) -> object:
+        """Run the operation, or return its recorded result."""
+        return await _call(name, body, config)
+
+    def execution_attempt(self) -> int:
+        """Return the number of the current step's attempt."""
+        return CURRENT_TASK.get()[1].attempt
+
+
+@dataclass
+class MessageWaiter(ExternalEventWaiter):
+    """Waits for a message. A resume token consists of the run id and a unique topic."""
+
+    agent_name: str
+    options: StepOptions
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
+    ) -> JsonValue:
+        """Call `ask` as a step. Unless it returns an answer, wait for `send_answer`."""
+        topic = f"{_TOPIC_PREFIX}{durable.uuid4().hex}"
+        asking = partial(ask, f"{durable.run_id()}/{topic}")
+        answer = await _call(f"{self.agent_name}__ask.{name}", asking, _Config(self.options))
+        if answer is None:
+            try:
+                answer = await durable.receive(topic, timeout_seconds=timeout)
+            except TimeoutError:
+                raise ExternalEventError(f"no answer arrived within {timeout}") from None
+        return cast("JsonValue", answer)
+
+
+def message_for(token: str, answer: object) -> tuple[str, str, JsonValue]:
+    """Return the run id, topic and value of the message that answers a resume token."""
+    run_id, _, topic = checked_text(token, "token").rpartition("/")
+    if not run_id or not topic.startswith(_TOPIC_PREFIX):
+        raise InvalidRequest(
+            f"token must be a resume token from an agent in a workflow, got {token!r}"
+        )
+    try:
+        return run_id, topic, to_jsonable_python(answer, by_alias=True)
+    except PydanticSerializationError as problem:
+        raise InvalidRequest(f"the answer cannot be converted to JSON: {problem}") from problem
