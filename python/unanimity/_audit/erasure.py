@@ -35,7 +35,7 @@ from .._views.viewed import Viewed
 from ..staged import StagedStore
 from ..stores import SqliteStore, SqlStore
 from .conversations import Conversations
-from .dispatchers import Dispatchers, is_named_in
+from .dispatchers import Dispatchers
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
 from .literals import literals_of
 from .open_coordinations import OpenCoordinations
@@ -386,10 +386,6 @@ class Eraser:
     def _concerns(self, record: dict[str, Any]) -> bool:
         """Whether a coordination contains the subject's data."""
         if self._subject in _strings_in_record(record):
-            return True
-        # The runs of a schedule have copies of its id.
-        schedule = record.get("run", {}).get("labels", {}).get("schedule", "")
-        if is_named_in(schedule, self._subject):
             return True
         return not self._journal_ids.isdisjoint(_ids_in(record, self._stores))
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from .._history.records import CoordinationRecord
     from .._workflows.definitions import WorkflowFunction
-    from .._workflows.dispatchers import QueueSummary, ScheduleSummary
+    from .._workflows.dispatchers import QueueList, ScheduleList
     from .._workflows.handle import WorkflowRun
     from .._workflows.listing import WorkflowSummary
     from .._workflows.runtime import Workflows
@@ -262,13 +262,13 @@ class CoordinationService(AuditedService, ICoordinationService):
 
         return Schedule(self._runs(), id)
 
-    async def schedules(self) -> list[ScheduleSummary]:
+    async def schedules(self) -> ScheduleList:
         """List the schedules in the journal with their next times, sorted by id."""
         from .._workflows.dispatchers import list_schedules
 
         return await list_schedules(self)
 
-    async def queues(self) -> list[QueueSummary]:
+    async def queues(self) -> QueueList:
         """List the queues in the journal with their loads and limits, sorted by name."""
         from .._workflows.dispatchers import list_queues
 

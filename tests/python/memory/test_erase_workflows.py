@@ -138,7 +138,8 @@ async def test_a_schedule_is_reported_until_it_is_deleted(new_service, tmp_path,
     async with new_service() as service:
         await service.schedule(tidy, "bob", id="other", every_seconds=DAY)
         schedule = await service.schedule(tidy, user, id=id, every_seconds=DAY)
-        await complete(service, (await schedule.run_now()).id)
+        if user:
+            await complete(service, (await schedule.run_now()).id)
         [left] = await left_by_erase(service)
         assert "of 1 schedule;" in left and ".delete()" in left and schedule_id(id) in left
         await schedule.delete()
@@ -147,6 +148,16 @@ async def test_a_schedule_is_reported_until_it_is_deleted(new_service, tmp_path,
         # These words occur only in the structure of the records.
         for subject in ("last", "plan", "imports"):
             assert await left_by_erase(service, subject) == []
+
+
+async def test_a_run_of_a_person_with_a_similar_name_is_kept(new_service) -> None:
+    async with new_service() as service:
+        other = f"{PERSON}-marie"
+        schedule = await service.schedule(tidy, other, id=f"tidy-{other}", every_seconds=DAY)
+        run = await schedule.run_now()
+        await complete(service, run.id)
+        await left_by_erase(service)
+        assert await run.result(PATIENCE) == other
 
 
 async def test_an_old_definition_is_reported_until_a_service_can_drop_it(
