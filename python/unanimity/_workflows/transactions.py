@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import lru_cache, partial
+from inspect import Signature
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 from uuid import UUID
@@ -22,6 +23,7 @@ from .._stores import is_async
 from .._stores.names import name_in, offered_by
 from .._stores.operations import add_to
 from .._types import CoordinationRequest, CoordinationType
+from .._values.annotations import signature_of
 from .._values.hints import ANY
 from .._values.recording import WORKFLOWS
 from .._values.tags import untagged
@@ -264,6 +266,13 @@ class TransactionFunction(Generic[_Parameters, _Result]):
             )
         arguments = self.shape.bind(args, kwargs, self.name)
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
+
+    @property
+    def __signature__(self) -> Signature:
+        """The signature for callers, who do not pass the transaction."""
+        found = signature_of(self.function)
+        parameters, index = list(found.parameters.values()), int(self.class_name is not None)
+        return found.replace(parameters=parameters[:index] + parameters[index + 1 :])
 
     def __get__(
         self, instance: object, owner: type | None = None

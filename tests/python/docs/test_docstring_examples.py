@@ -33,6 +33,8 @@ NAMES = [name for page in PAGES for name in page.names]
 # Type aliases, which have no docstrings.
 ALIASES = ("unanimity.contrib.fastapi.Service", "unanimity.contrib.fastapi.BlockingService")
 CLIENTS = {
+    "UnanimityDurability": "pydantic_ai",
+    "send_answer": "pydantic_ai",
     "ChromaStore": "chromadb",
     "FalkorStore": "falkordb",
     "RabbitMqEventBus": "aiormq",

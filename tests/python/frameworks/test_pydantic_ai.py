@@ -97,9 +97,6 @@ async def test_cancellation_compensates_the_steps_and_transactions_of_tools() ->
     async def record_loan(tx: Any, title: str) -> None:
         tx.on("loans").put(title, "lent")
 
-    async def lend(title: str) -> None:
-        await record_loan(title)
-
     async def respond(messages: Any, info: Any) -> ModelResponse:
         if len(messages) > 1:
             is_answering.set()
@@ -108,7 +105,7 @@ async def test_cancellation_compensates_the_steps_and_transactions_of_tools() ->
             [ToolCallPart(it.name, {"title": "Emma"}) for it in info.function_tools]
         )
 
-    agent = agent_with(reserve, Tool(lend, durable=False), model=FunctionModel(respond))
+    agent = agent_with(reserve, record_loan, model=FunctionModel(respond))
     async with started(agent) as (service, run):
         await until(is_answering.is_set)
         assert await service.stores["loans"].get("Emma") == "lent"
