@@ -245,6 +245,11 @@ pub(super) fn first_keys(kept: Kept) -> [(&'static str, i64); 2] {
         .map(|(kind, number)| (kind, i64::try_from(number).unwrap_or(i64::MAX)))
 }
 
+/// Whether a run keeps the record with this kind and number.
+pub(super) fn is_kept(kept: Kept, (kind, number): (&str, i64)) -> bool {
+    first_keys(kept).iter().all(|first| first.0 != kind || first.1 <= number)
+}
+
 /// Gives a message the next number of its run's inbox.
 pub(super) fn number_message(stored: &StoredCoordination, record: &mut Record) {
     if let Record::Message { number, .. } = record {

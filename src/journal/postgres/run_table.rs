@@ -10,7 +10,7 @@ use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
 use super::table::{self, COLUMNS, StoredRow, first, get};
-use super::validation::RowChange;
+use super::validation::{RowChange, View};
 use super::values::Timestamptz;
 use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
 use crate::journal::runs::{self, RunFilter, RunQuery};
@@ -75,9 +75,8 @@ impl<'a> RunColumns<'a> {
     pub(super) fn push(&mut self, change: &'a RowChange) {
         let (stored, request) = (&change.stored, &*change.stored.request);
         let (id, created_at) = (request.id.as_str(), Timestamptz(stored.created_at));
-        let first_keys = runs::first_keys(stored.kept());
         if change.before.as_ref().is_some_and(|before| before.kept() != stored.kept()) {
-            for (kind, first) in first_keys {
+            for (kind, first) in runs::first_keys(stored.kept()) {
                 self.trims.0.push(id);
                 self.trims.1.push(kind);
                 self.trims.2.push(first);
@@ -85,10 +84,7 @@ impl<'a> RunColumns<'a> {
         }
         for record in &change.run_records {
             // A statement cannot delete the rows that it inserts.
-            if first_keys
-                .iter()
-                .any(|(kind, first)| record.kind == *kind && record.version < *first)
-            {
+            if !runs::is_kept(stored.kept(), (record.kind, record.version)) {
                 continue;
             }
             self.records.0.push(id);
@@ -259,6 +255,36 @@ pub(super) async fn read(
             Some(_) => Err(StorageError::Corrupt(missing)),
         },
     }
+}
+
+/// Reads the messages of many runs with one statement. A result is `None` unless `view` has the
+/// run's current row.
+pub(super) async fn read_inboxes(
+    connection: &Connection,
+    view: &View,
+    reads: &[(CoordinationId, RunQuery)],
+) -> Result<Vec<Option<RunLog>>> {
+    let sql = "SELECT CASE WHEN t.version = wanted.known THEN ARRAY(SELECT r.body \
+                   FROM workflow_records r WHERE r.run_id = wanted.id AND r.kind = 'message' \
+                   AND r.number >= wanted.first ORDER BY r.number) END \
+               FROM unnest($1::text[], $2::bigint[], $3::bigint[]) \
+                   WITH ORDINALITY AS wanted(id, known, first, rank) \
+               LEFT JOIN coordination_transactions t ON t.coordination_id = wanted.id \
+               ORDER BY wanted.rank";
+    let wanted = reads.iter().map(|(id, query)| {
+        let first = i64::try_from(query.messages_from).unwrap_or(i64::MAX);
+        (id.as_str(), view.get(id).map(|cached| cached.version), first)
+    });
+    let (ids, versions, firsts): (Vec<_>, Vec<_>, Vec<_>) = wanted.collect();
+    let rows = connection.query_prepared(sql, &[&ids, &versions, &firsts]).await?;
+    let logs = rows.iter().zip(reads).map(|(found, (id, query))| {
+        let bodies: Option<Vec<&str>> = get(found, 0)?;
+        let Some((bodies, cached)) = bodies.zip(view.get(id)) else { return Ok(None) };
+        let records = bodies.into_iter().map(|body| row::json("workflow_records.body", body));
+        let records: Vec<_> = records.collect::<Result<_, _>>().map_err(StorageError::Corrupt)?;
+        runs::log_of(&cached.stored, *query, records).map(Some).map_err(StorageError::Corrupt)
+    });
+    logs.collect()
 }
 
 /// Lists runs, newest first. Each state gets a separate SELECT, which stops at the limit.

@@ -20,7 +20,7 @@ use super::queue::{Request, Work};
 use super::shared::{HealthSource, Inner};
 use super::streams::StreamQuery;
 use super::validation::{CachedCoordination, RowChange, Validator, View};
-use super::{BATCH_BYTES_MAX, adopt, batch, reader, table};
+use super::{BATCH_BYTES_MAX, adopt, batch, reader, run_table, table};
 use crate::base::failpoint;
 use crate::journal::queue::{Pending, Request as _};
 use crate::journal::{
@@ -115,6 +115,7 @@ impl<'a> Writer<'a> {
             self.requests.extend(work.requests);
             self.write().await;
             if self.backoff.is_none() {
+                self.read_inboxes().await;
                 for request in std::mem::take(&mut self.requests) {
                     self.serve(request).await;
                 }
@@ -454,6 +455,37 @@ impl<'a> Writer<'a> {
         self.inner.queue.listener.answer(answers);
         for request in std::mem::take(&mut self.requests) {
             request.fail(error.clone());
+        }
+    }
+
+    /// Serves the reads of messages that this process has written to its own runs, all together.
+    async fn read_inboxes(&mut self) {
+        let Some((connection, _)) = &self.connection else { return };
+        let count = |id: &CoordinationId| Some(self.view.get(id)?.stored.run.as_ref()?.messages);
+        let (mut reads, mut replies) = (Vec::new(), Vec::new());
+        for request in std::mem::take(&mut self.requests) {
+            match request {
+                Request::ReadRun(id, query, reply)
+                    if !query.with_history && count(&id) > Some(query.messages_from) =>
+                {
+                    reads.push((id, query));
+                    replies.push(reply);
+                }
+                other => self.requests.push(other),
+            }
+        }
+        if reads.is_empty() {
+            return;
+        }
+        let logs = run_table::read_inboxes(connection, &self.view, &reads).await;
+        // After an error, the reader repeats each read, and reports its own error.
+        self.connection.take_if(|_| logs.is_err());
+        let mut logs = logs.unwrap_or_default().into_iter();
+        for ((id, query), reply) in reads.into_iter().zip(replies) {
+            match logs.next().flatten() {
+                Some(log) => reply.send(Ok(Some(log))),
+                None => self.requests.push(Request::ReadRun(id, query, reply)),
+            }
         }
     }
 

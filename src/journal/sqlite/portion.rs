@@ -22,6 +22,7 @@ use super::{event_table, lock_rows, run_table, table};
 use crate::journal::StoredCoordination;
 use crate::journal::progress::{Progress, error_message};
 use crate::journal::row::{self, RequestColumns};
+use crate::journal::runs;
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::run::Kept;
@@ -131,8 +132,13 @@ impl TableBatch {
             let written = view.row_position(cached).unwrap_or(0);
             let run_records = cached.run_records.iter().filter(|it| it.position > written);
             let applied = cached.run_records.iter().take_while(|it| it.position <= watermark);
+            let kept = applied.filter_map(|it| it.record.kept()).last();
+            let run_records = run_records.filter(|it| {
+                kept.zip(runs::key_of(&it.record))
+                    .is_none_or(|(kept, key)| runs::is_kept(kept, key))
+            });
             Some(ProjectedCoordination {
-                kept: applied.filter_map(|it| it.record.kept()).last(),
+                kept,
                 run_records: run_records.map(|it| (it.at, it.record.clone())).collect(),
                 id: id.clone(),
                 last_position: cached.last_position(),

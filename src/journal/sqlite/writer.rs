@@ -237,7 +237,9 @@ impl Writer {
             let work = |writer: &mut Self| writer.write_from(validated, &mut late, &mut kinds);
             let early = if is_inline { self.under_held_lock(work) } else { self.under_lock(work) }?;
             self.notify_of_messages();
-            let answered = !early.is_empty();
+            // A run's record is followed by a read, not a decision, and reads wait for this batch.
+            let answered =
+                !early.is_empty() && !self.batch.iter().any(|it| it.append.record.is_of_run());
             self.respond_early(validated, early);
             validated = self.batch.len();
             if is_inline || !self.extend_batch(answered, !late.is_empty()) {
