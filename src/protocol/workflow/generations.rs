@@ -9,10 +9,10 @@ use std::sync::Arc;
 use super::function::Function;
 use super::history::History;
 use super::values::ValueIndex;
-use super::{Effects, Workflow};
+use super::{Effects, NEVER_BEGAN, Workflow};
 use crate::model::history::{Entry, Event, Generation, HISTORY_VERSION};
 use crate::model::record::Durability;
-use crate::model::run::{Kept, Message, MessageBody, RunStatus};
+use crate::model::run::{CANCEL_ID, Kept, Message, MessageBody, RunStatus};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
@@ -30,6 +30,12 @@ impl Workflow {
             Function::Continuing(arguments) if is_settled => std::mem::take(arguments),
             _ => return,
         };
+        if let Some(reason) = self.take_deferred_cancellation() {
+            self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
+            // There is nothing to compensate after a pivot, and no reason for a warning.
+            self.is_undoing_all = self.history.is_past_pivot;
+            return self.advance_calls(now, effects);
+        }
         if self.has_news() {
             // The copies below may need several records, and must only repeat what is recorded.
             self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.early);
@@ -57,6 +63,16 @@ impl Workflow {
         let status = RunStatus { kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Forced, &mut effects.early);
         self.respond(&mut effects.early);
+    }
+
+    /// The reason for a cancellation that the function has left unread, because of its pivot.
+    fn take_deferred_cancellation(&mut self) -> Option<String> {
+        let index = self.buffered.iter().position(|(topic, _)| topic == CANCEL_ID)?;
+        self.buffered.remove(index);
+        match &self.history.message(CANCEL_ID)?.body {
+            MessageBody::Cancel { reason } => Some(reason.clone()),
+            _ => None,
+        }
     }
 
     /// The ids of the latest messages that were received, and the unread messages, both in order.

@@ -6,8 +6,8 @@
 //! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their
 //! results, and `attempts` has the rules for retries. `inbox` reads messages and handles commands,
 //! `ending` compensates, suspends and finishes the run, and `status` describes it. `admission` has
-//! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with the
-//! run's `tickets`. `streams` publishes values, and `generations` continues the run as new.
+//! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with
+//! the run's `tickets`. `streams` publishes values, and `generations` continues the run as new.
 //! `dispatch` has the machines of queues and schedules.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
@@ -346,9 +346,7 @@ impl Workflow {
         self.phase = Phase::Active;
         self.note(Entry::Started { version: HISTORY_VERSION, converted: 0, next_call: 0 });
         if self.is_queued() {
-            let is_due = self.start_time().is_none_or(|at| at <= self.run_time(now));
-            self.respond_by =
-                self.options.succession.filter(|_| is_due).map(|_| now + SUCCESSION_WAIT);
+            self.respond_by = self.options.succession.map(|_| now + SUCCESSION_WAIT);
             return self.advance(now, Effects { early: effects, late: Vec::new() });
         }
         self.write_by = Some(now + WRITE_DELAY_MAX);

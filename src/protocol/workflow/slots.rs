@@ -19,8 +19,8 @@ use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::protocol::Effect;
 
-/// The prefix of the outcome of a run that was cancelled while it was queued.
-pub const NEVER_BEGAN: &str = "cancelled before it began: ";
+/// The prefix of the outcome of a run that was cancelled while queued, or between generations.
+pub const NEVER_BEGAN: &str = "cancelled: ";
 
 /// The reports of a run to its queues.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +41,9 @@ impl Workflow {
 
     /// The start time, while the run is waiting for it.
     pub(super) fn start_time(&self) -> Option<Timestamp> {
-        self.options.start_at.filter(|_| self.is_queued() && self.history.tickets.next == 0)
+        let tickets = &self.history.tickets;
+        let is_in_queue = || tickets.is_waiting(Holder::Key) || tickets.of(Holder::Run).is_some();
+        self.options.start_at.filter(|_| self.is_queued() && !is_in_queue())
     }
 
     /// The run's queue: as the current code declares it, or else as it was recorded.
@@ -88,19 +90,21 @@ impl Workflow {
             return self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
         }
         let (time, request) = (self.run_time(now), &self.assignment.request);
-        if self.start_time().is_some_and(|at| at > time) {
-            return;
-        }
         let started_at = request.metadata.get(WORKFLOW_KEY).and_then(Value::as_int).map(Timestamp);
-        let claim = self.claim(started_at.max(self.options.start_at).unwrap_or(time));
+        // A delayed run replaces earlier runs immediately, and later ones replace it.
         if let succession @ Some(_) = self.options.succession {
             let name = format!("{KEYS_PREFIX}{}", request.operations[0].kind).into();
             let queue =
                 QueueSpec { name, limits: Limits { max_per_key: Some(1), ..Limits::default() } };
-            if !self.acquire(Holder::Key, queue, Claim { succession, ..claim.clone() }) {
+            let claim = Claim { succession, ..self.claim(started_at.unwrap_or(time)) };
+            if !self.acquire(Holder::Key, queue, claim) {
                 return;
             }
         }
+        if self.start_time().is_some_and(|at| at > time) {
+            return;
+        }
+        let claim = self.claim(started_at.max(self.options.start_at).unwrap_or(time));
         let queue = self.own_queue().cloned();
         if queue.is_none_or(|queue| self.acquire(Holder::Run, queue, claim)) && !self.is_closing {
             self.note(Entry::Admitted { at: time });

@@ -23,8 +23,8 @@ pub struct Streams {
     /// In order, each with whether it is from an earlier generation.
     values: Vec<(Arc<Publication>, bool)>,
     lengths: BTreeMap<Text, u64>,
-    /// The number of values that this generation's function has published.
-    by_function: BTreeMap<Text, u64>,
+    /// The number of values that this generation's function has published, and the last of them.
+    by_function: BTreeMap<Text, (u64, Arc<Publication>)>,
 }
 
 impl Streams {
@@ -39,7 +39,8 @@ impl Streams {
             *length = value.position;
             self.values.push((Arc::clone(value), is_carried));
             if !is_carried && value.source.is_none() {
-                *self.by_function.entry(value.stream.clone()).or_default() += 1;
+                let count = self.by_function.get(&value.stream).map_or(0, |(count, _)| *count);
+                self.by_function.insert(value.stream.clone(), (count + 1, Arc::clone(value)));
             }
         }
     }
@@ -58,12 +59,19 @@ impl Streams {
         kept
     }
 
-    /// Removes the commands of a replay whose values are recorded.
+    /// Removes the commands of a replay whose values are recorded. If changed code has shifted a
+    /// stream's values, its further ones are removed too, because they may be repeats.
     pub(super) fn skip_recorded(&self, commands: &mut Vec<Command>) {
-        let mut left = self.by_function.clone();
+        let mut recorded = self.by_function.clone();
         commands.retain(|command| {
-            let Command::Publish(stream, _) = command else { return true };
-            left.get_mut(stream).filter(|left| **left > 0).map(|left| *left -= 1).is_none()
+            let Command::Publish(stream, value) = command else { return true };
+            let Some((left, last)) = recorded.get_mut(stream) else { return true };
+            if *left == 1 && last.value == *value {
+                recorded.remove(stream);
+            } else {
+                *left = left.saturating_sub(1);
+            }
+            false
         });
     }
 }

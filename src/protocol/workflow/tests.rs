@@ -9,7 +9,7 @@ mod storage;
 use super::*;
 use crate::model::history::{Completion, Target};
 use crate::model::request::{CoordinationRequest, RequestParts};
-use crate::model::run::{Message, MessageBody, RunLog, RunState};
+use crate::model::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -123,7 +123,7 @@ impl Run {
     }
 
     fn send(&mut self, body: MessageBody) {
-        self.log.messages.push(Arc::new(Message { id: "m".into(), sent_at: self.now, body }));
+        self.log.messages.push(Arc::new(Message { id: CANCEL_ID.into(), sent_at: self.now, body }));
         self.step(Input::Run(RunInput::Notified(self.log.messages.len() as u64)));
     }
 
@@ -328,4 +328,31 @@ fn a_failing_compensation_is_parked_and_a_redrive_renews_its_retries_once() {
     run.answer(TaskAnswer::Completed(Completion::Returned(Value::Null), None));
     assert_eq!(run.call(1).attempts.redrives, ["fixed", "fixed"]);
     assert_eq!(run.machine.outcome().message.as_deref(), Some("stop"));
+}
+
+#[test]
+fn a_cancellation_after_the_pivot_ends_the_run_when_it_would_continue_as_new() {
+    let target = Arc::new(Target { is_pivot: true, is_compensable: true, ..Target::default() });
+    let mut run = Run::start(Policy { target, ..policy(None) });
+    run.answer(TaskAnswer::Completed(Completion::Returned(7.into()), None));
+    run.send(MessageBody::Cancel { reason: "stop".to_owned() });
+    let (commands, unread) = (Vec::new(), vec![(CANCEL_ID.into(), 1)]);
+    run.reply(ActivationReply::Continued { commands, arguments: Value::Null, unread });
+    assert_eq!(run.machine.outcome().message.as_deref(), Some("cancelled: stop"));
+    assert!(run.task.is_none() && run.log.summary.status.unread.is_empty());
+}
+
+#[test]
+fn a_replay_appends_values_only_if_they_follow_the_recorded_ones() {
+    let publish = |values: &[i64]| -> Vec<_> {
+        values.iter().map(|it| Command::Publish("progress".into(), (*it).into())).collect()
+    };
+    let mut run = Run::start(policy(None));
+    run.step(Input::Run(RunInput::Woken));
+    run.reply(ActivationReply::Waiting(publish(&[1, 2]), Wait::default()));
+    for (replayed, appended) in [([1, 2, 3], &[3][..]), ([0, 1, 2], &[])] {
+        let mut commands = publish(&replayed);
+        History::of(&run.log).streams.skip_recorded(&mut commands);
+        assert_eq!(commands, publish(appended));
+    }
 }
