@@ -14,7 +14,7 @@ use unanimity::journal::{
     Answer, AnswerSink, Append, Durability, HistoryFilter, Journal, JournalError, OpenCoordination,
     StoredCoordination,
 };
-use unanimity::model::history::{Definition, Entry};
+use unanimity::model::history::{Definition, Entry, Publication};
 use unanimity::model::ids::{CoordinationId, StoreName, StreamId};
 use unanimity::model::notes::{LABELS_KEY, RUN_KEY, WORKFLOW_KEY};
 use unanimity::model::outcome::{
@@ -22,7 +22,7 @@ use unanimity::model::outcome::{
 };
 use unanimity::model::record::{Reason, Record};
 use unanimity::model::request::{CoordinationRequest, CoordinationType, RequestParts};
-use unanimity::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
+use unanimity::model::run::{Kept, Message, MessageBody, RunLog, RunState, RunStatus};
 use unanimity::model::stream::StreamEvent;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
@@ -37,6 +37,7 @@ struct Listener {
     answers: Mutex<Sender<(u64, Answer)>>,
     health: Mutex<Sender<Option<JournalError>>>,
     arrivals: Mutex<Sender<Arrival>>,
+    publishers: Sender<CoordinationId>,
 }
 
 impl AnswerSink for Listener {
@@ -52,6 +53,10 @@ impl AnswerSink for Listener {
         let _ = self.arrivals.lock().unwrap().send((run.to_string(), messages, is_suspended));
     }
 
+    fn published(&self, run: &CoordinationId) {
+        let _ = self.publishers.send(run.clone());
+    }
+
     fn health_changed(&self, error: Option<JournalError>) {
         let _ = self.health.lock().unwrap().send(error);
     }
@@ -63,6 +68,7 @@ pub(crate) struct Client<J: Journal + ?Sized = dyn Journal> {
     pub(crate) answers: Receiver<(u64, Answer)>,
     pub(crate) health: Receiver<Option<JournalError>>,
     pub(crate) arrivals: Receiver<Arrival>,
+    pub(crate) publishers: Receiver<CoordinationId>,
 }
 
 impl<J: Journal + ?Sized> Client<J> {
@@ -70,12 +76,14 @@ impl<J: Journal + ?Sized> Client<J> {
         let (answers_in, answers) = mpsc::channel();
         let (health_in, health) = mpsc::channel();
         let (arrivals_in, arrivals) = mpsc::channel();
+        let (publishers_in, publishers) = mpsc::channel();
         journal.attach(Arc::new(Listener {
             answers: Mutex::new(answers_in),
             health: Mutex::new(health_in),
             arrivals: Mutex::new(arrivals_in),
+            publishers: publishers_in,
         }));
-        Self { journal, answers, health, arrivals }
+        Self { journal, answers, health, arrivals, publishers }
     }
 
     pub(crate) fn answer(&self) -> (u64, Answer) {
@@ -272,6 +280,14 @@ pub(crate) fn history_batch(number: u64, state: RunState, text: &str) -> Record 
         entries,
         status: Arc::new(RunStatus { state, ..RunStatus::default() }),
     }
+}
+
+/// A batch that publishes a value in the stream `news`, with its own number as the position.
+pub(crate) fn publishing_batch(number: u64, kept: Kept) -> Record {
+    let value =
+        Publication { stream: "news".into(), position: number, value: 7.into(), source: None };
+    let status = Arc::new(RunStatus { kept, ..RunStatus::default() });
+    Record::History { number, entries: Arc::new([Entry::Published(Arc::new(value))]), status }
 }
 
 /// A message whose id and value are `text`.

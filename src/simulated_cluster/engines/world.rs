@@ -23,7 +23,7 @@ use super::workflows::Workflows;
 /// The length of a turn.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 /// The time allowed for all work to finish after the faults stop.
-const SETTLE_MAX: Duration = Duration::from_secs(120);
+pub(super) const SETTLE_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct World {
     pub(super) network: Arc<Network>,
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    fn end_faults(&mut self) {
+    pub(super) fn end_faults(&mut self) {
         self.network.note(|| "the faults end".to_owned());
         self.network.set_weather(Weather::default());
         self.model.iter().for_each(|model| model.is_calm.set(true));

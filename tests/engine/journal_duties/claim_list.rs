@@ -36,7 +36,9 @@ macro_rules! claims {
             a_run_is_suspended_or_sealed_only_when_it_has_read_its_messages,
             only_an_open_run_accepts_a_message,
             runs_are_listed_by_workflow_state_label_and_text_in_pages,
-            a_removed_run_leaves_no_records_and_an_open_one_is_kept
+            a_removed_run_leaves_no_records_and_an_open_one_is_kept,
+            a_run_drops_the_records_that_it_no_longer_keeps,
+            retention_removes_only_the_calls_of_earlier_generations
         }
     };
     (all $backend:expr) => {
@@ -60,7 +62,9 @@ macro_rules! claims {
             a_suspended_run_is_adopted_when_it_is_due_or_has_a_message,
             a_run_that_an_earlier_release_has_suspended_still_wakes,
             concurrent_senders_share_one_inbox_and_its_owner_is_told,
-            the_next_process_reads_the_run_and_its_former_owner_cannot_write
+            the_next_process_reads_the_run_and_its_former_owner_cannot_write,
+            the_next_process_continues_the_numbers_of_dropped_records,
+            every_process_is_told_of_a_published_value
         }
     };
     ($backend:expr => $module:ident: $($claim:ident),+) => {

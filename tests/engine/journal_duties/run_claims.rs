@@ -7,8 +7,9 @@ use unanimity::journal::{Answer, Append, Durability, Removable, Texts};
 use unanimity::model::ids::{InstanceId, StoreName};
 use unanimity::model::outcome::Decision;
 use unanimity::model::record::Record;
-use unanimity::model::run::{RunLog, RunState};
+use unanimity::model::run::{Kept, RunLog, RunState};
 use unanimity::model::time::Timestamp;
+use unanimity::protocol::workflow::published_in;
 
 use super::test_kit::*;
 use super::{Backend, now};
@@ -337,4 +338,90 @@ pub(super) fn the_next_process_reads_the_run_and_its_former_owner_cannot_write(b
         Answer::Recorded
     ));
     assert_eq!(second.run_log("run").unwrap().batches.len(), 3);
+}
+
+pub(super) fn a_run_drops_the_records_that_it_no_longer_keeps(backend: &Backend) {
+    let client = worker(backend);
+    for (name, is_projected) in [("recent", false), ("projected", true)] {
+        start(&client, name);
+        client.write(name, 3, history_batch(1, RunState::Waiting, "obsolete"));
+        client.write(name, 3, message("obsolete"));
+        client.write(name, 3, message("unread"));
+        if is_projected {
+            project(&client);
+        }
+        let kept = Kept { first_batch: 2, first_message: 1, first_call: 0 };
+        client.write(name, 4, publishing_batch(2, kept));
+        client.write(name, 5, publishing_batch(3, kept));
+        client.write(name, 5, message("later"));
+        client.write(name, 6, history_batch(1, RunState::Waiting, "obsolete repeat"));
+        for _ in 0..2 {
+            for (batches_from, positions) in [(0, &[2, 3][..]), (3, &[3]), (4, &[]), (9, &[])] {
+                let query = RunQuery { batches_from, ..RunQuery::ALL };
+                let log = wait(|it| client.runs().read_run(id(name), query, it)).unwrap().unwrap();
+                let found: Vec<_> =
+                    published_in(&log, "news").iter().map(|it| it.position).collect();
+                assert_eq!((&found[..], log.batches.len()), (positions, positions.len()));
+                assert_eq!(message_ids(&log), ["unread", "later"]);
+                assert_eq!((log.summary.batches, log.summary.messages), (4, 3));
+            }
+            project(&client);
+        }
+    }
+    // A search would find records that are only hidden.
+    for (text, count) in [("obsolete", 0), ("unread", 2)] {
+        let filter =
+            RunFilter { texts: Texts::new(&[text.to_owned()]), limit: 9, ..RunFilter::default() };
+        assert_eq!(wait(|reply| client.runs().list_runs(filter, reply)).unwrap().len(), count);
+    }
+}
+
+pub(super) fn the_next_process_continues_the_numbers_of_dropped_records(backend: &Backend) {
+    let first = worker(backend);
+    start(&first, "run");
+    first.write("run", 3, message("old"));
+    project(&first);
+    first.write(
+        "run",
+        4,
+        publishing_batch(1, Kept { first_batch: 1, first_message: 1, first_call: 0 }),
+    );
+    let log = first.run_log("run");
+    drop(first);
+    let second = worker(backend);
+    assert_eq!(adopted(&second), [("run".to_owned(), 2)]);
+    assert_eq!(second.run_log("run"), log);
+    second.write("run", 5, message("new"));
+    wait_for_report(&second, ("run", 2, false));
+    let log = second.run_log("run").unwrap();
+    assert_eq!((log.batches.len(), message_ids(&log)), (1, vec!["new"]));
+}
+
+pub(super) fn every_process_is_told_of_a_published_value(backend: &Backend) {
+    let (owner, reader) = (worker(backend), worker(backend));
+    start(&owner, "silent");
+    start(&owner, "run");
+    owner.write("run", 3, publishing_batch(1, Kept::default()));
+    for client in [&reader, &owner] {
+        assert_eq!(client.publishers.recv_timeout(PATIENCE), Ok(id("run")));
+        assert_eq!(published_in(&client.run_log("run").unwrap(), "news").len(), 1);
+    }
+}
+
+pub(super) fn retention_removes_only_the_calls_of_earlier_generations(backend: &Backend) {
+    let client = worker(backend);
+    start(&client, "run");
+    let calls = ["run//2", "run//9//30", "run//9", "run//10", "run//11//0", "run//100"];
+    for (at, name) in (3..).zip(calls) {
+        client.whole(name, at, Decision::Commit);
+    }
+    let remove = || wait(|reply| client.journal.retain_some(HOUR, Removable::All, 9, reply));
+    assert_eq!(remove(), Ok(0));
+    client.write(
+        "run",
+        20,
+        publishing_batch(1, Kept { first_batch: 1, first_message: 0, first_call: 10 }),
+    );
+    assert_eq!(remove(), Ok(3));
+    assert_eq!(calls.map(|it| client.find(it).is_some()), [false, false, false, true, true, true]);
 }

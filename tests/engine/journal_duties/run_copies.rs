@@ -4,7 +4,7 @@ use unanimity::journal::moving::Move;
 use unanimity::journal::postgres::{PostgresArrival, restore};
 use unanimity::journal::runs::RunFilter;
 use unanimity::journal::sqlite::{Departure, revive};
-use unanimity::model::run::{RunLog, RunState};
+use unanimity::model::run::{Kept, RunLog, RunState};
 
 use super::*;
 
@@ -21,13 +21,17 @@ fn content(client: &Client) -> Content {
     (NAMES.map(|name| client.run_log(name)), states.collect())
 }
 
-/// Writes a run in each stage.
+/// Writes a run in each stage. Two have dropped their first records.
 fn fill(client: &Client) -> Content {
     client.runs();
     for name in NAMES {
         client.write(name, 1, begin_run(&*client.journal, (name, "left"), &[("region", "eu")]));
         client.write(name, 2, history_batch(0, RunState::Waiting, name));
         client.write(name, 3, message("first"));
+    }
+    for name in ["open", "woken"] {
+        let kept = Kept { first_batch: 1, first_message: 1, first_call: 3 };
+        client.write(name, 3, publishing_batch(1, kept));
     }
     client.write("asleep", 4, suspend(1, Some(now() + Duration::from_secs(3_600))));
     client.write("due", 4, suspend(1, Some(Timestamp(5))));
@@ -52,6 +56,9 @@ fn assert_continues(copy: &Backend, expected: &Content) {
     client.write("asleep", 6, message("later"));
     assert_eq!(adopted(), ["asleep"]);
     assert_eq!(client.run_log("asleep").unwrap().messages.len(), 2);
+    client.write("open", 6, message("later"));
+    let log = client.run_log("open").unwrap();
+    assert_eq!((log.batches.len(), log.messages.len(), log.summary.messages), (1, 1, 2));
     assert!(matches!(client.put(forced("ended", 6, message("late"))), Answer::Closed));
 }
 

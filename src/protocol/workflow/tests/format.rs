@@ -1,20 +1,25 @@
-//! A fixed sample of version 1 of the stored format, with every kind of entry and message.
+//! Fixed samples of each version of the stored format, with every kind of entry and message.
 //!
-//! Journals contain this format, so the sample must never change. A new version gets a new file.
+//! Journals contain this format, so a sample must never change. A new version gets a new file.
 
 use std::collections::BTreeSet;
 
 use super::super::History;
+use super::super::dispatch::Schedule;
 use crate::model::history::{Completion, Entry, HISTORY_VERSION};
+use crate::model::queue::{Holder, Stage};
 use crate::model::record::Record;
 use crate::model::run::{MessageBody, RunLog};
+use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
 
-const SAMPLE: &str = include_str!("history-1.jsonl");
+/// The second has the records of a run, a joined run, a queue and a schedule, in this order.
+const SAMPLES: [&str; HISTORY_VERSION as usize] =
+    [include_str!("history-1.jsonl"), include_str!("history-2.jsonl")];
 
-fn sample() -> RunLog {
+fn log_of(sample: &str) -> RunLog {
     let mut log = RunLog::default();
-    for line in SAMPLE.lines() {
+    for line in sample.lines() {
         match serde_json::from_str(line).unwrap() {
             Record::History { entries, .. } => log.batches.push(entries),
             Record::Message { message, .. } => log.messages.push(message),
@@ -25,15 +30,15 @@ fn sample() -> RunLog {
 }
 
 #[test]
-fn the_sample_is_written_as_it_is_read() {
-    for line in SAMPLE.lines() {
+fn a_sample_is_written_as_it_is_read() {
+    for line in SAMPLES.concat().lines() {
         let record: Record = serde_json::from_str(line).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), line);
     }
 }
 
 #[test]
-fn the_sample_has_every_kind_of_entry_and_message() {
+fn the_samples_have_every_kind_of_entry_and_message() {
     // A new kind does not compile here until it has a number, and then needs a sample.
     let entry_kind = |entry: &Entry| match entry {
         Entry::Started { .. } => 0,
@@ -50,6 +55,16 @@ fn the_sample_has_every_kind_of_entry_and_message() {
         Entry::Handled { .. } => 11,
         Entry::Imported(_) => 12,
         Entry::Aborted { .. } => 13,
+        Entry::Ticket(_) => 20,
+        Entry::TicketMoved { .. } => 21,
+        Entry::Deferred { .. } => 22,
+        Entry::Admitted { .. } => 23,
+        Entry::Joined(_) => 24,
+        Entry::Published(_) => 25,
+        Entry::Carried(_) => 26,
+        Entry::Continued(_) => 27,
+        Entry::Queue(_) => 28,
+        Entry::Schedule(_) => 29,
     };
     let message_kind = |body: &MessageBody| match body {
         MessageBody::Value { .. } => 14,
@@ -58,17 +73,22 @@ fn the_sample_has_every_kind_of_entry_and_message() {
         MessageBody::Retry { .. } => 17,
         MessageBody::Resolve { .. } => 18,
         MessageBody::ChildEnded { .. } => 19,
+        MessageBody::Notice { .. } => 30,
+        MessageBody::Report(_) => 31,
+        MessageBody::Declare(..) => 32,
+        MessageBody::Schedule(_) => 33,
+        MessageBody::Compact => 34,
     };
-    let log = sample();
+    let log = log_of(&SAMPLES.concat());
     let entries = log.batches.iter().flat_map(|batch| batch.iter()).map(entry_kind);
     let kinds = entries.chain(log.messages.iter().map(|message| message_kind(&message.body)));
-    assert_eq!(kinds.collect::<BTreeSet<_>>(), (0..20).collect());
+    assert_eq!(kinds.collect::<BTreeSet<_>>(), (0..35).collect());
 }
 
 #[test]
-fn the_sample_keeps_its_meaning() {
-    let history = History::of(&sample());
-    assert_eq!((history.version, history.events.len()), (Some(HISTORY_VERSION), 4));
+fn version_1_keeps_its_meaning() {
+    let history = History::of(&log_of(SAMPLES[0]));
+    assert_eq!((history.version, history.events.len()), (Some(1), 4));
     let charge = &history.calls[&history.call_at("0").unwrap()];
     let items = Value::List(vec![1.into(), "a longer text".into(), 3.into()]);
     let arguments = Value::Typed(Box::new(Typed { tag: "tuple".into(), value: items }));
@@ -79,4 +99,16 @@ fn the_sample_keeps_its_meaning() {
     let messages = history.messages().map(|(message, is_delivered)| (&*message.id, is_delivered));
     assert_eq!(messages.collect::<Vec<_>>(), [("old", true), ("m1", false), ("cancel", false)]);
     assert_eq!(history.abort_reason.as_deref(), Some("aborted on request"));
+}
+
+#[test]
+fn version_2_keeps_its_meaning() {
+    let mut log = log_of(SAMPLES[1]);
+    let history = History::of(&log);
+    assert_eq!((history.version, history.generation_number()), (Some(2), 1));
+    assert_eq!(history.tickets.stage_of(Holder::Run), Some(Stage::Paused));
+    assert_eq!((history.is_queued(3), history.streams.lengths()["tokens"]), (true, 8));
+    assert_eq!(history.joined.unwrap().as_str(), "later");
+    log.messages.clear();
+    assert_eq!(Schedule::of(&log).next_time(), Some(Timestamp(5_400_000_000)));
 }

@@ -21,11 +21,11 @@ use crate::protocol::replica::Coordination;
 use crate::protocol::workflow::{Call, History, Purpose, Task};
 
 /// A process turn is not instantaneous, so a timer may fire this much early by the run's clock.
-const CLOCK_ERROR: Duration = Duration::from_millis(20);
+pub(super) const CLOCK_ERROR: Duration = Duration::from_millis(20);
 /// The retries of a call that declares no limit.
 const DEFAULT_RETRIES: u32 = 3;
 
-fn entries(row: &Coordination) -> impl Iterator<Item = &Entry> {
+pub(super) fn entries(row: &Coordination) -> impl Iterator<Item = &Entry> {
     row.records.iter().flat_map(|(_, record)| match record {
         Record::History { entries, .. } => &entries[..],
         _ => &[],
@@ -62,7 +62,7 @@ pub(super) fn is_compensation_in(row: &Coordination, call: CallNumber) -> bool {
 }
 
 /// The value that a completed run has returned.
-fn returned(row: &Coordination) -> Option<&Value> {
+pub(super) fn returned(row: &Coordination) -> Option<&Value> {
     row.records.iter().find_map(|(_, record)| match record {
         Record::End { steps, .. } => steps[0].result.as_ref()?.get("value"),
         _ => None,

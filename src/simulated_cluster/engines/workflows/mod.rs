@@ -3,11 +3,13 @@
 //! `program` generates deterministic workflow functions, and `function` interprets them. `worker`
 //! runs functions and calls for one process. `clients` sends messages and redrives what is parked,
 //! `checks` compares every attempt and every finished run with the journal, and `play` generates
-//! the runs and faults of a seed. Invariant: no reply is sent or dropped while a lock is held.
+//! the runs and faults of a seed. `jobs` covers queues, schedules, generations and streams.
+//! Invariant: no reply is sent or dropped while a lock is held.
 
 mod checks;
 mod clients;
 mod function;
+mod jobs;
 mod play;
 mod program;
 mod scripts_test;
@@ -30,7 +32,7 @@ use crate::protocol::workflow::Settings;
 
 pub(super) use program::request;
 
-/// The store name of the only workflow.
+/// The store name of the workflow that runs generated programs.
 const WORKFLOW: &str = "workflow";
 const COMPENSATION_RETRIES: u32 = 1;
 
@@ -85,6 +87,8 @@ struct State {
     runs: BTreeMap<CoordinationId, Run>,
     /// The calls that workers want to make to their own engines.
     engine_calls: Vec<(InstanceId, EngineCall)>,
+    /// Set if the processes also have the workflow of `jobs`.
+    jobs: Option<Arc<jobs::Jobs>>,
     flaw: Option<Flaw>,
     /// The percentage of attempts and activations that fail at random.
     failures: usize,

@@ -14,8 +14,23 @@ use crate::model::ids::CoordinationId;
 const FAULTS_END_AT: Duration = Duration::from_secs(12);
 const FAULTS: [&str; 6] = ["crash", "crash", "close", "pause", "cut", "stall"];
 
-/// Runs the phase that injects faults.
+/// Starts generated programs, and injects faults.
 pub(super) fn play(world: &mut World, flaw: Option<Flaw>) {
+    let mut runs = 0;
+    with_faults(world, flaw, |world, schedule| {
+        if world.network.below(1_000) < 8 {
+            runs += 1;
+            plan_run(world, schedule, CoordinationId::new(&format!("r{runs}")).unwrap());
+        }
+    });
+}
+
+/// Runs the phase that injects faults. The clients `act` in every turn.
+pub(super) fn with_faults(
+    world: &mut World,
+    flaw: Option<Flaw>,
+    mut act: impl FnMut(&mut World, &mut Schedule),
+) {
     let (network, workflows) = (Arc::clone(&world.network), Arc::clone(&world.workflows));
     let count = network.pick(&[1, 2, 2, 3]);
     let has_disk = network.chance(50);
@@ -31,12 +46,9 @@ pub(super) fn play(world: &mut World, flaw: Option<Flaw>) {
         world.cluster.leader().unwritten = Some(kind);
     }
     (0..count).for_each(|index| world.start(index));
-    let (mut schedule, mut runs) = (Schedule::new(Arc::clone(&network), count), 0);
+    let mut schedule = Schedule::new(Arc::clone(&network), count);
     while network.now() < FAULTS_END_AT && !network.has_failed() {
-        if network.below(1_000) < 8 {
-            runs += 1;
-            plan_run(world, &mut schedule, CoordinationId::new(&format!("r{runs}")).unwrap());
-        }
+        act(world, &mut schedule);
         if has_disk && network.below(1_000) == 0 && network.now() > schedule.last_fault_end() {
             world.cut_power(network.chance(40));
             let until = network.after(100, 3_000);

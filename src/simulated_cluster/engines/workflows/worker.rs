@@ -54,9 +54,10 @@ impl Workflows {
         host: &Arc<Host>,
         mut adapters: Adapters,
     ) -> Adapters {
+        adapters.stores.extend(super::jobs::store(self, host));
         let (workflows, host) = (Arc::clone(self), Arc::clone(host));
         let worker = Worker { workflows, host, running: Arc::default() };
-        adapters.stores.push((StoreName::new(WORKFLOW).unwrap(), Arc::new(worker), true));
+        adapters.stores.push((StoreName::new(WORKFLOW).unwrap(), Arc::new(Store(worker)), true));
         let (cluster, syncs) = (Arc::clone(&self.cluster), !self.has(Flaw::NoSync));
         let wrap: JournalWrapper =
             Box::new(move |inner| Arc::new(WrappedJournal::on_disk(inner, cluster, syncs)));
@@ -64,7 +65,7 @@ impl Workflows {
     }
 
     /// Whether something fails at random, with this share of the run's failure rate.
-    fn fails(&self, percent: usize) -> bool {
+    pub(super) fn fails(&self, percent: usize) -> bool {
         let failures = self.state().failures;
         self.network.below(10_000) < failures * percent
     }
@@ -76,7 +77,7 @@ fn result_of(task: &Task) -> TaskAnswer {
     TaskAnswer::Completed(Completion::Returned(text.as_str().into()), None)
 }
 
-fn failure(is_outage: bool) -> TaskAnswer {
+pub(super) fn failure(is_outage: bool) -> TaskAnswer {
     let (message, summary) = (ERROR.to_owned(), ERROR.to_owned());
     TaskAnswer::Failed { error: Value::Null, message, summary, is_outage }
 }
@@ -315,7 +316,10 @@ impl WorkflowWorker for Worker {
     }
 }
 
-impl Participant for Worker {
+/// The participant of a workflow.
+pub(super) struct Store<W>(pub(super) W);
+
+impl<W: WorkflowWorker + 'static> Participant for Store<W> {
     fn abilities(&self) -> Abilities {
         Abilities::default()
     }
@@ -341,7 +345,7 @@ impl Participant for Worker {
     }
 
     fn workflow_worker(&self) -> Option<&dyn WorkflowWorker> {
-        Some(self)
+        Some(&self.0)
     }
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {

@@ -1,0 +1,238 @@
+//! The invariants of jobs. Concurrency is measured in the workers, not taken from the queues.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::super::super::checks::{Verdict, ensure};
+use super::super::super::log::EPOCH;
+use super::super::super::network::Network;
+use super::super::Workflows;
+use super::super::checks::{CLOCK_ERROR, entries, history, is_sealed, returned, status};
+use super::function::{OPERATIONS, PROGRESS, QUEUED_STEP};
+use super::worker::TOKENS;
+use super::{Attempt, INTERVAL, Jobs, Kind, MESSAGES, key_of};
+use crate::base::sync::lock;
+use crate::model::history::{Completion, Entry, Publication};
+use crate::model::ids::InstanceId;
+use crate::model::notes::WORKFLOW_KEY;
+use crate::model::queue::{Holder, QueueEntry, Rate};
+use crate::model::record::Record;
+use crate::model::schedule::Missed;
+use crate::model::time::Timestamp;
+use crate::model::value::Value;
+use crate::participants::workflows::DrivenRun;
+use crate::protocol::replica::Coordination;
+use crate::protocol::workflow::Task;
+
+/// All jobs and dispatchers.
+pub(super) fn rows(workflows: &Workflows) -> Vec<Arc<Coordination>> {
+    let mut rows = Vec::new();
+    workflows.cluster.leader().replica.visit_latest(None, &mut |row| {
+        rows.push(Arc::clone(row));
+        true
+    });
+    rows
+}
+
+/// Describes a job that is open, a queue that has a ticket, or a schedule that is active.
+pub(super) fn unfinished(row: &Coordination) -> Option<String> {
+    let (mut tickets, mut is_open) = (BTreeMap::new(), false);
+    for entry in entries(row) {
+        if let Entry::Schedule(state) = entry {
+            is_open = state.is_running || state.definition.is_some();
+        } else if let Entry::Queue(entry) = entry
+            && let QueueEntry::Member(id, member) = &**entry
+        {
+            tickets.insert(id, member.as_ref().map(|it| it.stage));
+        }
+    }
+    tickets.retain(|_, stage| stage.is_some());
+    is_open |= !tickets.is_empty() || (!row.request.is_dispatcher() && row.ended_at().is_none());
+    is_open
+        .then(|| format!("{} ({}, {:?}) {tickets:?}", row.request.id, row.owner, status(row).state))
+}
+
+/// Checks a limit, and counts how often it is reached.
+fn within(network: &Network, name: &'static str, count: usize, limit: Option<usize>) -> Verdict {
+    if Some(count) == limit {
+        network.count(name);
+    }
+    ensure(limit.is_none_or(|limit| count <= limit), &format!("the {name} is exceeded"))
+}
+
+fn check_rate(
+    network: &Network,
+    name: &'static str,
+    starts: &[Timestamp],
+    rate: Option<Rate>,
+) -> Verdict {
+    let Some(rate) = rate else { return Ok(()) };
+    starts.iter().try_for_each(|first| {
+        let window = *first..Timestamp(first.0 + rate.micros) - CLOCK_ERROR;
+        let count = starts.iter().filter(|at| window.contains(at)).count();
+        within(network, name, count, Some(rate.starts))
+    })
+}
+
+fn started_at(row: &Coordination) -> Option<i64> {
+    row.request.metadata.get(WORKFLOW_KEY)?.as_int()
+}
+
+impl Jobs {
+    /// A process that is running an attempt of a queued step.
+    pub(super) fn slot_holder(&self) -> Option<InstanceId> {
+        let attempts = &lock(&self.observed).attempts;
+        attempts.iter().find(|(_, it)| it.is_queued).map(|((instance, ..), _)| instance.clone())
+    }
+
+    /// Checks the limits when an attempt starts. Those of replaced owners do not count.
+    pub(super) fn check_attempt(
+        &self,
+        workflows: &Workflows,
+        by: &InstanceId,
+        run: &DrivenRun,
+        task: &Task,
+    ) -> Verdict {
+        let (id, network) = (&run.request.id, &workflows.network);
+        let row = workflows.row(id).ok_or("an attempt starts before its run is recorded")?;
+        if row.owner != *by {
+            return Ok(());
+        }
+        let observed = &mut *lock(&self.observed);
+        let is_queued = task.target.name == QUEUED_STEP && task.compensation.is_none();
+        let attempt = Attempt { run: id.clone(), epoch: row.epoch, is_queued };
+        observed.attempts.insert((by.clone(), run.token, task.call), attempt);
+        observed.attempts.retain(|_, it| {
+            let is_current = workflows.row(&it.run).is_some_and(|row| row.epoch == it.epoch);
+            if !is_current && it.is_queued {
+                network.count("takeovers of slots");
+            }
+            is_current
+        });
+        observed.begun.insert(id.clone());
+        observed.begun.retain(|id| workflows.row(id).is_some_and(|row| !is_sealed(&row)));
+        observed.step_starts.extend(is_queued.then(|| EPOCH + network.now()));
+
+        let (limits, attempts) = (self.steps.limits, || observed.attempts.values());
+        let steps = || attempts().filter(|it| it.is_queued);
+        within(network, "limit of steps", steps().count(), limits.max_running)?;
+        let of_key = steps().filter(|it| key_of(&it.run) == key_of(id)).count();
+        within(network, "limit of a key's steps", of_key, limits.max_per_key)?;
+        let working = attempts().filter(|it| Kind::of(&it.run).has_queue()).count();
+        within(network, "limit of runs", working, self.runs.limits.max_running)?;
+        let open = observed.begun.iter().filter(|it| key_of(it) == key_of(id)).count();
+        if matches!(Kind::of(id), Kind::Queued | Kind::Chat) {
+            return within(network, "limit of a key's runs", open, self.runs.limits.max_per_key);
+        }
+        ensure(open <= 1, "the runs of a key or a schedule overlap")
+    }
+
+    /// Checks all jobs, once they have finished.
+    pub(super) fn check_final_state(&self, workflows: &Workflows, missed: Missed) -> Verdict {
+        let (mut rows, network) = (rows(workflows), &workflows.network);
+        rows.retain(|row| !row.request.is_dispatcher());
+        let (mut starts, mut times) = (Vec::new(), BTreeSet::new());
+        for row in &rows {
+            let id = &row.request.id;
+            let verdict = check_outcome(network, row, &rows).and(check_streams(network, row));
+            verdict.map_err(|invariant| format!("{invariant}: {id}"))?;
+            for entry in entries(row).filter(|_| Kind::of(id).has_queue()) {
+                match entry {
+                    Entry::Admitted { at } => starts.push(*at),
+                    Entry::Ticket(it) if it.holder == Holder::Resumption => {
+                        network.count("resumptions")
+                    }
+                    _ => {}
+                }
+            }
+            if Kind::of(id) == Kind::Scheduled {
+                let time: jiff::Timestamp = id.as_str().split_once('@').unwrap().1.parse().unwrap();
+                ensure(Some(time.as_microsecond()) <= started_at(row), "a schedule fires early")?;
+                times.insert(time.as_microsecond());
+            }
+        }
+        for (earlier, later) in times.iter().zip(times.iter().skip(1)) {
+            let is_next = later - earlier == INTERVAL;
+            network.count(if is_next { "consecutive times" } else { "missed times" });
+            ensure(is_next || missed != Missed::All, "a schedule has lost a time")?;
+        }
+        check_rate(network, "rate of runs", &starts, self.runs.limits.rate)?;
+        check_rate(
+            network,
+            "rate of steps",
+            &lock(&self.observed).step_starts,
+            self.steps.limits.rate,
+        )
+    }
+}
+
+fn check_outcome(network: &Network, row: &Coordination, all: &[Arc<Coordination>]) -> Verdict {
+    let (id, history, status) = (&row.request.id, history(row), status(row));
+    let mut later = all
+        .iter()
+        .filter(|it| key_of(&it.request.id) == key_of(id) && started_at(it) > started_at(row));
+    if let (Some(began), Some(due)) =
+        (history.began_at, row.request.run_options().unwrap().start_at)
+    {
+        network.count("delayed runs");
+        ensure(began >= due, "a run begins before its start time")?;
+    }
+    if let Some(joined) = &status.joined {
+        network.count("joined runs");
+        ensure(history.calls.is_empty(), "a joined run has worked")?;
+        return ensure(later.any(|it| it.request.id == *joined), "a debounced start is lost");
+    }
+    match (Kind::of(id), returned(row)) {
+        (Kind::Chat, result) => {
+            let sent = Value::List((0..MESSAGES).map(Value::from).collect());
+            ensure(result == Some(&sent), "messages are not received once and in order")?;
+            let first = status.kept.first_message;
+            let has_old_message = row.records.iter().any(
+                |(_, record)| matches!(record, Record::Message { number, .. } if *number < first),
+            );
+            ensure(history.calls.len() == 1 && !has_old_message, "an earlier generation is kept")
+        }
+        (Kind::Replacing, None) => {
+            let has_begun = !history.calls.is_empty();
+            network.count(if has_begun { "replaced runs" } else { "replaced waiting runs" });
+            ensure(later.next().is_some(), "the newest run is replaced")
+        }
+        (Kind::Queued, None) => {
+            network.count("cancelled runs");
+            ensure(history.messages().next().is_some(), "a run fails without a cancellation")
+        }
+        (_, result) => ensure(result.is_some(), "a run has failed"),
+    }
+}
+
+fn stream<'a>(row: &'a Coordination, name: &str) -> Vec<&'a Publication> {
+    let values = entries(row).filter_map(|entry| match entry {
+        Entry::Published(it) | Entry::Carried(it) if it.stream == name => Some(&**it),
+        _ => None,
+    });
+    values.collect()
+}
+
+fn check_streams(network: &Network, row: &Coordination) -> Verdict {
+    let (progress, tokens, history) = (stream(row, PROGRESS), stream(row, TOKENS), history(row));
+    for values in [&progress, &tokens] {
+        ensure(values.iter().zip(1..).all(|(it, next)| it.position == next), "a stream has a gap")?;
+    }
+    let is_in_order = progress.iter().zip(1..).all(|(it, next)| it.value.as_int() == Some(next));
+    let is_complete =
+        progress.len() as u64 == (history.generation_number() + 1) * OPERATIONS as u64;
+    let has_returned = returned(row).is_some() && status(row).joined.is_none();
+    ensure(is_in_order && (is_complete || !has_returned), "a value does not appear exactly once")?;
+    for (number, call) in &history.calls {
+        let Some(Completion::Returned(result)) = history.completion_of(call) else { continue };
+        let attempt =
+            |it: &Publication| it.source.as_ref().filter(|it| it.0 == *number).map(|it| it.2);
+        let last = tokens.iter().filter_map(|it| attempt(it)).max();
+        if last > Some(1) {
+            network.count("values of retries");
+        }
+        let values = tokens.iter().filter(|it| attempt(it) == last).map(|it| &it.value);
+        ensure(values.eq([&result; 2]), "the last attempt's values are not those of the result")?;
+    }
+    Ok(())
+}

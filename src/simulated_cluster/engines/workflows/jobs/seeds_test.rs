@@ -1,0 +1,45 @@
+//! Runs jobs over many seeds. `SEED` and `SEEDS` work as for generated workflows.
+
+use super::super::super::seeds_test::check;
+use super::super::super::world::simulate;
+use super::clients::play;
+use crate::base::seed::{first_seed, from_environment, sized};
+
+/// The number of seeds for the gate and for the long suite.
+const SEEDS: (u64, u64) = (16, 300);
+/// Events that must occur in at least one run. A limit or a rate counts when it is reached.
+const HAPPENS: &[&str] = &[
+    "cancelled runs",
+    "carried messages",
+    "consecutive times",
+    "crashes",
+    "delayed runs",
+    "joined runs",
+    "limit of a key's runs",
+    "limit of a key's steps",
+    "limit of runs",
+    "limit of steps",
+    "missed times",
+    "pause",
+    "power failures",
+    "rate of runs",
+    "rate of steps",
+    "records of replaced owners",
+    "replaced runs",
+    "replaced waiting runs",
+    "resumptions",
+    "suspensions",
+    "takeovers of slots",
+    "values of retries",
+];
+
+#[test]
+fn limits_hold_and_no_slot_start_message_or_value_is_lost() {
+    let (first, count) = (first_seed(), from_environment("SEEDS"));
+    let seeds = first..first + count.unwrap_or(sized(SEEDS.0, SEEDS.1));
+    let happened = check(seeds, |seed, is_traced| simulate(seed, (None, is_traced), play));
+    if from_environment("SEED").or(count).is_none() {
+        let never: Vec<_> = HAPPENS.iter().filter(|it| !happened.contains_key(**it)).collect();
+        assert!(never.is_empty(), "in no run: {never:?}");
+    }
+}

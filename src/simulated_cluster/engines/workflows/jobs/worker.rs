@@ -1,0 +1,127 @@
+//! The worker for jobs. An attempt publishes a unique number when it starts and when it ends, and
+//! returns that number. It cannot be interrupted.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use super::super::super::network::Host;
+use super::super::Workflows;
+use super::super::worker::{Store, failure};
+use super::function::Function;
+use super::{Jobs, STORE};
+use crate::base::reply::Reply;
+use crate::base::sync::lock;
+use crate::engine::{Coordinator, NamedStore};
+use crate::model::history::{CallNumber, Completion};
+use crate::model::ids::StoreName;
+use crate::model::queue::QueueSpec;
+use crate::participants::workflows::{DrivenRun, WorkflowWorker};
+use crate::protocol::workflow::{
+    Activation, ActivationReply, History, Job, Purpose, Task, TaskAnswer,
+};
+
+pub(super) const TOKENS: &str = "tokens";
+
+struct Worker {
+    workflows: Arc<Workflows>,
+    jobs: Arc<Jobs>,
+    host: Arc<Host>,
+    functions: Mutex<BTreeMap<u64, Function>>,
+}
+
+/// The workflow for a process, if the simulation has jobs.
+pub(in super::super) fn store(workflows: &Arc<Workflows>, host: &Arc<Host>) -> Option<NamedStore> {
+    let jobs = workflows.state().jobs.clone()?;
+    let (workflows, host) = (Arc::clone(workflows), Arc::clone(host));
+    let worker = Worker { workflows, jobs, host, functions: Mutex::default() };
+    Some((StoreName::new(STORE).unwrap(), Arc::new(Store(worker)), true))
+}
+
+impl Worker {
+    fn reply_to(&self, run: &DrivenRun, activation: &Activation) -> ActivationReply {
+        let call =
+            |history: &History| Function::new(&run.request, self.jobs.steps.clone(), history);
+        let mut function = lock(&self.functions).remove(&run.token);
+        for job in &activation.jobs {
+            match job {
+                Job::Convert => return ActivationReply::Converted(Vec::new(), 0),
+                Job::Start => function = Some(call(&History::default())),
+                Job::Replay(history) => function = Some(call(history)),
+                job => function.as_mut().unwrap().deliver(job, activation.now),
+            }
+        }
+        if self.workflows.fails(15) {
+            return ActivationReply::Interrupted;
+        }
+        if self.workflows.fails(3) {
+            return ActivationReply::Parked { message: "other code".to_owned(), is_bug: false };
+        }
+        let reply = lock(&self.functions).entry(run.token).or_insert(function.unwrap()).reply();
+        if matches!(&reply, ActivationReply::Continued { unread, .. } if !unread.is_empty()) {
+            self.workflows.network.count("carried messages");
+        }
+        reply
+    }
+}
+
+impl WorkflowWorker for Worker {
+    fn queue(&self) -> Option<&QueueSpec> {
+        Some(&self.jobs.runs)
+    }
+
+    fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>) {
+        if !self.host.is_dead.is_on() {
+            let answer = self.reply_to(&run, &activation);
+            self.host.inbox.add(self.workflows.network.arrival(), move || reply.send(answer));
+        }
+    }
+
+    fn work(&self, run: DrivenRun, task: Task, reply: Reply<TaskAnswer>) {
+        let (workflows, network) = (&self.workflows, &self.workflows.network);
+        let (host, jobs, token) = (Arc::clone(&self.host), Arc::clone(&self.jobs), run.token);
+        if host.is_dead.is_on() {
+            return;
+        }
+        if task.purpose != Purpose::Attempt {
+            return host.inbox.add(network.arrival(), move || reply.send(TaskAnswer::Pending));
+        }
+        network.note(|| format!("{} attempts {}", host.instance, task.id));
+        if let Err(invariant) = jobs.check_attempt(workflows, &host.instance, &run, &task) {
+            network.fail(format!("{invariant}: {}", task.id));
+        }
+        let number = i64::try_from(network.next_call()).unwrap();
+        let answer = if task.compensation.is_none() && workflows.fails(60) {
+            failure(network.chance(50))
+        } else {
+            TaskAnswer::Completed(Completion::Returned(number.into()), None)
+        };
+        let (end, attempt) = (network.after(10, 400), (task.call, task.attempt));
+        let perform = move |engine: &Coordinator| {
+            if task.is_rated {
+                engine.attempt_began(token, task.call);
+            }
+            engine.publish(token, attempt, TOKENS.into(), number.into());
+            let (engine, key) = (engine.clone(), (host.instance.clone(), token, task.call));
+            host.inbox.add(end, move || {
+                engine.publish(token, attempt, TOKENS.into(), number.into());
+                lock(&jobs.observed).attempts.remove(&key);
+                reply.send(answer);
+            });
+        };
+        workflows.state().engine_calls.push((self.host.instance.clone(), Box::new(perform)));
+    }
+
+    fn interrupt(&self, _: u64, _: CallNumber) {}
+
+    fn end_isolation(&self, _: u64, _: CallNumber) {}
+
+    fn evict(&self, token: u64) {
+        lock(&self.functions).remove(&token);
+    }
+
+    fn release(&self, token: u64) {
+        self.evict(token);
+        let attempts = &mut lock(&self.jobs.observed).attempts;
+        attempts.retain(|(instance, run, _), _| (instance, *run) != (&self.host.instance, token));
+    }
+}
