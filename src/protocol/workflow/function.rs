@@ -351,8 +351,8 @@ impl Workflow {
             Function::Parked { retry_at, abort_from, .. } => {
                 Some(abort_from.map_or(*retry_at, |at| at.min(*retry_at)))
             }
-            // The response to the read or to the inspection continues the function.
-            _ if self.reads.is_active() => None,
+            // The response to the read, the conversion or the inspection continues the function.
+            _ if self.reads.is_active() || self.phase == Phase::Loading => None,
             _ if self.open.has(Group::Uncertain) => None,
             _ => self.timer().map(|at| self.machine_time(at)),
         }

@@ -356,3 +356,15 @@ fn a_replay_appends_values_only_if_they_follow_the_recorded_ones() {
         assert_eq!(commands, publish(appended));
     }
 }
+
+#[test]
+fn an_overdue_start_time_sets_no_timer_while_a_run_without_a_history_is_loading() {
+    let options = RunOptions { start_at: Some(Timestamp(1)), ..RunOptions::default() };
+    let mut run = Run::start(policy(None));
+    let machine = Workflow::new(assignment(2), Settings::default(), 7, run.now);
+    (run.machine, run.log) = (machine.with_options(options, None), RunLog::default());
+    run.step(Input::Resumed);
+    assert_eq!(run.machine.deadline(), None);
+    run.reply(ActivationReply::Converted(Vec::new(), 0));
+    assert_eq!(run.machine.history.began_at, Some(run.now));
+}
