@@ -231,7 +231,12 @@ impl Workflow {
             .collect();
         results.sort_unstable();
         let (mut results, mut jobs) = (results.into_iter().peekable(), Vec::new());
-        for message in self.history.undelivered() {
+        let mut messages: Vec<_> = self.history.undelivered().collect();
+        if self.options.succession.is_some_and(|it| it.debounce.is_some()) {
+            // The messages that joined runs have forwarded may have arrived after later ones.
+            messages.sort_by_key(|message| message.sent_at);
+        }
+        for message in messages {
             while let Some((_, call)) = results.next_if(|(at, _)| *at <= message.sent_at) {
                 jobs.push(PendingJob::Result(call, None));
             }

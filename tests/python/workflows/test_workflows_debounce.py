@@ -39,8 +39,7 @@ async def test_every_id_leads_to_the_run_with_the_newest_arguments(on_journal, q
     async with on_journal(workflows=[summarize]) as service:
         for turn in range(3):
             await service.start_workflow(summarize, "ann", turn, 3, id=f"turn-{turn}")
-            await next_due(service)
-            assert await service.send("turn-0", "says", f"word {turn}")
+            assert await service.send(f"turn-{turn % 2}", "says", f"word {turn}")
         await service.start_workflow(summarize, "bob", 7)
     async with on_journal(workflows=[summarize]) as service:
         await skip_time(service, 3000)
