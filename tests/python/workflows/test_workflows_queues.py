@@ -112,14 +112,14 @@ async def test_a_waiting_run_keeps_its_key_and_gets_the_next_slot():
         first = await service.start_workflow(job, "a", "a1", "receive")
         await service.start_workflow(job, "a", "a2")
         await service.start_workflow(job, "b", "b1", "hold")
-        await service.start_workflow(job, "c", "c1")
         await until(lambda: "b1" in log)
+        await service.start_workflow(job, "c", "c1")
         await first.send("next", "a1 continues")
         await until_load(service, (3, 1))
         assert log == ["a1", "b1"]
         gates["b1"].set()
         await until_load(service, (0, 0))
-    assert log[2:] == ["a1 continues", "c1", "a2"]
+    assert log[2:] == ["a1 continues", "a2", "c1"]
 
 
 async def test_the_time_of_a_run_begins_when_it_leaves_the_queue():
