@@ -118,7 +118,7 @@ async def as_workflow(case: Case, queue: durable.Queue | None = None) -> Row:
     counted = Counted()
     steps = [durable.step(_step_function(name, counted)) for name in NAMES]
 
-    @durable.workflow(queue=queue, key=queue and "number")
+    @durable.workflow(queue=queue, key="number" if queue else None)
     async def trip(number: int) -> list[object]:
         return [await step(number) for step in steps]
 

@@ -279,7 +279,7 @@ impl EngineState {
             (RunEffect::Confirm, _) => core.post_input(key, Input::Run(RunInput::Confirmed)),
             (RunEffect::FindDead(instances), _) => core.find_dead(key, instances),
             (RunEffect::Warn(message), _) => {
-                tracing::warn!(target: "unanimity::workflows", "{message}")
+                tracing::warn!(target: "unanimity::workflows", "{message}");
             }
             (RunEffect::Leave, _) => self.stop_driving(core, key),
             (_, None) => {}

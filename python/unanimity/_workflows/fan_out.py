@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from inspect import isawaitable
 from typing import Any, Generic, TypeVar, cast
 
 from .._base.arguments import checked_text
+from .._base.contexts import contextmanager
 from .._base.workflow_names import RUN_KEY
 from .._exceptions import InvalidUse, UnanimityError
 from .causes import is_journal_outage, is_mistake

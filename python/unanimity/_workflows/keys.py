@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
+
+from .._base.contexts import contextmanager
 
 if TYPE_CHECKING:
     from .._engine import Task

@@ -260,7 +260,7 @@ impl<'a> Writer<'a> {
             };
             match &written {
                 Ok(_) if is_locking => {
-                    written = connection.batch_execute("COMMIT").await.and(written)
+                    written = connection.batch_execute("COMMIT").await.and(written);
                 }
                 // After any other error, the connection is closed.
                 Err(

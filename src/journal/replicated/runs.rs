@@ -51,7 +51,9 @@ impl Runs for ReplicatedJournal {
             let run = replica.coordination(&id)?;
             let ((at, begin), later) = run.records.split_first()?;
             let (mut stored, later) = (fold::from_begin(*at, begin)?, needed_for(query, later));
-            later.iter().for_each(|(at, record)| fold::apply(&mut stored, *at, record));
+            for (at, record) in later {
+                fold::apply(&mut stored, *at, record);
+            }
             let records = later.iter().map(|(_, record)| record);
             let wanted = records.filter(|record| query.wants(record)).cloned();
             Some(runs::log_of(&stored, query, wanted))

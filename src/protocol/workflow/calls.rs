@@ -203,7 +203,7 @@ impl Workflow {
             _ if is_stopped && open.is_stopping => {}
             _ if is_stopped => self.start_task(call, stop, effects),
             Activity::Ready | Activity::Isolated if self.may_work() => {
-                self.attempt(now, call, effects)
+                self.attempt(now, call, effects);
             }
             Activity::Ready | Activity::Isolated => self.open.block(call),
             _ => {}

@@ -122,7 +122,7 @@ impl Queue {
         match &report.declared_by {
             Some(instance) => self.declare(instance, report.limits),
             None if self.declarations.is_empty() => {
-                self.declare(&InstanceId::nobody(), report.limits)
+                self.declare(&InstanceId::nobody(), report.limits);
             }
             None => {}
         }

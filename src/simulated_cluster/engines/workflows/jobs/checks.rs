@@ -140,7 +140,7 @@ impl Jobs {
                 match entry {
                     Entry::Admitted { at } => starts.push(*at),
                     Entry::Ticket(it) if it.holder == Holder::Resumption => {
-                        network.count("resumptions")
+                        network.count("resumptions");
                     }
                     _ => {}
                 }
