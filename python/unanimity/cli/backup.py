@@ -27,7 +27,7 @@ from .services import CLUSTER, is_in_cluster
 BUS = "-bus"
 
 
-@dataclass
+@dataclass(frozen=True)
 class Summary:
     """The number of coordinations in a backup, and the ids of the open ones."""
 
@@ -35,7 +35,7 @@ class Summary:
     open: list[str]
 
     def __post_init__(self) -> None:
-        self.open = without_dispatchers(self.open)
+        object.__setattr__(self, "open", without_dispatchers(self.open))
 
 
 def backup_verb(arguments: Namespace) -> int:
