@@ -368,7 +368,8 @@ WORKLOADS = (
         callers=(1,),
         count=100_000,
         limits={("10,000 generations", "mib"): 5},
-        note="The last column is the size of the journal file afterwards.",
+        note="The last two columns are the size of the journal file afterwards, and the part of it "
+        "that is in use. The rest has held dropped records during a burst, and is reused.",
     ),
     Workload(
         "workflow-idle",

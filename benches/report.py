@@ -121,7 +121,8 @@ batch.
 # Remove this once those workloads have been measured again.
 _CAVEAT = """\
 In batches before 2026-12-26, `PostgresStore` had a statement cache that has since been removed.
-Workloads that use this store may be slower now.
+Workloads that use this store may be slower now. The batch of 2026-12-26 was built with opt-level 2
+and without link-time optimization, and used restate-server 1.7.12.
 """
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from dataclasses import replace
 from datetime import datetime
 from itertools import pairwise
@@ -26,10 +28,15 @@ _IDLE_SECONDS = 20
 
 
 def _row(case: Case, began: float) -> Row:
+    seconds, journal = perf_counter() - began, case.folder / "journal.db"
+    with closing(sqlite3.connect(journal)) as tables:
+        query = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
+        (free,) = tables.execute(query).fetchone()
     return {
-        "seconds": perf_counter() - began,
+        "seconds": seconds,
         "memory_mib": getrusage(RUSAGE_SELF).ru_maxrss / 1024,
-        "mib": (case.folder / "journal.db").stat().st_size / 2**20,
+        "journal_mib": journal.stat().st_size / 2**20,
+        "mib": (journal.stat().st_size - free) / 2**20,
     }
 
 
