@@ -36,7 +36,9 @@ PAGES = (
             "TransactionState CoordinationType CoordinationPlan StorePart CoordinationContext "
             "ICoordinationService",
         )
-        + _names("unanimity.memory", "Memory Fact FactVersion DocumentChanges")
+        + _names(
+            "unanimity.memory", "Memory Fact FactVersion DocumentChanges MemoryChange Relation"
+        )
         + _names("unanimity.sharding", "shard_of shards_of"),
     ),
     Page(
@@ -57,7 +59,8 @@ PAGES = (
             "unanimity.durable",
             "workflow step transaction saga sleep receive now random uuid4 run_id patched "
             "call map start_child continue_as_new publish Queue QueueSummary Schedule "
-            "ScheduleSummary ChildRun StreamItem "
+            "ScheduleSummary ChildRun StreamItem Draft DraftDecision KeyChange Proposal "
+            "ServiceDraft "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
             "WorkflowStep WorkflowMessage WorkflowSummary StepFailed WorkflowCancelled",
         ),
@@ -69,7 +72,7 @@ PAGES = (
         _names(
             "unanimity.stores",
             "MemoryStore FileStore SqliteStore PostgresStore MySqlStore RedisStore RedisDurability "
-            "QdrantStore ChromaStore Match S3Store FalkorStore Operations",
+            "QdrantStore ChromaStore LanceStore Match S3Store FalkorStore LadybugStore Operations",
         )
         + _names("unanimity.staged", "StagedStore")
         + _names("unanimity.http_store", "HttpStore StoreApp store_app")
@@ -133,6 +136,7 @@ PAGES = (
             "unanimity.sync",
             "CoordinationService Transaction Saga Memory MemoryStore FileStore SqliteStore "
             "PostgresStore MySqlStore RedisStore QdrantStore ChromaStore S3Store FalkorStore "
+            "LanceStore LadybugStore "
             "LocalLockManager PostgresLockManager ZooKeeperLockManager RaftLockManager Lock "
             "InProcessEventBus JournalEventBus PostgresEventBus NatsEventBus RabbitMqEventBus "
             "Subscription RaftConsensusService",
@@ -164,6 +168,7 @@ PAGES = (
             "UnanimityError TransactionError TransactionAborted TransactionFailed "
             "TransactionInDoubt InvalidRequest InvalidUse ConfigError JournalError StoreError "
             "ServiceClosed ServiceElsewhere LockError LockTimeout DeadlockDetected LockLost "
+            "DraftOutdated RevertConflict "
             "EventBusError ConsensusError NotLeader NoQuorum InternalError",
         ),
     ),

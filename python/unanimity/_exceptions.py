@@ -13,6 +13,7 @@
     ├── ConsensusError ── NotLeader, NoQuorum
     ├── EventBusError                     an event bus is unavailable or rejected the request
     ├── TransactionError (.result) ── TransactionAborted, TransactionFailed, TransactionInDoubt
+    ├── DraftOutdated, RevertConflict     keys have changed in the meantime (.keys)
     └── InternalError                     a bug in this package; please report it
 
 Invariant: every exception has code, coordination_id, store, retryable and hint, and can be pickled.
@@ -20,11 +21,14 @@ Invariant: every exception has code, coordination_id, store, retryable and hint,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
     from ._types import CoordinationResult
+
+_KEYS_SHOWN = 5
 
 
 @dataclass(frozen=True)
@@ -461,6 +465,50 @@ class TransactionInDoubt(TransactionError):
     """
 
     default_code = "transaction.in_doubt"
+
+
+class _KeysChanged(UnanimityError):
+    _outcome: ClassVar[str]
+    _hint: ClassVar[str]
+    keys: Sequence[tuple[str, str]] = ()
+    """The store and the key of each conflict."""
+
+    @classmethod
+    def of(cls, what: str, keys: Sequence[tuple[str, str]]) -> UnanimityError:
+        """Create the error for a draft or a change, with a message that names the first keys."""
+        named = [f"{key!r} in '{store}'" for store, key in keys[:_KEYS_SHOWN]]
+        more = f" and {len(keys) - _KEYS_SHOWN} more" if len(keys) > _KEYS_SHOWN else ""
+        error = cls(
+            f"{what} was not {cls._outcome}, because it conflicts with later changes to "
+            f"{', '.join(named)}{more}",
+            hint=cls._hint,
+        )
+        error.keys = list(keys)
+        return error
+
+
+class DraftOutdated(_KeysChanged):
+    """A draft was not applied, because the `keys` on which it depends have changed.
+
+    Examples:
+        >>> DraftOutdated.of("the draft 7", [("stock", "lamp")]).keys
+        [('stock', 'lamp')]
+    """
+
+    default_code = "draft.outdated"
+    _outcome, _hint = "applied", "collect the changes again in a new draft"
+
+
+class RevertConflict(_KeysChanged):
+    """Nothing was reverted, because that would overwrite later changes to `keys`.
+
+    Examples:
+        >>> RevertConflict.of("the change 7", [("rows", "tea")]).code
+        'revert.conflict'
+    """
+
+    default_code = "revert.conflict"
+    _outcome, _hint = "reverted", "revert the later changes first"
 
 
 class InternalError(UnanimityError):

@@ -30,7 +30,11 @@ from typing import Any, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, o
 from uuid import UUID
 
 from ._base.log import logger as named_logger
-from ._exceptions import InvalidRequest, InvalidUse
+from ._drafts.changes import KeyChange
+from ._drafts.draft import ServiceDraft
+from ._drafts.in_workflow import Draft, DraftDecision
+from ._drafts.proposal import Proposal
+from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
 from ._workflows import fan_out, streams
 from ._workflows.closures import call_closure
 from ._workflows.definitions import (
@@ -68,6 +72,12 @@ __all__ = [
     "WorkflowCancelled",
     "WorkflowRun",
     "ChildRun",
+    "Draft",
+    "DraftDecision",
+    "DraftOutdated",
+    "KeyChange",
+    "Proposal",
+    "ServiceDraft",
     "Queue",
     "QueueSummary",
     "Schedule",

@@ -14,24 +14,29 @@ import asyncio
 import json
 import os
 import re
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from copy import deepcopy
-from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from dataclasses import dataclass, field, fields
+from datetime import datetime
 from functools import partial
 from hashlib import sha256
-from inspect import isawaitable
+from random import random
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._audit.conversations import has_table
-from ._audit.erasure import NOTED_IDS, lock_of_subject
-from ._audit.records import records_of
+from ._audit.facts.change_log import ChangeLog
+from ._audit.facts.graph import LOCATION, FactGraph, is_graph_store
+from ._audit.facts.links import NO_LINKS, LinkTable, Relation
+from ._audit.locks import ERASURE_KEY, lock_of_subject
+from ._base.arguments import checked_text
 from ._base.batches import batches
 from ._base.log import logger
+from ._base.times import sortable_time
 from ._coordination.internals import Internals, TransactionInternals
 from ._coordination.transaction import Transaction
+from ._drafts.recording import DraftTransaction
 from ._exceptions import (
     DeadlockDetected,
     InvalidRequest,
@@ -46,19 +51,24 @@ from ._memory.arguments import (
     check_subject,
     check_text,
     checked_limit,
+    checked_links,
+    checked_name,
     plain_metadata,
 )
+from ._memory.callbacks import embedded, require_result, revised
 from ._memory.documents import Chunk, Document, DocumentChanges, facts_of, sources_of
+from ._memory.drafted import DraftedChanges, MemoryDrafts
+from ._memory.editor import PAUSE_SECONDS, TRANSIENT_CODES, TRIES_MAX, Editor, Make, missing
+from ._memory.edits import DELETE, Edit, LinkArguments, links_of
 from ._memory.embedder import Embed, Embedder
-from ._memory.embedding_policy import embed_prefix
+from ._memory.expansion import Expansion
 from ._memory.expiry import Expiry
-from ._memory.grouped import Change, GroupedChanges
-from ._memory.history import FactVersion, History, checked_since
+from ._memory.history import FactVersion, History, checked_since, checked_time
 from ._memory.joined import JoinedTransaction
 from ._memory.matching import check_filters
+from ._memory.reverts import MemoryChange, list_changes, log_of, revert
 from ._memory.rows import COLUMNS, Operation, Rows
 from ._memory.search import Search
-from ._memory.unindexed import is_unindexed, unindexed_among
 from ._memory.vectors import (
     PostgresVectors,
     ScannedVectors,
@@ -69,38 +79,31 @@ from ._memory.vectors import (
     load_numpy,
 )
 from ._memory.whole import ConsistentFactReader
-from ._memory.writer import FactWriter, Operations
+from ._memory.writer import FactWriter
 from ._runtime.blocking import async_of
 from ._runtime.bridge import in_thread
 from ._runtime.noted_calls import noted_by
 from ._runtime.resource import AsyncResource
 from ._service import CoordinationService
-from ._stores import is_async
 from ._stores.key_pattern import KeyPattern
-from ._types import CoordinationResult, LockType
+from ._types import LockType
 from .stores import PostgresStore, SqlStore
 
 if TYPE_CHECKING:
-    from ._audit.comparison import Rebuild
     from ._audit.erasure import Erasure
     from ._audit.report import Comparison
 
-__all__ = ["DocumentChanges", "Fact", "FactVersion", "Memory"]
+__all__ = ["DocumentChanges", "Fact", "FactVersion", "Memory", "MemoryChange", "Relation"]
 
 _logger = logger("unanimity.memory")
 _Answer = TypeVar("_Answer")
 
-_KEYS = {"rows": "memory.id", "files": "memory/{}.txt", "cache": "memory:{}"}
+_KEYS = {"rows": "memory.id", "files": "memory/{}.txt", "cache": "memory:{}", "graph": LOCATION}
 _VECTOR_TABLE, _VECTOR_KEYS = "memory_vectors.id", "memory_vectors/{}"
 # Each new model gets a separate table, such as memory_vectors_2.
 _OWN_VECTOR_TABLE = re.compile(r"memory_vectors\w*\.id")
 _JOURNAL_VALUES_MAX = 256
-# The maximum number of attempts to change or read a fact that is being changed concurrently.
-_TRIES_MAX = 5
 _FORGET_BATCH = 1000
-_PAUSE_SECONDS = 0.02
-# The abort codes that a conflicting change can cause, which are worth a retry.
-_TRANSIENT_CODES = ("transaction.aborted.vote", "transaction.aborted.deadlock")
 
 
 @dataclass(frozen=True)
@@ -118,6 +121,17 @@ class Fact:
     metadata: dict[str, Any] = field(default_factory=dict)
     subject: str | None = None
     score: float | None = None
+    entities: tuple[str, ...] = field(default=(), repr=False)
+    relations: tuple[Relation, ...] = field(default=(), repr=False)
+    derived_from: tuple[str, ...] = field(default=(), repr=False)
+    is_stale: bool = field(default=False, repr=False)
+    """Whether a source has changed or was deleted since the fact was derived."""
+    hops: int = field(default=0, repr=False)
+    """In search results, the distance in the graph from the facts that matched the query."""
+
+    def __repr__(self) -> str:
+        names = [it.name for it in fields(self) if it.repr or getattr(self, it.name)]
+        return f"Fact({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 
 class Memory(AsyncResource):
@@ -141,8 +155,10 @@ class Memory(AsyncResource):
             "subject".
         embed: Your model's embedding function, async or sync. It takes a list of strings and
             returns an embedding for each. With it, you can pass facts and queries as plain text.
-        history: Whether to keep every version of each fact, with the time at which it took effect.
+        history: Whether to keep every version of each fact, and what is needed to revert changes.
         expiry: The metadata key, such as "expires_at", that holds the time at which a fact expires.
+        graph: Enables entities, relations and sources. True keeps them in the rows store. A
+            `FalkorStore` or a `LadybugStore` also gets the entities and relations.
 
     Examples:
         >>> from unanimity.memory import Memory
@@ -167,11 +183,14 @@ class Memory(AsyncResource):
         embed: Embed | None = None,
         history: bool = False,
         expiry: str | None = None,
+        graph: Any = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
         # Unwrap objects from unanimity.sync to get the async objects behind them.
         rows, vectors, files, cache, service = map(async_of, (rows, vectors, files, cache, service))
         given = {"rows": rows, "vectors": vectors, "files": files, "cache": cache}
+        graph = async_of(graph)
+        given["graph"] = None if isinstance(graph, bool) or graph is rows else graph
         stores = {name: store for name, store in given.items() if store is not None}
         self._owns_service = service is None
         # Keep text and embeddings out of the journal, since the stores already have them.
@@ -204,6 +223,12 @@ class Memory(AsyncResource):
         in_rows = _without_text(columns) if files else columns
         self._rows = Rows(rows, chosen["rows"], in_rows, self._expiry)
         self._history = History(self._rows.table) if history else None
+        self._log = ChangeLog(self._rows.table) if history else None
+        if graph is not None and graph is not False:
+            self._rows.links = LinkTable(self._rows.table)
+        self._graph = FactGraph(graph) if "graph" in stores else None
+        # Embeddings that were saved from another location may be those of another model.
+        self._vector_location = f"{self._names.get('vectors')} {chosen['vectors']}"
         self._vectors = (
             None
             if vectors is None
@@ -218,13 +243,14 @@ class Memory(AsyncResource):
             None if files is None else self._file_keys,
             None if cache is None else self._cache_keys,
             self._history,
+            self._graph,
         )
         self._search = Search(self)
         self._whole = ConsistentFactReader(self.service, self._names, self._writer)
         if embed is not None and vectors is None:
             raise InvalidRequest("embed= requires a store for the embeddings; pass one as vectors=")
         self._embedder = None if embed is None else Embedder(embed)
-        self._changes = GroupedChanges(self._coordinate)
+        self._editor = Editor(self)
         # The length of the stored embeddings, or None while it is unknown.
         self._length: int | None = None
         self._is_ready = False
@@ -235,6 +261,8 @@ class Memory(AsyncResource):
         """
         self._subject_column = columns.get("subject")
         self.service.name_keys(self.keys, column=self._subject_column or "subject")
+        drafts = MemoryDrafts(self)
+        Internals(self.service).draft_layers[drafts.name] = drafts
 
     def _name_in_service(self, store: Any) -> str:
         for name, known in self.service.stores.items():
@@ -266,8 +294,14 @@ class Memory(AsyncResource):
                 # instead.
                 table, operations = loaded.name, operations + loaded.create()
             await self._create("vectors", table, operations)
-        if self._history is not None:
-            await self._create("rows", self._history.name, self._history.create())
+        # Without this, a memory that lacks graph= would leave derived facts behind.
+        if self._links is None and await (links := LinkTable(self._rows.table)).exists():
+            self._rows.links = links
+        for companion in (self._history, self._log, self._links):
+            if companion is not None:
+                await self._create("rows", companion.name, companion.create())
+        if self._graph is not None:
+            await self._graph.create()
         self._is_ready = True
 
     def _table_of(self, name: str) -> str:
@@ -309,6 +343,9 @@ class Memory(AsyncResource):
         *,
         subject: str | None = None,
         since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
         """Store a new fact. Raises `TransactionAborted` if the id already exists.
@@ -322,31 +359,18 @@ class Memory(AsyncResource):
             subject: The person whom the fact is about or belongs to. `erase` finds facts by
                 subject.
             since: The time at which the fact became true, for the history. Defaults to now.
+            entities: The names of the entities that the fact is about. Requires `graph`.
+            relations: The (source, name, target) relations that the fact states.
+            derived_from: The ids of facts and the sources of documents that the fact is based on.
             tx: A transaction of the memory's service. The fact is stored when it commits.
         """
         fact = self._checked_fact(id, text, embedding, metadata, subject, since)
+        links = await self._checked_links(entities, relations, derived_from)
         joined = self._joined(tx)
         await self.start()
         if embedding is None:
             embedding = await self._embedding_of(text)
-        # Lock before any other await, so that changes are applied in the order of their calls.
-        with await self._locked([id], (subject,), joined) as locks:
-            await self._check_length(embedding)
-            operations = await self._writer.insert(id, fact, embedding)
-            change = Change(id, (subject,), operations, locks.pop_all())
-        if joined is not None and tx is not None:
-            # With an explicit id, this may be a repeat that finds its own fact, and must get its
-            # original result.
-            is_free = not TransactionInternals(tx).has_generated_id or joined.has_forgotten(id)
-            if not is_free and await self._rows.read([id]):
-                raise _exists(id)
-            return joined.add(change)
-        try:
-            await self._changes.run(change)
-        except TransactionAborted as error:
-            if error.code in _TRANSIENT_CODES and await self._rows.read([id]):
-                raise _exists(id, error.result) from error
-            raise
+        await self._editor.insert(id, Edit(fact, embedding, links), joined)
 
     @noted_by(_note_call)
     async def put(
@@ -358,6 +382,9 @@ class Memory(AsyncResource):
         *,
         subject: str | None = None,
         since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
         """Store a fact, replacing any existing one with this id. See `remember` for the arguments.
@@ -365,17 +392,17 @@ class Memory(AsyncResource):
         If the memory has `embed`, the embedding is computed only if the text has changed.
         """
         fact = self._checked_fact(id, text, embedding, metadata, subject, since)
+        given = (() if it is None else it for it in (entities, relations, derived_from))
+        links = await self._checked_links(*given)
 
-        async def make(old: dict[str, Any] | None) -> Operations:
+        async def make(old: dict[str, Any] | None) -> Edit:
             made = embedding
             if made is None and (old is None or old["text"] != text):
                 made = await self._embedding_of(text)
             await self._check_length(made)
-            if old is None:
-                return await self._writer.insert(id, fact, made)
-            return await self._writer.update(id, old, fact, made)
+            return Edit(fact, made, links)
 
-        await self._change(id, make, tx, (subject,))
+        await self._change(id, make, tx, (subject,), derives=bool(links.derived_from))
 
     @noted_by(_note_call)
     async def revise(
@@ -386,6 +413,9 @@ class Memory(AsyncResource):
         metadata: Mapping[str, Any] | Callable[[dict[str, Any]], Any] | None = None,
         *,
         since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
         """Update a fact. Omitted arguments stay unchanged, but new text needs a new embedding.
@@ -393,7 +423,7 @@ class Memory(AsyncResource):
         `text`, `metadata` and `embedding` can each be a function, async or sync. It receives the
         old text, the old metadata, or (for the embedding) the new text, and returns the new value.
         Revisions of one fact are serialized, so no update is lost, and a function is called again
-        if the fact was changed concurrently. For `since` and `tx`, see `remember`.
+        if the fact was changed concurrently. For the other arguments, see `remember`.
         """
         check_id(id)
         if not callable(text) and text is not None:
@@ -410,81 +440,50 @@ class Memory(AsyncResource):
         if not callable(metadata):
             plain_metadata(metadata)
         checked_since(since, self._history)
+        links = await self._checked_links(entities, relations, derived_from)
 
-        async def make(old: dict[str, Any] | None) -> Operations:
+        async def make(old: dict[str, Any] | None) -> Edit:
             if old is None:
-                raise _missing(id)
-            return await self._revised(id, old, text, embedding, metadata, since)
+                raise missing(id)
+            return Edit(*await self._revised(old, text, embedding, metadata, since), links)
 
-        await self._change(id, make, tx)
+        await self._change(id, make, tx, derives=bool(links.derived_from))
 
     async def _change(
         self,
         id: str,
-        make: Callable[[dict[str, Any] | None], Awaitable[Operations]],
+        make: Make,
         tx: Transaction | None,
         new_subjects: Collection[str | None] = (),
+        *,
+        derives: bool = False,
     ) -> None:
-        """Change a fact with the operations that `make` returns for its current state."""
+        """Change a fact with the edit that `make` returns for its current state."""
         joined = self._joined(tx)
         await self.start()
-        by, refusals = monotonic() + self._patience, 0
-        while True:
-            # Read once to find the subject, then again while holding the locks.
-            subject = await self._subject_of(id)
-            subjects = tuple(dict.fromkeys((subject, *new_subjects)))
-            with await self._locked([id], subjects, joined) as locks:
-                old = await self._read(id)
-                if (None if old is None else old["subject"]) != subject:
-                    continue
-                is_gone = joined is not None and joined.has_forgotten(id)
-                operations = await make(None if is_gone else old)
-                change = Change(id, subjects, operations, locks.pop_all())
-            if joined is not None:
-                return joined.add(change)
-            try:
-                return await self._changes.run(change)
-            except TransactionAborted as error:
-                # We held the lock, so only a writer that uses another journal can have changed the
-                # fact.
-                is_changed = await self._read(id) != old
-                refusals += not is_changed
-                if refusals == _TRIES_MAX or not (is_changed or error.code in _TRANSIENT_CODES):
-                    raise
-                if monotonic() > by:
-                    raise TransactionAborted(
-                        f"the fact {id!r} was not changed: for {self._patience:g} seconds, every "
-                        "attempt conflicted with a concurrent change",
-                        result=error.result,
-                        hint=(
-                            "try again, and use the same journal in all programs, so that their "
-                            "changes are isolated from each other"
-                        ),
-                    ) from error
-            await asyncio.sleep(_PAUSE_SECONDS * refusals)
+        await self._editor.change(id, make, joined, new_subjects, derives=derives)
 
     async def _revised(
         self,
-        id: str,
         old: Mapping[str, Any],
         text: Any,
         embedding: Any,
         metadata: Any,
         since: datetime | None,
-    ) -> Operations:
-        """Build the operations for the arguments of `revise`."""
+    ) -> tuple[dict[str, Any], Any]:
+        """Return the new fact and embedding for the arguments of `revise`."""
         new = {**old, "since": since}
         if text is not None:
-            new["text"] = await _revised(text, old["text"])
+            new["text"] = await revised(text, old["text"])
             check_text(new["text"])
         if metadata is not None:
-            result = await _revised(metadata, deepcopy(old["metadata"]))
-            new["metadata"] = self._checked_metadata(_require_result(result, "metadata"))
+            result = await revised(metadata, deepcopy(old["metadata"]))
+            new["metadata"] = self._checked_metadata(require_result(result, "metadata"))
         if callable(embedding):
-            embedding = await _embedded(embedding, new["text"])
+            embedding = await embedded(embedding, new["text"])
             self._check_embedding(embedding)
         await self._check_length(embedding)
-        return await self._writer.update(id, old, new, embedding)
+        return new, embedding
 
     @noted_by(_note_call)
     async def forget(self, id: str, *, tx: Transaction | None = None) -> None:
@@ -492,21 +491,16 @@ class Memory(AsyncResource):
         check_id(id)
         joined = self._joined(tx)
         await self.start()
-        subject = await self._subject_of(id)
-        locks = await self._locked([id], (subject,), joined)
-        change = Change(id, (subject,), self._writer.delete(id), locks)
-        if joined is not None:
-            return joined.add(change, is_there=False)
-        await self._changes.run(change)
+        await self._editor.delete(id, joined)
 
     async def forget_expired(self) -> int:
         """Delete the expired facts, and return their number. Call this periodically."""
         await self.start()
 
-        async def make(id: str, fact: dict[str, Any] | None) -> Operations:
+        async def make(id: str, fact: dict[str, Any] | None) -> Edit | None:
             # Another caller may have extended the expiry since the scan.
             is_over = fact is not None and self._valid(self._fact(id, fact)) is None
-            return self._writer.delete(id) if is_over else {}
+            return DELETE if is_over else None
 
         expired = await self._rows.find_expired()
         for some in batches(list(expired), _FORGET_BATCH):
@@ -552,7 +546,7 @@ class Memory(AsyncResource):
 
     async def _atomically(self, work: Callable[[Transaction], Awaitable[_Answer]]) -> _Answer:
         """Change several facts atomically with `work(tx)`, which is retried after a conflict."""
-        tries = 0
+        tries, deadline = 0, monotonic() + self._patience
         while True:
             try:
                 async with self.service.transaction() as tx:
@@ -560,16 +554,12 @@ class Memory(AsyncResource):
                 return answer
             except (TransactionAborted, DeadlockDetected) as error:
                 # A program that bypasses this journal may have changed a fact.
-                is_passing = isinstance(error, DeadlockDetected) or error.code in _TRANSIENT_CODES
-                tries += 1
-                if not is_passing or tries == _TRIES_MAX:
+                is_deadlock = error.code.endswith(".deadlock")
+                tries += not is_deadlock
+                is_passing = is_deadlock or error.code in TRANSIENT_CODES
+                if not is_passing or tries == TRIES_MAX or monotonic() > deadline:
                     raise
-            await asyncio.sleep(_PAUSE_SECONDS * tries)
-
-    async def _subject_of(self, id: str) -> str | None:
-        """Return a fact's subject, or None if it has none or does not exist."""
-        fact = (await self._rows.read([id])).get(id)
-        return None if fact is None else fact["subject"]
+            await asyncio.sleep(PAUSE_SECONDS * (tries + random()))
 
     def _joined(self, tx: Transaction | None) -> JoinedTransaction | None:
         """Return the memory's part of the caller's transaction, if there is one."""
@@ -579,7 +569,11 @@ class Memory(AsyncResource):
         JoinedTransaction.check(tx, self.service)
         parts = TransactionInternals(tx).parts
         if self not in parts:
-            parts[self] = JoinedTransaction(tx, self._names, self._patience)
+            parts[self] = (
+                DraftedChanges(self, tx)
+                if isinstance(tx, DraftTransaction)
+                else JoinedTransaction(self, tx)
+            )
         joined: JoinedTransaction = parts[self]
         return joined
 
@@ -588,6 +582,20 @@ class Memory(AsyncResource):
         store = self._names["rows"]
         return f"{store}/{kind}/{sha256(f'{self.keys[store]} {id}'.encode()).hexdigest()}"
 
+    def _lock_requests(
+        self,
+        ids: Iterable[str],
+        subjects: Iterable[str | None],
+        mode: LockType = LockType.EXCLUSIVE,
+    ) -> list[tuple[str, LockType]]:
+        """Return the locks for these facts and subjects, in the order of acquisition."""
+        store = self._names["rows"]
+        # Through its sources, any fact may depend on a subject that is being erased.
+        requests = [] if self._links is None else [(f"{store}/{ERASURE_KEY}", LockType.SHARED)]
+        requests += [(self._lock_name("fact", id), mode) for id in ids]
+        known = sorted(subject for subject in subjects if subject is not None)
+        return requests + [(lock_of_subject(store, subject), LockType.SHARED) for subject in known]
+
     async def _locked(
         self,
         ids: Collection[str],
@@ -595,10 +603,7 @@ class Memory(AsyncResource):
         joined: JoinedTransaction | None,
     ) -> ExitStack:
         """Lock facts against other changes, and their subjects against `erase`."""
-        store = self._names["rows"]
-        requests = [(self._lock_name("fact", id), LockType.EXCLUSIVE) for id in ids]
-        known = [subject for subject in subjects if subject is not None]
-        requests += [(lock_of_subject(store, subject), LockType.SHARED) for subject in known]
+        requests = self._lock_requests(ids, subjects)
         locks = ExitStack()
         if joined is not None:
             await joined.lock(requests)
@@ -656,6 +661,23 @@ class Memory(AsyncResource):
             "since": checked_since(since, self._history),
         }
 
+    async def _checked_links(self, entities: Any, relations: Any, sources: Any) -> LinkArguments:
+        links = checked_links(entities, relations, sources)
+        for name, value in vars(links).items():
+            if value:
+                await self.start()
+                self._required_links(f"{name}=")
+        return links
+
+    @property
+    def _links(self) -> LinkTable | None:
+        return self._rows.links
+
+    def _required_links(self, what: str) -> LinkTable:
+        if self._links is None:
+            raise InvalidRequest(f"{what} requires a graph; create the memory with graph=True")
+        return self._links
+
     def _checked_metadata(self, metadata: Any) -> dict[str, Any]:
         plain = plain_metadata(metadata)
         if self._expiry is not None:
@@ -667,7 +689,7 @@ class Memory(AsyncResource):
         if self._vectors is None or self._embedder is None:
             return None
         embedding = await self._embedder.of_text(text)
-        self._check_embedding(_require_result(embedding, "embedding"))
+        self._check_embedding(require_result(embedding, "embedding"))
         return embedding
 
     def _check_embedding(self, embedding: Any) -> None:
@@ -695,28 +717,31 @@ class Memory(AsyncResource):
                 "embed=...)"
             )
 
-    async def _coordinate(self, changes: Sequence[Change]) -> None:
-        """Run one coordination for a group of changes."""
-        noted = {NOTED_IDS: [one for change in changes for one in change.noted]}
-        async with self.service.transaction(metadata=noted) as transaction:
-            for change in changes:
-                for name, operations in change.operations.items():
-                    for operation in operations:
-                        transaction.add(self._names[name], **operation)
-
     # ---- reading --------------------------------------------------------------------------------
 
-    async def get(self, id: str) -> Fact | None:
-        """Return a fact, from the cache if there is one, or None if it does not exist."""
+    async def get(self, id: str, *, tx: Transaction | None = None) -> Fact | None:
+        """Return a fact, from the cache if there is one, or None if it does not exist.
+
+        With `tx`, the result includes the transaction's changes, and the fact stays locked until
+        the transaction ends. A draft locks nothing, but is outdated if the fact changes.
+        """
         check_id(id)
+        joined = self._joined(tx)
         await self.start()
+        if joined is not None:
+            fact = deepcopy((await joined.read([id]))[id])
+            joined.depend_on([id])
+            return None if fact is None else self._valid(self._fact(id, fact))
         return await self._whole.read(partial(self._get, id), lambda _: [id])
 
     async def _get(self, id: str) -> Fact | None:
         if self._cache is not None:
             cached = await self._cache.get(self._cache_keys.key_of(id))
             if cached is not None:
-                return self._valid(Fact(id, **json.loads(cached)))
+                # Links are not cached, because `erase` changes them without a memory.
+                found = {} if self._links is None else await self._links.read([id])
+                links = found[id][1] if found else NO_LINKS
+                return self._valid(self._fact(id, {**json.loads(cached), "links": links}))
         fact = await self._read(id)
         return None if fact is None else self._valid(self._fact(id, fact))
 
@@ -742,6 +767,7 @@ class Memory(AsyncResource):
         subject: str | None = None,
         words: str | bool = False,
         offset: int = 0,
+        hops: int = 0,
     ) -> list[Fact]:
         """Search for facts by meaning, by keywords, or both (hybrid search), best match first.
 
@@ -759,10 +785,13 @@ class Memory(AsyncResource):
                 the words of the query text. If there is also an embedding, the two rankings are
                 merged.
             offset: The number of results to skip, for pagination.
+            hops: The number of times to append up to `limit` facts that share an entity with the
+                previous results. The filters apply to them too.
         """
         limit = checked_limit(limit)
         check_subject(subject)
         skipped = 0 if offset == 0 else checked_limit(offset, "offset")
+        hops = 0 if hops == 0 else checked_limit(hops, "hops")
         named = self._search.checked_words(words, embedding)
         if isinstance(embedding, str) and self._embedder is not None:
             embedding = await self._embedder.of_query(embedding)
@@ -772,14 +801,46 @@ class Memory(AsyncResource):
         await self.start()
         if named is not None:
             await self._search.index_words()
-        recall = partial(
-            self._search.find, embedding, named, limit + skipped, filters, subject, skipped
+
+        async def find() -> list[Fact]:
+            end = limit + skipped
+            facts = await self._search.find(embedding, named, end, filters, subject, skipped)
+            if not hops:
+                return facts
+            return await Expansion(self, limit, filters, subject).expand(facts, hops)
+
+        return await self._whole.read(find, _ids_of)
+
+    async def related(
+        self,
+        entity: str,
+        *,
+        limit: int = 10,
+        where: Mapping[str, Any] | None = None,
+        subject: str | None = None,
+    ) -> list[Fact]:
+        """Return the facts that name an entity, in id order. See `recall` for the filters."""
+        entities, limit = [checked_name("the entity", entity)], checked_limit(limit)
+        check_subject(subject)
+        check_filters(filters := plain_metadata(where, "where"))
+        await self.start()
+        return await self._whole.read(
+            lambda: Expansion(self, limit, filters, subject).naming(entities), _ids_of
         )
-        return await self._whole.read(recall, lambda facts: [fact.id for fact in facts])
+
+    async def stale(self, *, limit: int = 100, subject: str | None = None) -> list[Fact]:
+        """Return the facts whose sources have changed since they were derived, in id order."""
+        limit = checked_limit(limit)
+        check_subject(subject)
+        await self.start()
+        return await self._whole.read(partial(self._search.stale, limit, subject), _ids_of)
 
     @staticmethod
-    def _fact(id: str, fact: Mapping[str, Any], score: float | None = None) -> Fact:
-        return Fact(id, fact["text"], fact["metadata"], fact["subject"], score)
+    def _fact(id: str, fact: Mapping[str, Any], score: float | None = None, hops: int = 0) -> Fact:
+        links = links_of(fact)
+        sources = tuple(source.name for source in links.sources)
+        linked = (links.entities, links.relations, sources, links.is_stale)
+        return Fact(id, fact["text"], fact["metadata"], fact["subject"], score, *linked, hops)
 
     async def _read(self, id: str) -> dict[str, Any] | None:
         return (await self._with_texts(await self._rows.read([id]))).get(id)
@@ -796,9 +857,9 @@ class Memory(AsyncResource):
         if self._files is None:
             return facts
         missing = list(facts)
-        for attempt in range(_TRIES_MAX):
+        for attempt in range(TRIES_MAX):
             if attempt:
-                await asyncio.sleep(_PAUSE_SECONDS * attempt)
+                await asyncio.sleep(PAUSE_SECONDS * attempt)
                 rows = await self._rows.read(missing)
                 for id in missing:
                     if id not in rows:
@@ -812,6 +873,49 @@ class Memory(AsyncResource):
             if not missing:
                 break
         return facts
+
+    # ---- reverting ------------------------------------------------------------------------------
+
+    async def changes(
+        self,
+        id: str | None = None,
+        *,
+        transaction: str | None = None,
+        limit: int = 20,
+        before: str | None = None,
+    ) -> list[MemoryChange]:
+        """List the changes that can be passed to `revert`, newest first. Requires `history`.
+
+        Args:
+            id: List only the changes to this fact, or to the document with this source.
+            transaction: List only the change of the transaction with this id.
+            limit: The maximum number of changes.
+            before: The id of the last change of the previous page.
+        """
+        for name, value in (("id", id), ("transaction", transaction), ("before", before)):
+            if value is not None:
+                checked_text(value, name)
+        await self.start()
+        return await list_changes(self, id, transaction, before, checked_limit(limit))
+
+    @noted_by(_note_call)
+    async def revert(self, change: MemoryChange | str, *, tx: Transaction | None = None) -> None:
+        """Undo a change in all stores, or raise `RevertConflict`. For `tx`, see `remember`."""
+        id = change.id if isinstance(change, MemoryChange) else checked_text(change, "change")
+        joined = self._joined(tx)
+        await self.start()
+        if joined is not None:
+            return await revert(joined, id)
+        await self._atomically(lambda own: revert(self._part_of(own), id))
+
+    async def prune_changes(self, *, before: datetime) -> int:
+        """Delete the records of older changes, with their forgotten facts, and count them."""
+        log, time = log_of(self), sortable_time(checked_time(before, "before"))
+        await self.start()
+        count, delete = await log.pruning(time)
+        async with self.service.transaction() as tx:
+            tx.add(self._names["rows"], **delete)
+        return count
 
     # ---- audits ---------------------------------------------------------------------------------
 
@@ -832,83 +936,10 @@ class Memory(AsyncResource):
         on this journal has changed since that time. Use this when you switch models, because a
         process that still used the old model stored its embeddings elsewhere.
         """
+        from ._memory.comparison import MemoryComparison
+
         await self.start()
-        if embed is None and self._embedder is not None:
-            embed = partial(embed_prefix, self)
-        if changed_since is not None:
-            if not repair or embed is None:
-                raise InvalidRequest("changed_since requires repair=True and an embed function")
-            await self._embed_changed(embed, changed_since)
-        rebuild: dict[str, Rebuild] = {}
-        if self._cache is not None:
-            rebuild[self._names["cache"]] = self._rebuild_cached
-        if self._vectors is not None and embed is not None:
-            rebuild[self._names["vectors"]] = partial(self._rebuild_vector, embed)
-        from ._audit.comparison import compare
-
-        truth = self._names["rows"]
-        return await compare(
-            self.service,
-            self.keys,
-            truth=truth,
-            contents=None,
-            limit=1000,
-            patience=10.0,
-            repair=repair,
-            rebuild=rebuild,
-            whole=self._read_compared,
-        )
-
-    async def _read_compared(
-        self,
-        read: Callable[[], Awaitable[dict[str, Any]]],
-        ids_of: Callable[[dict[str, Any]], Iterable[str]],
-        patience: float,
-    ) -> dict[str, Any]:
-        """Read ids for `compare`; an unindexed item is complete without an embedding."""
-        found = await self._whole.read(read, ids_of, patience)
-        if self._vectors is not None:
-            stores = list(self.keys)
-            rows, vectors = (stores.index(self._names[name]) for name in ("rows", "vectors"))
-            for id in await unindexed_among(self._rows, found):
-                found[id][vectors] = found[id][vectors] or found[id][rows]
-        return found
-
-    async def _embed_changed(self, embed: Callable[[str], Any], since: datetime) -> None:
-        """Recompute the embeddings of the facts that have changed since the given time."""
-        # A change that started before that time may have committed after it.
-        margin = timedelta(seconds=self._patience)
-        ids: dict[str, None] = {}
-        async for record in records_of(self.service, since=since - margin):
-            ids |= dict.fromkeys(id for id, _ in record["metadata"].get(NOTED_IDS, ()))
-        unindexed = await unindexed_among(self._rows, ids)
-        for id in (id for id in ids if id not in unindexed):
-            try:
-                await self.revise(id, embedding=embed)
-            except InvalidRequest as error:
-                # The fact has been forgotten since.
-                if error.code != "memory.missing":
-                    raise
-
-    async def _rebuild_cached(self, id: str) -> Operation:
-        return self._writer.cached(id, await self._read_existing(id))
-
-    async def _rebuild_vector(self, embed: Callable[[str], Any], id: str) -> Operation:
-        assert self._vectors is not None
-        fact = await self._read_existing(id)
-        if fact["text"] is None or is_unindexed(fact):
-            raise InvalidRequest(f"the fact {id!r} has no text that can be embedded")
-        embedding = await _embedded(embed, fact["text"])
-        self._check_embedding(embedding)
-        await self._check_length(embedding)
-        [operation] = await self._vectors.write(id, embedding, fact)
-        return operation
-
-    async def _read_existing(self, id: str) -> dict[str, Any]:
-        fact = await self._read_consistently(id)
-        if fact is None:
-            raise _missing(id)
-        return fact
+        return await MemoryComparison(self).run(repair, embed, changed_since)
 
     async def erase(self, subject: str) -> Erasure:
         """Delete everything that belongs to a subject. See `CoordinationService.erase`.
@@ -938,20 +969,8 @@ class Memory(AsyncResource):
         return f"Memory({', '.join(self._names)})"
 
 
-def _exists(id: str, result: CoordinationResult | None = None) -> TransactionAborted:
-    return TransactionAborted(
-        f"the fact {id!r} already exists",
-        result=result,
-        code="memory.exists",
-        retryable=False,
-        hint="use revise() to update it, put() to replace it, or forget() to delete it first",
-    )
-
-
-def _missing(id: str) -> InvalidRequest:
-    return InvalidRequest(
-        f"the fact {id!r} does not exist; create it with remember() first", code="memory.missing"
-    )
+def _ids_of(facts: list[Fact]) -> list[str]:
+    return [fact.id for fact in facts]
 
 
 def _check_stores(stores: Mapping[str, Any], keys: Mapping[str, str]) -> None:
@@ -961,32 +980,18 @@ def _check_stores(stores: Mapping[str, Any], keys: Mapping[str, str]) -> None:
                 f"keys= refers to the store {name!r}, but the memory's only stores are "
                 f"{', '.join(stores)}"
             )
+    if "graph" in stores and not is_graph_store(stores["graph"]):
+        raise InvalidRequest(
+            "graph must be True (to use the rows store), a FalkorStore or a LadybugStore, got "
+            f"{type(stores['graph']).__name__}"
+        )
+    if keys.get("graph", LOCATION) != LOCATION:
+        raise InvalidRequest("the labels of a memory's graph are fixed; remove 'graph' from keys=")
     for name in ("files", "cache"):
         if isinstance(stores.get(name), SqlStore):
             raise InvalidRequest(
                 f"{name} must be a key-value store, such as a FileStore, not a SQL store"
             )
-
-
-async def _revised(value: Any, old: Any) -> Any:
-    """Return the new value: the argument itself, or its result if it is a function."""
-    if not callable(value):
-        return value
-    result = value(old)
-    return await result if isawaitable(result) else result
-
-
-def _require_result(result: Any, what: str) -> Any:
-    """Reject None, as returned by a function that mutates its argument, such as `dict.update`."""
-    if result is None:
-        raise InvalidRequest(f"the {what} function returned None; it must return the new {what}")
-    return result
-
-
-async def _embedded(embed: Callable[[str], Any], text: str | None) -> Any:
-    """Call the model for one embedding. A sync function runs in a thread."""
-    result = await (embed(text or "") if is_async(embed) else in_thread(embed, text or ""))
-    return _require_result(result, "embedding")
 
 
 def _without_text(columns: Mapping[str, str]) -> dict[str, str]:

@@ -18,6 +18,7 @@ from .._base.batches import batches
 from .._base.formatting import count_of
 from ..stores import PostgresStore, SqliteStore, SqlStore
 from .records import records_of
+from .tables import Table
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -87,7 +88,8 @@ def register_checkpointer(owners: Owners) -> None:
 async def has_table(store: SqlStore, table: str) -> bool:
     """Whether a table exists in SQLite or PostgreSQL."""
     if isinstance(store, PostgresStore):
-        [found] = await store.fetch("SELECT to_regclass($1) IS NOT NULL AS is_there", [table])
+        quoted = Table(store, f"{table}.id", "the table").name
+        [found] = await store.fetch("SELECT to_regclass($1) IS NOT NULL AS is_there", [quoted])
         return bool(found["is_there"])
     return bool(await store.fetch("SELECT 1 FROM sqlite_master WHERE name = ?", [table]))
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from functools import partial
 from glob import escape
-from hashlib import sha256
 from pathlib import Path
 from time import sleep
 from typing import TYPE_CHECKING, Any
@@ -25,21 +24,26 @@ from .._base.batches import batches
 from .._base.contexts import contextmanager
 from .._base.formatting import count_of
 from .._coordination.internals import Internals
-from .._exceptions import InvalidRequest, LockTimeout, StoreError, UnanimityError
+from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
 from .._locks.held import acquire_locks
 from .._runtime.bridge import in_thread
 from .._stores.outbox import delete_intent, read_intents
+from .._stores.staged_duties import StagedDuties
 from .._types import LockType
 from .._views.model import Facts, Table, View
 from .._views.viewed import Viewed
-from ..staged import StagedStore
 from ..stores import SqliteStore, SqlStore
 from .conversations import Conversations
 from .dispatchers import Dispatchers
+from .draft_erasure import DraftErasure
+from .draft_tables import DRAFT_NAMES
+from .facts.erasure import FactErasure
+from .facts.provenance import document_of
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
 from .literals import literals_of
+from .locks import ERASURE_KEY, lock_of_subject
 from .open_coordinations import OpenCoordinations
-from .records import operations_in, read_records, records_of, strings_in
+from .records import NOTED_IDS, operations_in, read_records, records_of, strings_in
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
@@ -48,9 +52,6 @@ if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator
     from .._types import Event
-
-NOTED_IDS = "unanimity_ids"
-"""The metadata key under which `Memory` records the ids that it changed, each with its subject."""
 
 _IDS_PER_BATCH = 200
 # Each round finds new data for as long as other callers keep writing about the person.
@@ -67,6 +68,8 @@ _SELECT_CHANGES = (
 )
 # The number of events that `parked()` returns without a limit.
 _PARKED_EVENTS_DEFAULT = 1000
+# The metadata key by which the journal's cleanup finds the erasure's own coordinations.
+_ERASING = "unanimity_erasing"
 _STRUCTURAL_FIELDS = ("store", "type", "operation_id", "statement")
 
 
@@ -144,14 +147,6 @@ class Erasure(Viewed):
         return f"Erasure({sum(one.deleted for one in self.stores)} deleted, {len(self.left)} left)"
 
 
-def lock_of_subject(store: str, subject: str) -> str:
-    """Return the name of the lock that a `Memory` holds, shared, while it writes a subject's data.
-
-    `store` contains the table that maps ids to subjects. The name does not reveal the subject.
-    """
-    return f"{store}/subject/{sha256(subject.encode()).hexdigest()}"
-
-
 class Eraser:
     """One erasure run."""
 
@@ -186,6 +181,8 @@ class Eraser:
         self._deleted = {store.name: 0 for store in stores}
         self._conversations = Conversations(service, self._table.name, subject)
         self._uncovered = UncoveredChanges(service, stores)
+        self._facts = FactErasure(self._table._table, subject)
+        self._drafts = DraftErasure(service, subject, self._table.name)
 
     async def run(self) -> Erasure:
         """Delete the data, verify the deletion, and clean up the journal and the files."""
@@ -195,6 +192,7 @@ class Eraser:
             await self._conversations.revoke_buffered_writes()
         locks = await self._lock_subject(receipt)
         try:
+            receipt.left += await self._drafts.find_tables()
             await self._delete_all()
             receipt.conversations, left = await self._conversations.erase()
             receipt.left += left
@@ -205,6 +203,12 @@ class Eraser:
             self._open_at_erasure = await self._open_coordinations.all_ids()
         finally:
             locks.close()
+        await self._drafts.notify_runs()
+        if stale := len(self._facts.stale - self._deleted_ids):
+            receipt.left.append(
+                f"{count_of(stale, 'stale fact')}, partly derived from the person's data; list "
+                "them with Memory.stale(), and revise or forget them"
+            )
         await self._clean_traces(receipt)
         await self._clean_journal(receipt)
         for name, store in self._service.stores.items():
@@ -224,12 +228,17 @@ class Eraser:
 
     async def _lock_subject(self, receipt: Erasure) -> ExitStack:
         """Block new writes for the subject until the returned stack is closed."""
-        name = lock_of_subject(self._table.name, self._subject)
+        names = [f"{store}/{ERASURE_KEY}" for store in self._drafts.stores]
+        names.append(lock_of_subject(self._table.name, self._subject))
+        requests = [(name, LockType.EXCLUSIVE) for name in names]
         locks = ExitStack()
         try:
             manager = await Internals(self._service).lock_manager()
-            held = await acquire_locks(manager, [(name, LockType.EXCLUSIVE)], self._timeout_seconds)
+            held = await acquire_locks(manager, requests, self._timeout_seconds)
             locks.callback(held.release_soon)
+        except DeadlockDetected:
+            # The writer that held one of the locks can proceed now.
+            return await self._lock_subject(receipt)
         except LockTimeout:
             receipt.left.append(
                 "data from writes that were still in progress after "
@@ -241,15 +250,17 @@ class Eraser:
 
     async def _delete_all(self) -> None:
         """Repeat the deletion until a read of all stores finds nothing."""
-        for _ in range(_ROUNDS_MAX):
+        for attempt in range(_ROUNDS_MAX):
             await self._open_coordinations.wait()
             ids = await self._table.ids_of(self._column, self._subject)
             without_row = await self._without_row(set(ids))
             self._deleted_ids.update(ids)
+            # The log and the drafts may have data of the subject even if no store has an id.
+            if ids or without_row or not attempt:
+                await self._delete(ids + without_row)
             if not ids and not without_row:
-                self._journal_ids |= self._deleted_ids
+                self._journal_ids |= self._deleted_ids | self._facts.logged
                 return
-            await self._delete(ids + without_row)
         raise UnanimityError(
             "the erasure cannot finish, because new data keeps being written for this subject; "
             "stop the writers, and call erase() again"
@@ -267,10 +278,20 @@ class Eraser:
         return sorted(found)
 
     async def _delete(self, ids: list[str]) -> None:
-        """Delete the ids from all stores in one coordination."""
+        """Delete the ids from all stores in one coordination, with all that depends on them."""
         deleted = dict(self._deleted)
-        async with self._service.transaction() as transaction:
-            for some in batches(ids, _IDS_PER_BATCH):
+        derived, operations = await self._facts.plan(ids)
+        self._deleted_ids.update(derived)
+        affected = self._deleted_ids | self._facts.logged | self._facts.stale
+        names = {*self._names_of(affected), *filter(None, map(document_of, affected))}
+        # If this erasure is interrupted, the next one finds the derived facts by this note.
+        noted = {NOTED_IDS: [[id, self._subject] for id in derived], _ERASING: self._subject}
+        async with self._service.transaction(metadata=noted) as transaction:
+            for operation in operations:
+                transaction.add(self._table.name, **operation)
+            for operation in await self._drafts.operations(names):
+                transaction.add(**operation)
+            for some in batches(ids + derived, _IDS_PER_BATCH):
                 for store in self._stores:
                     deleted[store.name] += len(await self._read(store, some))
                     # This also deletes anything that was written since the read.
@@ -288,8 +309,10 @@ class Eraser:
         """Delete what stores retain for deleted keys, such as older versions."""
         for keys in self._stores:
             store = self._service.stores[keys.name]
-            if isinstance(store, StagedStore) and isinstance(keys, KeyValueKeys):
-                deleted = [keys.key_of(id) for id in sorted(self._deleted_ids)]
+            if isinstance(store, StagedDuties) and hasattr(store, "_clean_traces"):
+                deleted = sorted(self._deleted_ids)
+                if isinstance(keys, KeyValueKeys):
+                    deleted = list(map(keys.key_of, deleted))
                 with _reading(
                     keys.name, "everything was deleted except older versions of the data"
                 ):
@@ -312,7 +335,8 @@ class Eraser:
         """Remove the coordinations that contain the subject or one of its ids."""
         ended, still_open, elsewhere = [], 0, 0
         ended_runs, has_open_run = [], False
-        texts = [self._subject, *self._journal_names(), *self._conversations.deleted]
+        texts = [self._subject, *self._names_of(self._journal_ids), *self._conversations.deleted]
+        texts += self._drafts.ids
         async for record in records_of(self._service, texts=texts):
             if not self._concerns(record) and not self._conversations.concerns(record):
                 continue
@@ -326,7 +350,8 @@ class Eraser:
                 ended.append(record["coordination_id"])
                 if "run" in record:
                     ended_runs.append(record["coordination_id"])
-                await self._uncovered.add(record)
+                if _ERASING not in record["metadata"]:
+                    await self._uncovered.add(record)
         dispatchers = Dispatchers(self._service, self._subject, self._timeout_seconds)
         receipt.left += await dispatchers.erase(ended_runs)
         receipt.events = await self._remove_event_data()
@@ -385,16 +410,23 @@ class Eraser:
 
     def _concerns(self, record: dict[str, Any]) -> bool:
         """Whether a coordination contains the subject's data."""
-        if self._subject in _strings_in_record(record):
+        strings = _strings_in_record(record)
+        if self._subject in strings:
+            return True
+        if "run" not in record and not self._drafts.ids.isdisjoint(strings):
+            return True
+        # The draft itself may have been deleted.
+        drafted = set(record["metadata"].get(DRAFT_NAMES, ()))
+        if drafted and not drafted.isdisjoint(self._names_of(self._journal_ids)):
             return True
         return not self._journal_ids.isdisjoint(_ids_in(record, self._stores))
 
-    def _journal_names(self) -> Iterator[str]:
+    def _names_of(self, ids: Collection[str]) -> Iterator[str]:
         """Yield the ids, and the keys derived from them, as they appear in operations."""
-        yield from self._journal_ids
+        yield from ids
         for store in self._stores:
             if isinstance(store, KeyValueKeys):
-                yield from map(store.key_of, self._journal_ids)
+                yield from map(store.key_of, ids)
 
     async def _remove_event_data(self) -> int:
         """Remove the data of events that mention the subject, or whose stream is one of the ids."""
@@ -529,7 +561,7 @@ def _files_of(store: Any) -> Iterable[str]:
     """Return a store's SQLite files, whose free space may contain deleted values."""
     if isinstance(store, SqliteStore):
         return [store._path]
-    if isinstance(store, StagedStore):
+    if isinstance(store, StagedDuties):
         path = getattr(store._staging, "_path", None)
         return [] if path is None else [path]
     return []

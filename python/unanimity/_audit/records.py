@@ -20,7 +20,17 @@ if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator
 
-__all__ = ["operations_in", "read_records", "records_of", "run_rows_with", "strings_in"]
+__all__ = [
+    "NOTED_IDS",
+    "operations_in",
+    "read_records",
+    "records_of",
+    "run_rows_with",
+    "strings_in",
+]
+
+NOTED_IDS = "unanimity_ids"
+"""The metadata key under which `Memory` records the ids that it changed, each with its subject."""
 
 _RECORDS_PER_PAGE = 200
 _BLOCKS = "operations_of_blocks"

@@ -14,7 +14,9 @@ from .._base.formatting import count_of
 from .._base.workflow_names import workflows_in
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
+from .draft_tables import DRAFT_PREFIX
 from .keys import StoreKeys
+from .records import NOTED_IDS
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -49,19 +51,25 @@ class UncoveredChanges:
         names = {
             str(operation.get("store"))
             for operation in record["operations"]
-            if self._is_uncovered(operation) and await self._may_exist(operation)
+            if self._is_uncovered(operation, NOTED_IDS in record["metadata"])
+            and await self._may_exist(operation)
         }
         for name in names:
             self._counts[name] = self._counts.get(name, 0) + 1
 
-    def _is_uncovered(self, operation: dict[str, Any]) -> bool:
+    def _is_uncovered(self, operation: dict[str, Any], is_memory: bool) -> bool:
         is_read = operation.get("type") == "check" or operation.get("access") == "read"
         if is_read or _STORES_NOTHING.match(str(operation.get("statement"))):
+            return False
+        if str(operation.get("listed_as")).startswith(DRAFT_PREFIX):
             return False
         if workflows_in([str(operation.get("store"))]):
             # A workflow keeps its data only in the journal.
             return False
         keys = self._keys.get(str(operation.get("store")))
+        if keys is not None and is_memory and isinstance(operation.get("statement"), dict):
+            # The journal has only the digest of a long statement. `Memory` tags its own.
+            return "listed_as" not in operation and "key" not in operation
         return keys is None or not keys.covers(operation)
 
     async def _may_exist(self, operation: dict[str, Any]) -> bool:

@@ -39,3 +39,12 @@ def fields_in(row: dict[str, Any], kind: type) -> dict[str, Any]:
 @cache
 def _fields_of(kind: Any) -> tuple[tuple[str, bool], ...]:
     return tuple((field.name, field.name.endswith("_at")) for field in fields(kind))
+
+
+def sortable_time(time: datetime | None = None) -> str:
+    """Format a time, by default the current one, so that the strings sort chronologically."""
+    return (
+        (time or datetime.now(timezone.utc))
+        .astimezone(timezone.utc)
+        .isoformat(timespec="microseconds")
+    )

@@ -94,6 +94,11 @@ class Internals:
         """The workflow runtime, if the service has workflows."""
         return self._service._workflows
 
+    @property
+    def draft_layers(self) -> dict[str, Any]:
+        """The add-ons that record their own changes in drafts, by name."""
+        return self._service._draft_layers
+
     def required_workflows(self) -> WorkflowHost:
         """Return the workflow runtime. Raises InvalidUse if the service has none."""
         return self._service._runs()

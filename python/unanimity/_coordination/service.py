@@ -163,6 +163,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         )
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
+        self._draft_layers: dict[str, Any] = {}
         self._rejections = RejectionEvents()
 
     def _build_from_config(self, node_id: str | None) -> None:

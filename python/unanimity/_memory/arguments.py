@@ -7,16 +7,20 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from math import isfinite
 from operator import index
 from typing import Any
 from uuid import UUID
 
+from .._audit.facts.links import Relation
 from .._engine import values_to_json
 from .._exceptions import InvalidRequest
 from .._views.data import as_plain
+from .edits import LinkArguments
 
+# PostgreSQL cannot index much longer values.
+_NAME_BYTES_MAX = 1000
 _FLOAT32_MAX = 3.4028234e38
 # The numpy dtype kinds for strings, bytes, times and complex numbers, which numpy would silently
 # convert.
@@ -46,6 +50,52 @@ def check_subject(subject: object) -> None:
         )
 
 
+def checked_links(entities: Any, relations: Any, derived_from: Any) -> LinkArguments:
+    """Validate a fact's links, and remove duplicates."""
+    return LinkArguments(
+        _unique("entities", entities, checked_name),
+        _unique("relations", relations, _checked_relation),
+        _unique("derived_from", derived_from, _checked_source),
+    )
+
+
+def _unique(what: str, values: Any, checked: Callable[[str, Any], Any]) -> tuple[Any, ...] | None:
+    if values is None:
+        return None
+    if isinstance(values, (str, bytes, Mapping)) or not isinstance(values, Iterable):
+        raise InvalidRequest(f"{what} must be a list, got {type(values).__name__}")
+    items = [checked(f"{what}[{position}]", it) for position, it in enumerate(values)]
+    return tuple(dict.fromkeys(sorted(items) if isinstance(values, Set) else items))
+
+
+def checked_name(what: str, name: Any) -> str:
+    """Validate the name of an entity or a relation."""
+    name = _checked_source(what, name)
+    if (size := len(name.encode())) > _NAME_BYTES_MAX:
+        raise InvalidRequest(
+            f"{what} has {size} bytes, but the limit is {_NAME_BYTES_MAX}; use a shorter name"
+        )
+    return str(name)
+
+
+def _checked_source(what: str, name: Any) -> str:
+    _check_text(what, name)
+    if not name:
+        raise InvalidRequest(f"{what} must not be empty")
+    # For a member of an enum, this is its value.
+    return str.__str__(name)
+
+
+def _checked_relation(what: str, relation: Any) -> Relation:
+    if not isinstance(relation, (tuple, list)) or len(relation) != len(Relation._fields):
+        raise InvalidRequest(
+            f'{what} must be a (source, name, target) tuple, such as ("Ann", "works at", "Acme"), '
+            f"got {relation!r}"
+        )
+    parts = zip(Relation._fields, relation, strict=True)
+    return Relation(*(checked_name(f"the {field} of {what}", name) for field, name in parts))
+
+
 def _check_text(what: str, value: object) -> None:
     if not isinstance(value, str):
         kind = type(value).__name__
@@ -73,11 +123,11 @@ def checked_limit(limit: Any, name: str = "limit") -> int:
     except TypeError:
         number = 0
     if number < 1:
-        rule = (
-            "(the maximum number of facts) must be a positive integer"
-            if name == "limit"
-            else "(the number of facts to skip) must be a non-negative integer"
-        )
+        rule = {
+            "limit": "(the maximum number of facts) must be a positive integer",
+            "offset": "(the number of facts to skip) must be a non-negative integer",
+            "hops": "must be a non-negative integer",
+        }[name]
         raise InvalidRequest(f"{name} {rule}, got {limit!r}")
     return number
 

@@ -6,18 +6,19 @@ stored is not embedded or written again; a source has either all its old chunks 
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
+from .._audit.facts.provenance import CHUNK_MARK, document_of
 from .._exceptions import InvalidRequest
 from .._types import LockType
 from .arguments import check_text, plain_metadata
-from .grouped import Change
+from .edits import DELETE, Edit, subjects_of
 from .matching import is_unchanged
+from .plan import apply_edits
 from .rows import COLUMNS, Rows
 
 if TYPE_CHECKING:
@@ -30,9 +31,6 @@ Chunk = str | tuple[str, Mapping[str, Any]]
 """A string, or a string paired with that chunk's metadata."""
 
 _SOURCE = "source"
-# Separates the source from the digest of the text in a chunk's id.
-_MARK = "#"
-_DIGEST = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
 
 @dataclass(frozen=True)
@@ -64,51 +62,43 @@ class Document:
 
     async def replace(self, joined: JoinedTransaction) -> DocumentChanges:
         """Add the operations that replace the source's chunks."""
-        memory = self._memory
         # The model may be slow, so compute most embeddings before taking any lock.
-        await self._embed(await self._stored())
-        await joined.lock([(memory._lock_name("source", self._source), LockType.EXCLUSIVE)])
-        stored = await self._stored()
-        differing = [id for id, old in stored.items() if not _is_same(old, self._facts.get(id))]
-        subjects = {fact["subject"] for fact in [*stored.values(), *self._facts.values()]}
-        await memory._locked(sorted(differing), sorted(subjects - {None}), joined)
-        # Another caller may have changed or forgotten a chunk before it was locked.
-        stored = await self._stored()
+        await self._embed(await self._committed())
+        await joined.lock_documents([self._source], LockType.EXCLUSIVE)
+        # Read twice, because a chunk may be changed or erased before it is locked.
+        await self._locked_chunks(joined)
+        stored = await self._locked_chunks(joined)
         await self._embed(stored)
-        for id, fact in self._facts.items():
-            old = stored.get(id)
-            if old is None or not _is_same(old, fact):
-                await self._write(joined, id, old, fact)
-        gone = stored.keys() - self._facts.keys()
-        for id in sorted(gone):
-            subject = stored[id]["subject"]
-            joined.add(Change(id, (subject,), memory._writer.delete(id)), is_there=False)
-        changed = sum(id in stored for id in self._facts) - (same := self._count_same(stored))
-        added = len(self._facts) - changed - same
-        return DocumentChanges(added, changed, len(gone), same)
+        edits = {
+            id: Edit(fact, self._embeddings.get(id))
+            for id, fact in self._facts.items()
+            if not _is_same(stored.get(id), fact)
+        }
+        # The document's lock and the table's primary key protect the ids of new chunks.
+        for id in edits:
+            joined.before.setdefault(id, None)
+        revised, gone = edits.keys() & stored.keys(), sorted(stored.keys() - self._facts.keys())
+        await apply_edits(joined, edits | dict.fromkeys(gone, DELETE), revised)
+        added, unchanged = len(edits) - len(revised), len(self._facts) - len(edits)
+        return DocumentChanges(added, len(revised), len(gone), unchanged)
 
-    async def _write(
-        self,
-        joined: JoinedTransaction,
-        id: str,
-        old: Mapping[str, Any] | None,
-        fact: Mapping[str, Any],
-    ) -> None:
-        writer, embedding = self._memory._writer, self._embeddings.get(id)
-        subjects = (fact["subject"],)
-        if old is None or joined.has_forgotten(id):
-            operations = await writer.insert(id, fact, embedding)
-        else:
-            operations = await writer.update(id, old, fact, embedding)
-            subjects = tuple(dict.fromkeys((old["subject"], fact["subject"])))
-        joined.add(Change(id, subjects, operations))
+    async def _locked_chunks(self, joined: JoinedTransaction) -> dict[str, Mapping[str, Any]]:
+        """Return the chunks as the transaction sees them, and lock those that must change."""
+        committed = await self._committed()
+        ids = joined.chunks[self._source] | {
+            id
+            for id, old in committed.items()
+            if joined.is_draft or not _is_same(old, self._facts.get(id))
+        }
+        locked = await joined.read(ids, subjects_of(*committed.values(), *self._facts.values()))
+        joined.depend_on(committed, self._source)
+        return {id: state for id, state in {**committed, **locked}.items() if state is not None}
 
-    async def _stored(self) -> dict[str, dict[str, Any]]:
-        """Read the source's current chunks."""
-        prefix = f"{self._source}{_MARK}"
-        found = await self._memory._rows.find({}, None, None, prefix)
+    async def _committed(self) -> dict[str, dict[str, Any]]:
+        """Read the source's stored chunks."""
+        found = await self._memory._rows.find({}, None, None, f"{self._source}{CHUNK_MARK}")
         # The name of another source may start with the same prefix.
-        own = {id: fact for id, fact in found.items() if _DIGEST.fullmatch(id, len(prefix))}
+        own = {id: fact for id, fact in found.items() if document_of(id) == self._source}
         return await self._memory._with_texts(own)
 
     async def _embed(self, stored: Mapping[str, Mapping[str, Any]]) -> None:
@@ -128,9 +118,6 @@ class Document:
             await memory._check_length(embedding)
             self._embeddings[id] = embedding
 
-    def _count_same(self, stored: Mapping[str, Mapping[str, Any]]) -> int:
-        return sum(_is_same(stored.get(id), fact) for id, fact in self._facts.items())
-
 
 def _is_same(old: Mapping[str, Any] | None, new: Mapping[str, Any] | None) -> bool:
     if old is None or new is None:
@@ -142,7 +129,7 @@ async def sources_of(rows: Rows) -> list[str]:
     """Return the sources that have stored chunks."""
     found = await rows.find_metadata({_SOURCE: {"$ne": None}})
     sources = ((id, metadata[_SOURCE]) for id, metadata in found.items())
-    return sorted({source for id, source in sources if id.startswith(f"{source}{_MARK}")})
+    return sorted({source for id, source in sources if id.startswith(f"{source}{CHUNK_MARK}")})
 
 
 def facts_of(
@@ -169,7 +156,7 @@ def facts_of(
         digest = sha256(text.encode()).hexdigest()[:32]
         seen[digest] += 1
         ending = "" if seen[digest] == 1 else f"-{seen[digest]}"
-        id = f"{source}{_MARK}{digest}{ending}"
+        id = f"{source}{CHUNK_MARK}{digest}{ending}"
         facts[id] = {"text": text, "metadata": merged, "subject": subject}
     return facts
 

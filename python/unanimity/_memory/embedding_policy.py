@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.log import logger
 from .._exceptions import InvalidRequest
 from .._stores.refusals import pause_after
-from .writer import NO_EMBEDDING, Operations
+from .edits import NO_EMBEDDING, Edit
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
@@ -66,14 +66,12 @@ async def put_prepared(
 ) -> None:
     """Store a validated fact. If `embedding` is None and the text is new, `embed` computes it."""
 
-    async def make(old: dict[str, Any] | None) -> Operations:
+    async def make(old: dict[str, Any] | None) -> Edit:
         made = embedding
         if made is None and (old is None or old["text"] != fact["text"]):
             made = await embed(memory, fact["text"])
         if made is not NO_EMBEDDING:
             await memory._check_length(made)
-        if old is None:
-            return await memory._writer.insert(id, fact, made)
-        return await memory._writer.update(id, old, fact, made)
+        return Edit(fact, made)
 
     await memory._change(id, make, tx, (fact["subject"],))

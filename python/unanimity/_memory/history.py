@@ -8,17 +8,18 @@ program deletes the row.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Any
 
 from .._audit.tables import Table
+from .._base.times import sortable_time
 from .._exceptions import InvalidRequest
 from .matching import is_unchanged
 from .rows import Operation
 
-__all__ = ["FactVersion", "History", "checked_since"]
+__all__ = ["FactVersion", "History", "checked_since", "checked_time"]
 
 # The `since` of a version that predates the history.
 _UNKNOWN = ""
@@ -55,25 +56,12 @@ class History:
 
     def create(self) -> list[Operation]:
         """Return the operations that create the table and its trigger."""
-        table, is_postgres = self._table, self._table.is_postgres
-        text, options = ('TEXT COLLATE "C"', "") if is_postgres else ("TEXT", " WITHOUT ROWID")
-        trigger = table.quoted(f"{self.name}_deleted")
-        forget = f"DELETE FROM {self._name} WHERE id = CAST(OLD.{table.id} AS TEXT);"
+        table, text = self._table, self._table.sorted_text
         statements = [
             f"CREATE TABLE {self._name} (id {text}, since {text}, text TEXT, "
-            f"metadata TEXT NOT NULL, PRIMARY KEY (id, since)){options}"
+            f"metadata TEXT NOT NULL, PRIMARY KEY (id, since)){table.without_rowid}",
+            *table.cascade_to(self.name),
         ]
-        if is_postgres:
-            statements += [
-                f"CREATE FUNCTION {trigger}() RETURNS trigger LANGUAGE plpgsql AS "
-                f"$$ BEGIN {forget} RETURN NULL; END $$",
-                f"CREATE TRIGGER {trigger} AFTER DELETE ON {table.name} "
-                f"FOR EACH ROW EXECUTE FUNCTION {trigger}()",
-            ]
-        else:
-            statements.append(
-                f"CREATE TRIGGER {trigger} AFTER DELETE ON {table.name} BEGIN {forget} END"
-            )
         return [{"type": "execute", "statement": one} for one in statements]
 
     def add(
@@ -103,13 +91,26 @@ class History:
                 f"INSERT INTO {self._name} ({columns}) VALUES ({', '.join(marks)}) "
                 "ON CONFLICT (id, since) DO UPDATE "
                 "SET text = excluded.text, metadata = excluded.metadata",
-                _row(id, _sortable_time(since or datetime.now(timezone.utc)), new),
+                _row(id, sortable_time(since), new),
             )
         )
         return [
             {"type": "execute", "statement": statement, "parameters": parameters}
             for statement, parameters in made
         ]
+
+    async def read_rows(self, ids: Sequence[str]) -> dict[str, list[list[Any]]]:
+        """Read the versions of these facts in the form that `restore` takes."""
+        select = f"SELECT id, since, text, metadata FROM {self._name} WHERE id IN (...)"
+        versions: dict[str, list[list[Any]]] = {}
+        for id, *row in (it.values() for it in await self._table.fetch_among(select, ids)):
+            versions.setdefault(id, []).append(row)
+        return versions
+
+    def restore(self, id: str, rows: Sequence[Sequence[Any]]) -> list[Operation]:
+        """Return the operations that store the versions of a deleted fact again."""
+        insert = f"INSERT INTO {self._name} (id, since, text, metadata) VALUES (?, ?, ?, ?)"
+        return [self._table.execute(f"{insert} ON CONFLICT DO NOTHING", id, *row) for row in rows]
 
     async def read(self, id: str) -> list[FactVersion]:
         """Read the versions of a fact, oldest first."""
@@ -136,18 +137,18 @@ def checked_since(since: object, history: History | None) -> datetime | None:
         raise InvalidRequest(
             "since= requires a memory that keeps a history; create it with Memory(history=True)"
         )
-    if not isinstance(since, datetime) or since.utcoffset() is None:
+    return checked_time(since, "since")
+
+
+def checked_time(time: object, name: str) -> datetime:
+    """Validate an argument that is a time."""
+    if not isinstance(time, datetime) or time.utcoffset() is None:
         raise InvalidRequest(
-            "since must be a timezone-aware datetime, such as datetime.now(timezone.utc), got "
-            f"{since!r}"
+            f"{name} must be a timezone-aware datetime, such as datetime.now(timezone.utc), got "
+            f"{time!r}"
         )
-    return since
+    return time
 
 
 def _row(id: str, since: str, fact: Mapping[str, Any]) -> list[Any]:
     return [id, since, fact["text"], json.dumps(fact["metadata"])]
-
-
-def _sortable_time(time: datetime) -> str:
-    """Format a time so that the strings sort chronologically."""
-    return time.astimezone(timezone.utc).isoformat(timespec="microseconds")

@@ -1,33 +1,55 @@
 """Changes to facts that join the caller's transaction.
 
 Invariants: the transaction owns the locks on a fact and its subject, so it does not wait for
-itself, and they are released when it ends; the journal records the ids and subjects, for `erase`.
+itself, and they are released when it ends; the journal records the ids and subjects, for `erase`; a
+call that raises adds no operations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
 
-from .._audit.erasure import NOTED_IDS
+from .._audit.facts.provenance import SourceKey, chunks_of, document_of
+from .._audit.locks import ERASURE_KEY
+from .._audit.records import NOTED_IDS
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
 from .._exceptions import InvalidRequest
 from .._service import CoordinationService
 from .._types import LockType
-from .grouped import Change
+from .change_record import ChangeRecord
+from .edits import Edit, State, links_of, subjects_of
+
+if TYPE_CHECKING:
+    from ..memory import Memory
 
 __all__ = ["JoinedTransaction"]
 
 
 class JoinedTransaction:
-    """One memory's changes in one transaction."""
+    """One memory's locks, reads and changes in one transaction."""
 
-    def __init__(self, tx: Transaction, names: Mapping[str, str], patience: float) -> None:
-        """`names` maps the memory's parts to the names of the service's stores."""
-        self._tx, self._names, self._patience = tx, names, patience
-        self._locked: set[str] = set()
-        # The facts that the transaction changes, and whether each exists afterwards.
-        self._exists_after: dict[str, bool] = {}
+    is_draft = False
+
+    def __init__(self, memory: Memory, tx: Transaction) -> None:
+        """Start without changes."""
+        self.memory, self._tx = memory, tx
+        self._locked: set[tuple[str, LockType]] = set()
+        self._record = ChangeRecord(memory, tx)
+        self.before: dict[str, State] = {}
+        """The committed state of the facts that were read."""
+        self.after: dict[str, State] = {}
+        """The new state of the facts that were changed."""
+        self.derived: defaultdict[SourceKey, set[str]] = defaultdict(set)
+        """The changed facts that have or had each source."""
+        self.chunks: defaultdict[str, set[str]] = defaultdict(set)
+        """The changed chunks of each document."""
+        self.planning = asyncio.Lock()
+        """Serializes concurrent calls, each of which must see the effects of the others."""
+        self._written: set[str] = set()
 
     @staticmethod
     def check(tx: object, service: CoordinationService) -> None:
@@ -45,31 +67,99 @@ class JoinedTransaction:
                 "Memory(service=...)"
             )
 
+    @property
+    def may_be_repeat(self) -> bool:
+        """Whether an earlier transaction may have had the same id."""
+        return not TransactionInternals(self._tx).has_generated_id
+
     async def lock(self, requests: Iterable[tuple[str, LockType]]) -> None:
         """Lock resources in the rows store until the transaction ends."""
-        store = self._names["rows"]
-        for resource, mode in requests:
-            if resource not in self._locked:
+        store, patience = self.memory._names["rows"], self.memory._patience
+        for resource, mode in (*self.memory._lock_requests((), ()), *requests):
+            if self._locked.isdisjoint({(resource, mode), (resource, LockType.EXCLUSIVE)}):
                 key = resource.removeprefix(f"{store}/")
                 is_shared = mode is LockType.SHARED
-                await self._tx.lock(store, key, shared=is_shared, timeout_seconds=self._patience)
-                self._locked.add(resource)
+                await self._tx.lock(store, key, shared=is_shared, timeout_seconds=patience)
+                self._locked.add((resource, mode))
 
-    def has_forgotten(self, id: str) -> bool:
-        """Whether the transaction deletes this fact. Raises if it already writes the fact."""
-        if self._exists_after.get(id):
+    async def exclude_erasures(self) -> None:
+        """Prevent the erasure of any subject until the transaction ends."""
+        await self.lock([(f"{self.memory._names['rows']}/{ERASURE_KEY}", LockType.SHARED)])
+
+    async def lock_documents(self, documents: Iterable[str], mode: LockType) -> None:
+        """Lock the sets of these documents' chunks."""
+        await self.lock((self.memory._lock_name("source", it), mode) for it in sorted(documents))
+
+    async def read(
+        self,
+        ids: Collection[str],
+        subjects: Collection[str | None] = (),
+        mode: LockType = LockType.EXCLUSIVE,
+    ) -> dict[str, State]:
+        """Lock facts, their subjects and further `subjects`, and return the facts' states."""
+        memory = self.memory
+        if memory._editor.uses_old_state and mode is LockType.EXCLUSIVE:
+            # `put_document` takes these locks in the same order.
+            await self.lock_documents(set(filter(None, map(document_of, ids))), mode)
+        await self.lock(memory._lock_requests(sorted(ids), subjects, mode))
+        locked = {None, *subjects}
+        while unread := [id for id in ids if id not in self.before]:
+            found = await memory._editor.read(unread, consistently=self.is_draft)
+            if unlocked := set(subjects_of(*found.values())) - locked:
+                await self.lock(memory._lock_requests((), unlocked))
+                locked |= unlocked
+                if memory._links is None:
+                    # The facts may have been erased before their subjects were locked.
+                    continue
+            for id in unread:
+                self.before.setdefault(id, found.get(id))
+        return {id: self.state(id) for id in ids}
+
+    def state(self, id: str) -> State:
+        """Return the state of a fact that was read, including this transaction's changes."""
+        return self.after[id] if id in self.after else self.before[id]
+
+    async def chunks_of(self, document: str) -> set[str]:
+        """Return the ids of a document's chunks, including this transaction's changes."""
+        changed = self.chunks[document]
+        stored = await chunks_of(self.memory._rows.table, document)
+        return (stored - changed) | {id for id in changed if self.after[id] is not None}
+
+    def depend_on(self, ids: Collection[str], document: str | None = None) -> None:
+        """Note that the caller relies on these facts, or all chunks. The locks ensure that."""
+
+    def check_changeable(self, id: str, *, deletes: bool = False) -> None:
+        """Raise if the transaction already writes this fact."""
+        if id in self._written and not deletes:
             raise InvalidRequest(
-                f"this transaction already changes the fact {id!r} and cannot read its own "
-                "uncommitted change; make all changes to the fact in a single call"
+                f"this transaction already changes the fact {id!r}; make all changes to the fact "
+                "in a single call"
             )
-        return id in self._exists_after
 
-    def add(self, change: Change, *, is_there: bool = True) -> None:
-        """Add a change's operations. `is_there` is whether the fact exists afterwards."""
-        tx = TransactionInternals(self._tx)
-        tx.extend_metadata(NOTED_IDS, change.noted)
-        for name, operations in change.operations.items():
-            for operation in operations:
-                fields = {key: value for key, value in operation.items() if key != "type"}
-                tx.add(self._names[name], operation["type"], fields)
-        self._exists_after[change.id] = is_there
+    async def add(self, edits: Mapping[str, Edit]) -> None:
+        """Add the operations of edits whose links are final."""
+        memory, tx = self.memory, TransactionInternals(self._tx)
+        changes = [await memory._writer.write(id, self.state(id), it) for id, it in edits.items()]
+        changes.append({"rows": await self._record.operations(self.before, edits)})
+        for change in changes:
+            for name, operations in change.items():
+                for operation in operations:
+                    fields = {key: value for key, value in operation.items() if key != "type"}
+                    tx.add(memory._names[name], operation["type"], fields)
+        tx.extend_metadata(
+            NOTED_IDS,
+            [[id, it] for id in edits for it in subjects_of(self.state(id), edits[id].fact)],
+        )
+        self._track(edits)
+
+    def _track(self, edits: Mapping[str, Edit]) -> None:
+        for id, edit in edits.items():
+            self.after[id] = edit.fact
+            for source in links_of(edit.fact).sources:
+                self.derived[source.kind, source.name].add(id)
+            if document := document_of(id):
+                self.chunks[document].add(id)
+            if edit.fact is None:
+                self._written.discard(id)
+            elif not edit.is_indirect:
+                self._written.add(id)

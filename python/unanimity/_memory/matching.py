@@ -75,7 +75,7 @@ def has_values(metadata: Any, where: Mapping[str, Any]) -> bool:
 def _is_match(value: Any, wanted: Any) -> bool:
     comparisons = comparisons_in(wanted)
     if not comparisons:
-        return _is_same(value, wanted)
+        return is_equal(value, wanted)
     return all(_holds(value, key, other) for key, other in comparisons.items())
 
 
@@ -83,7 +83,7 @@ def _holds(value: Any, comparison: str, other: Any) -> bool:
     if comparison in ORDERS:
         return _kind(value) == _kind(other) != "" and ORDERS[comparison](value, other)
     others = other if comparison in ("$in", "$nin") else [other]
-    is_there = any(_is_same(value, one) for one in others)
+    is_there = any(is_equal(value, one) for one in others)
     return is_there == (comparison in ("$eq", "$in"))
 
 
@@ -94,14 +94,14 @@ def _kind(value: Any) -> str:
     return "number" if isinstance(value, (int, float)) else "text" if isinstance(value, str) else ""
 
 
-def _is_same(one: Any, other: Any) -> bool:
+def is_equal(one: Any, other: Any) -> bool:
     """Whether two values are equal in JSON: 1 equals 1.0, but not True or "1"."""
     if isinstance(one, bool) or isinstance(other, bool):
         return one is other
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(is_equal(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(is_equal, one, other))
     return bool(one == other)
 
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from .._audit.facts.links import Links, LinkTable
 from .._audit.tables import Table
 from .._base.batches import batches
 from .._exceptions import InvalidRequest
 from ..stores import MySqlStore, SqlStore
 from .expiry import Expiry
+from .further_columns import FurtherColumns
 from .matching import ORDERS, comparisons_in, has_values, is_scalar, is_unchanged
 
 Operation = dict[str, Any]
@@ -57,6 +59,11 @@ class Rows:
             name: f"{column}::text" if self._table.is_postgres and name == "metadata" else column
             for name, column in self._columns.items()
         }
+        self.further_columns = FurtherColumns(
+            self._table, [self._table.id, *self._columns.values()]
+        )
+        self.links: LinkTable | None = None
+        """If it is set, complete facts are read with their "links"."""
 
     @property
     def table(self) -> Table:
@@ -99,15 +106,16 @@ class Rows:
         # PostgreSQL accepts a dict as jsonb; SQLite needs text.
         return json.dumps(value) if name == "metadata" and not self._table.is_postgres else value
 
-    def insert(self, id: str, fact: Mapping[str, Any]) -> Operation:
-        """Return the operation that inserts a row."""
-        columns = ", ".join([self._table.id, *self._columns.values()])
-        placeholders = ", ".join(self._table.placeholders(1 + len(self._columns)))
-        return {
-            "type": "execute",
-            "statement": f"INSERT INTO {self._table.name} ({columns}) VALUES ({placeholders})",
-            "parameters": [id, *self._values(fact)],
-        }
+    def insert(
+        self, id: str, fact: Mapping[str, Any], further: Sequence[tuple[str, str, Any]] = ()
+    ) -> Operation:
+        """Return the operation that inserts a row. `further` is from `FurtherColumns`."""
+        table = self._table
+        columns = ", ".join([table.id, *self._columns.values(), *(it[0] for it in further)])
+        marks = ", ".join([*"?" * (1 + len(self._columns)), *(it[1] for it in further)])
+        identity = " OVERRIDING SYSTEM VALUE" if further and table.is_postgres else ""
+        insert = f"INSERT INTO {table.name} ({columns}){identity} VALUES ({marks})"
+        return table.execute(insert, id, *self._values(fact), *(it[2] for it in further))
 
     def update(self, id: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Operation:
         """Return the operation that updates a row, provided it has not changed since `read`.
@@ -330,6 +338,8 @@ class Rows:
         self, condition: str, parameters: list[Any], names: list[str]
     ) -> list[tuple[Any, dict[str, Any]]]:
         columns = ", ".join([self._table.id, *(self._read[name] for name in names)])
+        if self.links is not None and len(names) == len(self._columns):
+            columns += f", {self.links.column}"
         rows = await self._table.store.fetch(
             f"SELECT {columns} FROM {self._table.name} WHERE {condition}", parameters
         )
@@ -338,6 +348,8 @@ class Rows:
 
 def _fact(names: list[str], values: list[Any]) -> dict[str, Any]:
     fact: dict[str, Any] = {"text": None, "metadata": None, "subject": None}
+    if len(values) > len(names):
+        fact["links"] = Links.from_column(values.pop())
     fact.update(zip(names, values, strict=True))
     # In a user's table, the metadata may be NULL.
     fact["metadata"] = json.loads(fact["metadata"] or "{}")

@@ -99,6 +99,16 @@ class Search:
         facts = await self._memory._with_texts({id: rows[id] for id in page})
         return [self._memory._fact(id, facts[id], scores.get(id)) for id in page if id in facts]
 
+    async def stale(self, limit: int, subject: str | None) -> list[Fact]:
+        """Find the first stale facts."""
+        links = self._memory._required_links("stale()")
+
+        async def listed(wanted: int) -> _Scores:
+            return dict.fromkeys(await links.stale(subject, wanted), 0.0)
+
+        facts = await self._memory._with_texts((await self._with_rows(listed, limit))[1])
+        return [self._memory._fact(id, fact) for id, fact in facts.items()]
+
     async def rank(
         self, embedding: Any, words: str | None, limit: int, among: Collection[str]
     ) -> _Scores:

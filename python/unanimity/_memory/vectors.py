@@ -11,14 +11,14 @@ import asyncio
 import heapq
 import importlib
 import inspect
+import json
 import re
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Collection, Mapping
-from math import hypot
-from operator import mul
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Any
 
 from .._audit.tables import Table
+from .._base.batches import batches
 from .._base.log import logger
 from .._exceptions import InvalidRequest
 from .._runtime.bridge import in_thread
@@ -27,12 +27,14 @@ from .._stores.pgvector import nearest_rows
 from ..stores import PostgresStore, SqlStore
 from .loaded import LoadedVectors
 from .matching import is_scalar, is_unchanged
+from .similarity import is_same_vector
 from .unindexed import ITEM_KEY
 
 _logger = logger("unanimity.memory")
 
 Operation = dict[str, Any]
 _ROWS_PER_PAGE = 2000
+_KEYS_PER_BATCH = 200
 _FLOAT32_BYTES = 4
 # In a user's table, a row may have no embedding.
 _HAS_EMBEDDING = "WHERE embedding IS NOT NULL"
@@ -65,6 +67,26 @@ class Vectors(ABC):
     @abstractmethod
     def delete(self, id: str) -> Operation:
         """Return the operation that deletes an embedding."""
+
+    @abstractmethod
+    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the existing embeddings of these facts, in their stored form."""
+
+    @abstractmethod
+    def vector_in(self, stored: Any) -> Any:
+        """Return the embedding in a value from `read`."""
+
+    async def restore(
+        self, id: str, stored: Any, fact: Mapping[str, Any], old: Mapping[str, Any] | None
+    ) -> list[Operation]:
+        """Like `write`, for a value from `read`."""
+        return await self.write(id, self.vector_in(stored), fact, old)
+
+    def is_stored_as(self, embedding: Any, stored: Any) -> bool:
+        """Whether a value from `read` is this embedding. Either may be None."""
+        if embedding is None or stored is None:
+            return embedding is stored
+        return is_same_vector(embedding, self.vector_in(stored))
 
     def clear(self, id: str) -> Operation:
         """Return the operation that deletes a fact's embedding but keeps the fact."""
@@ -141,6 +163,25 @@ class VectorDatabase(Vectors):
         unchanged = {"type": "check", "key": key, "value": point}
         put = {"type": "put", "key": key, "value": value}
         return [unchanged] if value == point else [unchanged, put]
+
+    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the points."""
+        return await _values(self._store, self._pattern, ids)
+
+    def vector_in(self, stored: Any) -> Any:
+        """Return a point's vector, or its named vectors."""
+        return stored["vector"]
+
+    async def restore(
+        self, id: str, stored: Any, fact: Mapping[str, Any], old: Mapping[str, Any] | None
+    ) -> list[Operation]:
+        """Restore a deleted point completely, and otherwise keep other programs' fields."""
+        if old is None:
+            return [{"type": "put", "key": self.key_of(id), "value": stored}]
+        check, *put = await self.write(id, stored["vector"], fact, old)
+        # Unlike a revision, this also removes named vectors.
+        point = {**(put[0] if put else check)["value"], "vector": stored["vector"]}
+        return [check, {"type": "put", "key": self.key_of(id), "value": point}]
 
     def key_of(self, id: str) -> str:
         """Return the key of a point."""
@@ -244,6 +285,10 @@ class ScannedVectors(Vectors):
             _logger.warning("%s; embeddings of a different length are skipped", message)
         return [(id, score) for score, id in best]
 
+    def vector_in(self, stored: Any) -> Any:
+        """Decode float32 bytes."""
+        return load_numpy().frombuffer(stored, dtype="<f4").tolist()
+
     @abstractmethod
     def _pages(self) -> AsyncIterator[tuple[list[str], list[bytes]]]:
         """Yield all ids with the bytes of their embeddings."""
@@ -315,6 +360,16 @@ class VectorTable(ScannedVectors):
             statement = f"UPDATE {table.name} SET embedding = {first} WHERE {table.id} = {second}"
         parameters = [await self._stored(embedding), id]
         return [{"type": "execute", "statement": statement, "parameters": parameters}]
+
+    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the embeddings as bytes."""
+        return await self._read("embedding", ids)
+
+    async def _read(self, column: str, ids: Sequence[str]) -> dict[str, Any]:
+        table = self._table
+        select = f"SELECT {table.id}, {column} FROM {table.name} {_HAS_EMBEDDING}"
+        rows = await table.fetch_among(f"{select} AND {table.id} IN (...)", ids)
+        return {str(id): value for id, value in (row.values() for row in rows)}
 
     async def _stored(self, embedding: Any) -> Any:
         """Convert an embedding to the type of the column."""
@@ -417,6 +472,13 @@ class PostgresVectors(VectorTable):
         kind = self._columns.get("embedding", "").rpartition(".")[2]
         return kind in ("vector", "halfvec")
 
+    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the embeddings as bytes, whatever the type of the column."""
+        if not await self._has_vectors():
+            return await super().read(ids)
+        found = await self._read("embedding::text", ids)
+        return {id: _bytes_of(json.loads(text)) for id, text in found.items()}
+
     async def _stored(self, embedding: Any) -> Any:
         if await self._has_vectors():
             return [float(number) for number in embedding]
@@ -512,6 +574,10 @@ class VectorKeys(ScannedVectors):
             return []
         return [{"type": "put", "key": self._pattern.key_of(id), "value": _bytes_of(embedding)}]
 
+    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the embeddings as bytes."""
+        return await _values(self._store, self._pattern, ids)
+
     def delete(self, id: str) -> Operation:
         """Delete the key."""
         return {"type": "delete", "key": self._pattern.key_of(id)}
@@ -531,6 +597,14 @@ class VectorKeys(ScannedVectors):
             yield [ids[at] for at in present], [contents[at] for at in present]
 
 
+async def _values(store: Any, pattern: KeyPattern, ids: Sequence[str]) -> dict[str, Any]:
+    found = {}
+    for some in batches(list(ids), _KEYS_PER_BATCH):
+        values = await asyncio.gather(*[store.get(pattern.key_of(id)) for id in some])
+        found |= {id: value for id, value in zip(some, values, strict=True) if value is not None}
+    return found
+
+
 async def _any_value(store: Any, pattern: KeyPattern) -> Any:
     """Return the value of any key that matches the pattern, or None if there is none."""
     async for keys in store.list_keys(pattern.prefix):
@@ -548,12 +622,6 @@ def searchable(where: Mapping[str, Any], subject: str | None) -> dict[str, Any]:
         if is_scalar(value) and _PLAIN_NAME.fullmatch(name) and name != "subject"
     }
     return values if subject is None else {**values, "subject": subject}
-
-
-def similarity(one: Any, other: Any) -> float:
-    """Return the cosine similarity of two embeddings."""
-    length = hypot(*one) * hypot(*other)
-    return float(sum(map(mul, one, other)) / length) if length else 0.0
 
 
 def _among(ids: Collection[str], found: list[tuple[str, float]]) -> list[tuple[str, float]]:

@@ -9,18 +9,18 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from .._audit.facts.graph import FactGraph
+from .._audit.facts.links import NO_LINKS
 from .._stores.key_pattern import KeyPattern
+from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
 from .history import History
 from .rows import COLUMNS, Operation, Rows
 from .vectors import Vectors
 
-__all__ = ["NO_EMBEDDING", "FactWriter", "Operations"]
-
-NO_EMBEDDING: Any = object()
-"""A sentinel: the fact has no embedding, and its previous one is deleted."""
+__all__ = ["FactWriter", "Operations"]
 
 Operations = dict[str, list[Operation]]
-"""The operations of a change, keyed by the part of the memory: rows, vectors, files, cache."""
+"""The operations of a change, keyed by the part of the memory, such as "rows" or "vectors"."""
 
 
 class FactWriter:
@@ -32,40 +32,68 @@ class FactWriter:
         vectors: Vectors | None,
         files: KeyPattern | None,
         cache: KeyPattern | None,
-        history: History | None = None,
+        history: History | None,
+        graph: FactGraph | None,
     ) -> None:
         """Store the memory's parts. `files` and `cache` are key patterns."""
         self._rows, self._vectors, self._files, self._cache = rows, vectors, files, cache
-        self._history = history
+        self._history, self._graph = history, graph
 
-    async def insert(self, id: str, fact: Mapping[str, Any], embedding: Any) -> Operations:
-        """Store a new fact."""
-        changes = {"rows": [self._rows.insert(id, self._in_row(fact)), *self._version(id, fact)]}
+    async def write(self, id: str, old: State, edit: Edit) -> Operations:
+        """Return the operations of an edit whose links are final."""
+        new, versions = edit.fact, edit.saved.get("versions", ())
+        if new is None:
+            return self.delete(id)
+        changes: Operations = {"rows": []}
+        if old is None:
+            changes = await self._insert(id, new, edit)
+        elif not edit.is_indirect:
+            changes = await self._update(id, old, new, edit.embedding)
+        if self._history is not None and not edit.is_indirect:
+            changes["rows"] += self._history.restore(id, versions)
+            if old is not None or not versions:
+                changes["rows"] += self._history.add(id, new, old)
+        self._add_links(changes, id, old, new)
+        return _listed(id, changes)
+
+    def _add_links(self, changes: Operations, id: str, old: State, new: Mapping[str, Any]) -> None:
+        if self._rows.links is None:
+            return
+        before, after, subject = links_of(old), links_of(new), new["subject"]
+        has_moved = old is None or old["subject"] != subject
+        if before != after or (has_moved and after != NO_LINKS):
+            changes["rows"] += self._rows.links.write(id, subject, after)
+        is_same = (before.entities, before.relations) == (after.entities, after.relations)
+        if self._graph is not None and (has_moved or not is_same):
+            changes["graph"] = self._graph.write(id, subject, after)
+
+    async def _insert(self, id: str, fact: Mapping[str, Any], edit: Edit) -> Operations:
+        further = await self._rows.further_columns.for_insert(edit.saved.get("columns", {}))
+        changes = {"rows": [self._rows.insert(id, self._in_row(fact), further)]}
         if self._files is not None:
             changes["files"] = [_put(self._files.key_of(id), fact["text"])]
-        return _listed(
-            id, changes | await self._vector_and_cache_changes(id, embedding, fact, None)
-        )
+        return changes | await self._vector_and_cache_changes(id, edit.embedding, fact, None)
 
-    async def update(
+    async def _update(
         self, id: str, old: Mapping[str, Any], new: Mapping[str, Any], embedding: Any
     ) -> Operations:
         """Update a fact, provided it is unchanged since it was read. None keeps the embedding."""
-        update = self._rows.update(id, old, self._in_row(new))
-        changes = {"rows": [update, *self._version(id, new, old)]}
+        changes = {"rows": [self._rows.update(id, old, self._in_row(new))]}
         if self._files is not None:
             key = self._files.key_of(id)
             unchanged: Operation = {"type": "check", "key": key}
             unchanged |= {"exists": False} if old["text"] is None else {"value": old["text"]}
             put = [] if new["text"] == old["text"] else [_put(key, new["text"])]
             changes["files"] = [unchanged, *put]
-        return _listed(id, changes | await self._vector_and_cache_changes(id, embedding, new, old))
+        return changes | await self._vector_and_cache_changes(id, embedding, new, old)
 
     def delete(self, id: str) -> Operations:
         """Delete a fact, if it exists."""
         changes = {"rows": [self._rows.delete(id)]}
         if self._vectors is not None:
             changes["vectors"] = [self._vectors.delete(id)]
+        if self._graph is not None:
+            changes["graph"] = self._graph.delete(id)
         for name, keys in (("files", self._files), ("cache", self._cache)):
             if keys is not None:
                 changes[name] = [{"type": "delete", "key": keys.key_of(id)}]
@@ -73,7 +101,7 @@ class FactWriter:
 
     def names(self, ids: list[str]) -> dict[str, list[str]]:
         """Return the names that the engine lists while these facts change, keyed by memory part."""
-        names = {"rows": ids}
+        names = {"rows": ids} if self._graph is None else {"rows": ids, "graph": ids}
         if self._vectors is not None:
             names["vectors"] = list(map(self._vectors.name_of, ids))
         for name, keys in (("files", self._files), ("cache", self._cache)):
@@ -92,16 +120,13 @@ class FactWriter:
         changes = {}
         if self._vectors is not None and embedding is NO_EMBEDDING:
             changes["vectors"] = [self._vectors.clear(id)]
+        elif self._vectors is not None and isinstance(embedding, StoredEmbedding):
+            changes["vectors"] = await self._vectors.restore(id, embedding.value, fact, old)
         elif self._vectors is not None:
             changes["vectors"] = await self._vectors.write(id, embedding, fact, old)
         if self._cache is not None:
             changes["cache"] = [self.cached(id, fact)]
         return changes
-
-    def _version(
-        self, id: str, new: Mapping[str, Any], old: Mapping[str, Any] | None = None
-    ) -> list[Operation]:
-        return [] if self._history is None else self._history.add(id, new, old)
 
     def _in_row(self, fact: Mapping[str, Any]) -> dict[str, Any]:
         """Return a fact's values for its row. The text is omitted if it is stored in a file."""
@@ -118,4 +143,7 @@ def _listed(id: str, changes: Operations) -> Operations:
 
 
 def _put(key: str, value: str | None) -> Operation:
+    if value is None:
+        # A revert restores a fact whose file was missing.
+        return {"type": "delete", "key": key}
     return {"type": "put", "key": key, "value": value}

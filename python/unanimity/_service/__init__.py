@@ -33,6 +33,8 @@ from .._workflows.signatures import checks_workflow_arguments
 if TYPE_CHECKING:
     from datetime import timedelta, tzinfo
 
+    from .._drafts.draft import ServiceDraft
+    from .._drafts.proposal import Proposal
     from .._history.records import CoordinationRecord
     from .._workflows.definitions import WorkflowFunction
     from .._workflows.dispatchers import QueueList, ScheduleList
@@ -273,6 +275,33 @@ class CoordinationService(AuditedService, ICoordinationService):
         from .._workflows.dispatchers import list_queues
 
         return await list_queues(self)
+
+    def draft(self, title: str) -> ServiceDraft:
+        """Begin a draft, which collects changes for review. In a workflow, use `durable.Draft`."""
+        from .._drafts.draft import ServiceDraft
+
+        return ServiceDraft(self, title)
+
+    async def drafts(
+        self,
+        reviewers: str | None = None,
+        *,
+        state: str | None = "pending",
+        limit: int | None = None,
+    ) -> list[Proposal]:
+        """List the drafts for these reviewers in this state, newest first. None matches any."""
+        from .._drafts.proposal import Proposal, find_drafts
+
+        found = await find_drafts(self, reviewers, state, limit)
+        return [await Proposal._read(stored, row) for stored, row in found]
+
+    async def get_draft(self, id: str) -> Proposal | None:
+        """Return the draft with this id, or None if there is none."""
+        from .._drafts.proposal import Proposal
+        from .._drafts.stored import StoredDraft
+
+        stored = await StoredDraft.find(self, checked_text(id, "id"))
+        return None if stored is None else await Proposal._read(stored)
 
     async def stuck(self, *, after_seconds: float = 30) -> StuckWork:
         """List stuck work with its cause and the suggested action, like `unanimity stuck`.

@@ -51,6 +51,7 @@ from .._types import CoordinationContext, CoordinationRequest, CoordinationResul
 from .._workflows.handle import WorkflowRun as _WorkflowRun
 from .._workflows.schedules import Schedule as _Schedule
 from . import CoordinationService as _CoordinationService
+from .blocking_drafts import Proposal, ServiceDraft
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -307,6 +308,40 @@ class FalkorStore(ClientStore, async_class=_stores.FalkorStore):
 
     operations_for = plain(_stores.FalkorStore.operations_for)
     fetch = blocking(_stores.FalkorStore.fetch)
+
+
+class LanceStore(ClientStore, async_class=_stores.LanceStore):
+    """A LanceDB table. Synchronous version of `unanimity.stores.LanceStore`.
+
+    Examples:
+        >>> from unanimity.sync import CoordinationService, LanceStore
+        >>> texts = LanceStore("lance", "texts", staging="texts.db")
+        >>> service = CoordinationService({"texts": texts}, journal="memory:")
+    """
+
+    @derived_init(_stores.LanceStore.__init__)
+    def __init__(self) -> None: ...
+
+    operations_for = plain(_stores.LanceStore.operations_for)
+    get = blocking(_stores.LanceStore.get)
+    list_keys = iterating(_stores.LanceStore.list_keys)
+    nearest = blocking(_stores.LanceStore.nearest)
+
+
+class LadybugStore(ClientStore, async_class=_stores.LadybugStore):
+    """A Ladybug database. Synchronous version of `unanimity.stores.LadybugStore`.
+
+    Examples:
+        >>> from unanimity.sync import CoordinationService, LadybugStore
+        >>> people = LadybugStore("people.lbug", staging="people.db")
+        >>> service = CoordinationService({"people": people}, journal="memory:")
+    """
+
+    @derived_init(_stores.LadybugStore.__init__)
+    def __init__(self) -> None: ...
+
+    operations_for = plain(_stores.LadybugStore.operations_for)
+    fetch = blocking(_stores.LadybugStore.fetch)
 
 
 # ---- the service ----------------------------------------------------------------------------
@@ -570,6 +605,23 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     queues = blocking(_CoordinationService.queues)
     list_workflows = iterating(_CoordinationService.list_workflows)
     send = blocking(_CoordinationService.send)
+    draft = plain(_CoordinationService.draft, ServiceDraft)
+
+    def drafts(
+        self,
+        reviewers: str | None = None,
+        *,
+        state: str | None = "pending",
+        limit: int | None = None,
+    ) -> list[Proposal]:
+        """List the drafts for these reviewers in this state, newest first. None matches any."""
+        found = self._wait("drafts", (reviewers,), {"state": state, "limit": limit})
+        return [self._wrapped(proposal) for proposal in found]
+
+    def get_draft(self, id: str) -> Proposal | None:
+        """Return the draft with this id, or None if there is none."""
+        proposal: Proposal | None = self._wait("get_draft", (id,))
+        return proposal
 
     def read(
         self,

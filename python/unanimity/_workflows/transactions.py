@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
     from .definitions import WorkflowFunction
 
-__all__ = ["TransactionBlock", "TransactionFunction", "add_all"]
+__all__ = ["TransactionBlock", "TransactionFunction", "add_all", "taking_transaction"]
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
@@ -288,7 +288,7 @@ class TransactionFunction(Generic[_Parameters, _Result]):
     def to_do(self, arguments: dict[str, Any]) -> Callable[[Any], Any]:
         """Bind the recorded arguments, and return a function that takes the transaction."""
         try:
-            return _taking_transaction(self.function, *self.shape.arguments(arguments))
+            return taking_transaction(self.function, *self.shape.arguments(arguments))
         except InvalidRequest as problem:
             raise InvalidUse(f"the arguments of {self.name}() cannot be read: {problem}") from None
 
@@ -298,7 +298,7 @@ class TransactionFunction(Generic[_Parameters, _Result]):
         assert compensation is not None, "only a transaction with a compensation is compensated"
         shape = Shape(compensation, skips_first=True)
         given = compensation_arguments(shape, self.shape, arguments, result)
-        return _taking_transaction(compensation, [], given)
+        return taking_transaction(compensation, [], given)
 
     def record_result(self, value: Any) -> Any:
         """Serialize the function's result."""
@@ -316,9 +316,11 @@ class TransactionFunction(Generic[_Parameters, _Result]):
         return f"<transaction {self.name}>"
 
 
-def _taking_transaction(
+def taking_transaction(
     function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]
 ) -> Callable[[Any], Any]:
+    """Bind all arguments except the first, which is the transaction."""
+
     async def call(tx: Any) -> Any:
         return await function(tx, *args, **kwargs)
 

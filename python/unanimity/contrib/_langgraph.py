@@ -38,11 +38,11 @@ from langgraph.store.base import (
 from .._audit.conversations import erasure_mark
 from .._exceptions import InvalidRequest
 from .._memory.arguments import check_id
+from .._memory.edits import DELETE, NO_EMBEDDING, Edit
 from .._memory.embedding_policy import try_to_embed
 from .._memory.matching import is_scalar
+from .._memory.similarity import similarity
 from .._memory.unindexed import ITEM_KEY, is_unindexed
-from .._memory.vectors import similarity
-from .._memory.writer import NO_EMBEDDING, Operations
 from ._either_memory import EitherMemory
 from ._langgraph_buffer import PreparedItem, WriteBuffer, Writer
 from ._langgraph_filters import check_filter, is_match
@@ -118,13 +118,13 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         await self._memory.start()
         expired = [id for id, fact in (await self._facts((), {})).items() if _is_expired(fact)]
         for id in expired:
-            await self._memory._change(id, partial(self._without_expired, id), None)
+            await self._memory._change(id, self._without_expired, None)
         return len(expired)
 
-    async def _without_expired(self, id: str, fact: _Fact | None) -> Operations:
+    async def _without_expired(self, fact: _Fact | None) -> Edit | None:
         # Another caller may have put a new value since the scan.
         is_expired = fact is not None and _is_expired(fact)
-        return self._memory._writer.delete(id) if is_expired else {}
+        return DELETE if is_expired else None
 
     # ---- operations -----------------------------------------------------------------------------
 
@@ -318,14 +318,14 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             ttl = _own(fact).get("ttl")
             if ttl is None or _own(fact)["expires_at"] > _later(now, ttl * (1 - _REFRESH_FRACTION)):
                 continue
-            await self._memory._change(id, partial(self._with_later_expiry, id), None)
+            await self._memory._change(id, self._with_later_expiry, None)
 
-    async def _with_later_expiry(self, id: str, fact: _Fact | None) -> Operations:
+    async def _with_later_expiry(self, fact: _Fact | None) -> Edit | None:
         # The item may have been deleted or replaced since it was read.
         if fact is None or "ttl" not in fact["metadata"].get(_OWN, {}):
-            return {}
+            return None
         renewed = {**fact, "metadata": _renewed(fact["metadata"]), "since": None}
-        return await self._memory._writer.update(id, fact, renewed, None)
+        return Edit(renewed)
 
 
 def _id_of(namespace: Sequence[str], key: str) -> str:

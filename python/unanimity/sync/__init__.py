@@ -27,6 +27,8 @@ from .._service.blocking import (
     FileStore,
     InProcessEventBus,
     JournalEventBus,
+    LadybugStore,
+    LanceStore,
     LocalLockManager,
     Lock,
     MemoryStore,
@@ -80,6 +82,8 @@ from .._service.blocking import (
 from .._service.blocking import (
     WorkflowRun as WorkflowRun,
 )
+from .._service.blocking_drafts import Proposal as Proposal
+from .._service.blocking_drafts import ServiceDraft as ServiceDraft
 
 if TYPE_CHECKING:
     from .. import (
@@ -104,6 +108,7 @@ if TYPE_CHECKING:
         Deadlock,
         DeadlockDetected,
         Difference,
+        DraftOutdated,
         Erasure,
         Event,
         EventBusError,
@@ -146,6 +151,7 @@ if TYPE_CHECKING:
         ProjectionRecord,
         PrometheusMetrics,
         RecoveryReport,
+        RevertConflict,
         SagaStep,
         ServiceClosed,
         ServiceElsewhere,
@@ -199,6 +205,8 @@ __all__ = [
     "EventBusError",
     "FalkorStore",
     "FileStore",
+    "LadybugStore",
+    "LanceStore",
     "History",
     "IAlertingService",
     "IConsensusService",
@@ -222,6 +230,8 @@ __all__ = [
     "LockError",
     "LockInfo",
     "LockLost",
+    "DraftOutdated",
+    "RevertConflict",
     "LockTable",
     "LockTimeout",
     "LockType",

@@ -12,6 +12,7 @@ from .._memory.embedder import Embed
 from .._runtime.blocking import Attribute, BlockingContext, blocking
 from .._runtime.bridge import in_thread
 from .._stores import is_async
+from ..memory import Fact, MemoryChange
 from ..memory import Memory as _Memory
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ class Memory(BlockingContext, async_class=_Memory):
         embed: Embed | None = None,
         history: bool = False,
         expiry: str | None = None,
+        graph: Any = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
         super().__init__(
@@ -59,13 +61,17 @@ class Memory(BlockingContext, async_class=_Memory):
             embed=embed,
             history=history,
             expiry=expiry,
+            graph=graph,
         )
 
     service = Attribute["CoordinationService"]()
     keys = Attribute[dict[str, str]]()
     start = blocking(_Memory.start)
     close = blocking(_Memory.close)
-    get = blocking(_Memory.get)
+    related = blocking(_Memory.related)
+    stale = blocking(_Memory.stale)
+    changes = blocking(_Memory.changes)
+    prune_changes = blocking(_Memory.prune_changes)
     recall = blocking(_Memory.recall)
     documents = blocking(_Memory.documents)
     history = blocking(_Memory.history)
@@ -82,10 +88,14 @@ class Memory(BlockingContext, async_class=_Memory):
         *,
         subject: str | None = None,
         since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
         """Store a new fact. Raises `TransactionAborted` if the id already exists."""
-        given = {"subject": subject, "since": since, "tx": tx}
+        links = {"entities": entities, "relations": relations, "derived_from": derived_from}
+        given = {"subject": subject, "since": since, "tx": tx, **links}
         self._wait("remember", (id, text, embedding, metadata), given)
 
     def put(
@@ -97,10 +107,14 @@ class Memory(BlockingContext, async_class=_Memory):
         *,
         subject: str | None = None,
         since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
         """Store a fact, replacing any existing one with this id."""
-        given = {"subject": subject, "since": since, "tx": tx}
+        links = {"entities": entities, "relations": relations, "derived_from": derived_from}
+        given = {"subject": subject, "since": since, "tx": tx, **links}
         self._wait("put", (id, text, embedding, metadata), given)
 
     def put_document(
@@ -125,11 +139,24 @@ class Memory(BlockingContext, async_class=_Memory):
         metadata: Mapping[str, Any] | Callable[[dict[str, Any]], Any] | None = None,
         *,
         since: datetime | None = None,
+        entities: Iterable[str] | None = None,
+        relations: Iterable[tuple[str, str, str]] | None = None,
+        derived_from: Iterable[str] | None = None,
         tx: Transaction | None = None,
     ) -> None:
         """Update a fact; omitted parts stay unchanged. Functions run in a thread, and may block."""
         given = (id, _in_a_thread(text), embedding, _in_a_thread(metadata))
-        self._wait("revise", given, {"since": since, "tx": tx})
+        links = {"entities": entities, "relations": relations, "derived_from": derived_from}
+        self._wait("revise", given, {"since": since, "tx": tx, **links})
+
+    def get(self, id: str, *, tx: Transaction | None = None) -> Fact | None:
+        """Return a fact, or None if it does not exist. With `tx`, lock it."""
+        fact: Fact | None = self._wait("get", (id,), {"tx": tx})
+        return fact
+
+    def revert(self, change: MemoryChange | str, *, tx: Transaction | None = None) -> None:
+        """Undo a change in all stores, or raise `RevertConflict`."""
+        self._wait("revert", (change,), {"tx": tx})
 
     def forget(self, id: str, *, tx: Transaction | None = None) -> None:
         """Delete a fact from every store, if it exists."""

@@ -46,3 +46,11 @@ def postgres_parts(folder: Path, postgres: PostgresCluster) -> dict[str, Any]:
         PostgresStore(postgres.dsn(postgres.create_database()), name) for name in ("r", "v")
     )
     return {"rows": rows, "vectors": vectors, "cache": FileStore(folder / "cache")}
+
+
+def word_counts(texts: list[str]) -> list[list[float]]:
+    return [[float(text.count("tea")), float(text.count("sea")), 0.5] for text in texts]
+
+
+def files_with(folder: Path, content: bytes) -> list[str]:
+    return [it.name for it in folder.rglob("*") if it.is_file() and content in it.read_bytes()]

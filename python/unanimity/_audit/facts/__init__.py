@@ -1,0 +1,1 @@
+"""The tables and graphs that accompany a memory's rows. `erase` uses them without a `Memory`."""

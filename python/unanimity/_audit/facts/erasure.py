@@ -1,0 +1,58 @@
+"""The part of an erasure that covers derived facts and the log of changes.
+
+The tables are found by name, so that the command line erases as much as a `Memory` does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ..tables import Operation, Table
+from .change_log import ChangeLog
+from .links import DOCUMENT, FACT, Links, LinkTable
+from .provenance import SourceKey, chunks_of, derived_ids, document_of, document_version, propagate
+
+__all__ = ["FactErasure"]
+
+
+class FactErasure:
+    """Plans the consequences of deleting a subject's facts. The caller holds the erasure lock."""
+
+    def __init__(self, table: Table, subject: str) -> None:
+        """`table` maps ids to subjects."""
+        self._table, self._subject = table, subject
+        self._links, self._log = LinkTable(table), ChangeLog(table)
+        self._subjects: dict[str, str | None] = {}
+        self.stale: set[str] = set()
+        """The facts that remain, but were partly derived from deleted ones."""
+        self.logged: set[str] = set()
+        """The facts whose changes are removed from the log."""
+
+    async def plan(self, ids: Collection[str]) -> tuple[list[str], list[Operation]]:
+        """Return the derived facts to delete with `ids`, and the other necessary operations."""
+        derived, operations = [], []
+        if ids and await self._links.exists():
+            for id, links in (await self._affected(set(ids))).items():
+                if links is None:
+                    derived.append(id)
+                else:
+                    self.stale.add(id)
+                    operations += self._links.write(id, self._subjects[id], links)
+        if await self._log.exists():
+            logged = await self._log.ids_about(self._subject, [*ids, *derived])
+            operations += self._log.erase(sorted(logged))
+            self.logged |= logged
+        return derived, operations
+
+    async def _affected(self, ids: set[str]) -> dict[str, Links | None]:
+        versions: dict[SourceKey, str | None] = {(FACT, id): None for id in ids}
+        for document in set(filter(None, map(document_of, ids))):
+            chunks = await chunks_of(self._table, document)
+            versions[DOCUMENT, document] = document_version(chunks - ids)
+
+        async def read_derived(sources: Collection[SourceKey]) -> dict[str, Links]:
+            found = await self._links.read(sorted(await derived_ids(self._links, sources) - ids))
+            self._subjects |= {id: subject for id, (subject, _) in found.items()}
+            return {id: links for id, (_, links) in found.items()}
+
+        return await propagate(versions, read_derived)

@@ -1,0 +1,1 @@
+"""Drafts: recorded changes that are reviewed, and then applied atomically."""

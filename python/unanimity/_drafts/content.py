@@ -1,0 +1,148 @@
+"""The additions of a draft, taken together: what they show, apply and invert."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Protocol
+
+from .._coordination.internals import Internals, TransactionInternals
+from .._engine import values_from_json
+from .._exceptions import InvalidRequest, InvalidUse
+from .._stores.names import name_in
+from .changes import KeyChange
+from .recording import Addition, DraftTransaction, has_values, read_key, value_digest
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+    from .._coordination.transaction import Transaction
+
+__all__ = ["Content", "DraftLayer", "Keys", "digest_of"]
+
+Keys = list[tuple[str, str]]
+
+
+class DraftLayer(Protocol):
+    """An object above the service, such as a memory, that records its own kind of changes."""
+
+    name: str
+    store: str
+    """The SQL store that should keep the drafts."""
+
+    async def start(self) -> None:
+        """Prepare for use."""
+
+    async def apply(self, tx: Transaction, records: Sequence[Any]) -> Keys:
+        """Add the recorded changes to a transaction, or return the keys that have changed."""
+
+    async def invert(self, tx: Transaction, records: Sequence[Any]) -> Keys:
+        """Add the inverse changes to a transaction, or return the keys that have changed."""
+
+
+def digest_of(parts: Iterable[str]) -> str:
+    """Return the digest of a draft's serialized additions."""
+    return sha256("\n".join(parts).encode()).hexdigest()
+
+
+class Content:
+    """The content of one draft."""
+
+    def __init__(self, service: ServiceCore, parts: Iterable[str]) -> None:
+        """Parse the additions."""
+        self._service = service
+        self._additions: list[Addition] = [values_from_json(part) for part in parts]
+
+    def _all(self, field: str) -> list[Any]:
+        return [item for addition in self._additions for item in addition[field]]
+
+    def _net_changes(self) -> list[dict[str, Any]]:
+        last = {
+            (it["layer"], it["store"], it["key"]) if has_values(it) else number: it
+            for number, it in enumerate(self._all("changes"))
+        }
+        shown = ("before", "after", "operation")
+        return [it for it in last.values() if any(it[name] is not None for name in shown)]
+
+    def changes(self) -> list[KeyChange]:
+        """Return one change per key, and one per statement."""
+        return [
+            KeyChange(**{name: it for name, it in change.items() if name != "layer"})
+            for change in self._net_changes()
+        ]
+
+    async def _layers(self) -> list[tuple[DraftLayer, list[Any]]]:
+        known: Mapping[str, DraftLayer] = Internals(self._service).draft_layers
+        layers = []
+        for name in dict.fromkeys(self._all("layers")):
+            if name not in known:
+                raise InvalidUse(
+                    f"the draft changes a {name}, which this service does not have; create it "
+                    "with service=, and use the draft again"
+                )
+            await known[name].start()
+            records = [it["layers"][name] for it in self._additions if name in it["layers"]]
+            layers.append((known[name], records))
+        return layers
+
+    async def apply(self, tx: Transaction) -> Keys:
+        """Add the changes to a transaction, which must not commit if any keys are returned."""
+        changed, service = [], self._service
+        for layer, records in await self._layers():
+            changed += await layer.apply(tx, records)
+        for store, key, digest in sorted(self._all("keys"), key=lambda it: it[:2]):
+            await tx.lock(store, key)
+            if digest is not None and value_digest(await read_key(service, store, key)) != digest:
+                changed.append((store, key))
+        for operation in self._all("operations"):
+            fields = {name: it for name, it in operation.items() if name not in ("store", "type")}
+            TransactionInternals(tx).add(operation["store"], operation["type"], fields)
+        return list(dict.fromkeys(changed))
+
+    def rejected_by(self, message: str) -> Keys:
+        """Return the operations that a store's message rejects, by key or statement."""
+        operations = self._all("operations")
+        named = [it for it in operations if f"'{it['operation_id']}'" in message]
+        if not named and (failed := re.search("the check failed: (.*)", message, re.DOTALL)):
+            checks = [it for it in operations if it["type"] == "check"]
+            named = [it for it in checks if _is_named(it, failed[1])]
+        return [(it["store"], it.get("key") or it.get("statement") or it["type"]) for it in named]
+
+    async def invert(self, tx: DraftTransaction) -> Keys:
+        """Add the inverse changes to a new draft, which is invalid if any keys are returned."""
+        changed = []
+        for change in (it for it in self._net_changes() if it["layer"] is None):
+            store, key = change["store"], change["key"]
+            if not has_values(change):
+                raise InvalidRequest(
+                    f"the draft cannot be reverted, because its '{change['operation']['type']}' "
+                    f"operation in the store '{store}' has no old value; write the inverse as a "
+                    "new draft"
+                )
+            current = await tx.note(name_in(self._service.stores, store), key)
+            if not _is_stored_as(self._service.stores[store], change["after"], current):
+                changed.append((store, key))
+            elif change["before"] is None:
+                tx.add(store, "delete", key=key)
+            else:
+                tx.add(store, "put", key=key, value=change["before"])
+        for layer, records in await self._layers():
+            changed += await layer.invert(tx, records)
+        return changed
+
+
+def _is_named(check: Mapping[str, Any], reason: str) -> bool:
+    if "statement" in check:
+        return check["statement"] in reason
+    return reason.startswith(f"{check.get('key')} ")
+
+
+def _is_stored_as(store: Any, written: Any, current: Any) -> bool:
+    """Whether a store returns `current` for a value that was written."""
+    if written is None or current is None:
+        return written is current
+    if isinstance(current, bytes) and isinstance(written, (str, int, float)):
+        written = str(written).encode()
+    if (is_same := getattr(store, "_is_same", None)) is not None:
+        return bool(is_same(current, written))
+    return value_digest(current) == value_digest(written)

@@ -1,0 +1,116 @@
+"""A draft that is collected outside a workflow."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import timedelta
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+from .._base.arguments import checked_text
+from .._base.ids import mint
+from .._exceptions import DraftOutdated, InvalidRequest, InvalidUse
+from .._workflows.definitions import StepFunction, WorkflowFunction
+from .._workflows.run import run_here
+from .._workflows.transactions import TransactionFunction, taking_transaction
+from .proposal import Proposal, outdated_keys
+from .recording import DraftTransaction
+from .stored import Row, StoredDraft, not_possible, state_of
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+
+__all__ = ["ServiceDraft", "check_applied", "checked_function", "checked_timeout"]
+
+_TIMEOUT_MAX = timedelta(days=36_500).total_seconds()
+
+
+class ServiceDraft:
+    """Changes that are collected now and applied later. Created by `CoordinationService.draft`.
+
+    Examples:
+        >>> stores = {"stock": MemoryStore(), "drafts": SqliteStore("drafts.db")}
+        >>> draft = CoordinationService(stores, journal="memory:").draft("Restock")
+        >>> async def restock(tx, item):
+        ...     tx.on("stock").put(item, 5)
+        >>> await draft.add(restock, "lamp")
+        >>> [(it.key, it.before, it.after) for it in (await draft.propose("buyers")).changes]
+        [('lamp', None, 5)]
+    """
+
+    def __init__(self, service: ServiceCore, title: str) -> None:
+        """Start without changes. Nothing is stored until first use."""
+        if run_here() is not None:
+            raise InvalidUse("in a workflow, create the draft with durable.Draft(title)")
+        self.id, self.title = mint(), checked_text(title, "title")
+        self._service = service
+        self._stored: StoredDraft | None = None
+        self._positions, self._turn = count(1), asyncio.Lock()
+
+    async def _open(self) -> StoredDraft:
+        if self._stored is None:
+            self._stored = await StoredDraft.create(self._service, self.id, self.title)
+        return self._stored
+
+    async def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result."""
+        bound, results = taking_transaction(checked_function(function), [*args], kwargs), []
+
+        async def call(tx: DraftTransaction) -> None:
+            results.append(await tx.call(bound))
+
+        async with self._turn:
+            await (await self._open()).add(next(self._positions), call)
+        return results[-1]
+
+    async def propose(
+        self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
+    ) -> Proposal:
+        """Submit the draft for review. It is applied when it is approved."""
+        reviewers, seconds = checked_text(reviewers, "reviewers"), checked_timeout(timeout_seconds)
+        async with self._turn:
+            stored = await self._open()
+            row = await stored.propose(reviewers, seconds, None)
+        if row["reviewers"] != reviewers:
+            raise not_possible(self.id, state_of(row), f"proposed to '{reviewers}'")
+        return await Proposal._read(stored, row)
+
+    async def apply(self) -> None:
+        """Apply the changes without a review, exactly once, or raise `DraftOutdated`."""
+        async with self._turn:
+            check_applied(await (await self._open()).apply())
+
+    def __repr__(self) -> str:
+        return f"ServiceDraft({self.id!r}, {self.title!r})"
+
+
+def check_applied(row: Row) -> None:
+    """Raise unless the draft was applied. It may have been erased since."""
+    if row["state"] == "outdated":
+        raise DraftOutdated.of(f"the draft {row['id']}", outdated_keys(row))
+    if row["transaction_id"] is None:
+        raise not_possible(row["id"], row["state"], "applied")
+
+
+def checked_function(function: Any) -> Callable[..., Any]:
+    """Return the function that takes the transaction."""
+    if isinstance(function, TransactionFunction):
+        return function.function
+    if isinstance(function, (StepFunction, WorkflowFunction)) or not callable(function):
+        raise InvalidUse(
+            "add() needs a function whose first parameter is the transaction, as in "
+            f"draft.add(merge, ids), got {function!r}"
+        )
+    checked: Callable[..., Any] = function
+    return checked
+
+
+def checked_timeout(timeout: object) -> float | None:
+    """Return a timeout in seconds."""
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if seconds is None or (isinstance(seconds, (int, float)) and 0 < seconds <= _TIMEOUT_MAX):
+        return seconds
+    raise InvalidRequest(
+        f"timeout_seconds must be None, or positive and at most 100 years, got {timeout!r}"
+    )

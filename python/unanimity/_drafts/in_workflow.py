@@ -1,0 +1,238 @@
+"""A draft in a workflow. Each of its transitions is idempotent, and runs as an ordinary step.
+
+Invariant: the run's history has the draft's id and decision, but not its changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from hashlib import sha256
+from itertools import count
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from .._audit.draft_tables import topic_of
+from .._base.arguments import checked_text
+from .._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, UnanimityError
+from .._workflows.causes import is_interruption, is_temporary
+from .._workflows.closures import call_closure
+from .._workflows.definitions import StepFunction, step_options
+from .._workflows.keys import CURRENT_TASK
+from .._workflows.retries import RetryAfter
+from .._workflows.run import run_here
+from .._workflows.transactions import taking_transaction
+from .._workflows.turns import awaited
+from .._workflows.values import Shape
+from .draft import check_applied, checked_function, checked_timeout
+from .proposal import time_in
+from .recording import DraftTransaction
+from .stored import OPEN_STATES, Row, StoredDraft
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+
+__all__ = ["Draft", "DraftDecision"]
+
+_Result = TypeVar("_Result")
+_OPTIONS = step_options(None, (InvalidRequest,), None)
+_RETRY_SECONDS = 2
+_RECORDED_COLUMNS = (
+    *("id", "state", "decided_by", "decided_at", "reason", "outdated_keys", "transaction_id"),
+)
+
+
+@dataclass(frozen=True)
+class DraftDecision:
+    """The result of `Draft.ask`. `state` is "approved", "rejected", "expired" or "erased".
+
+    Examples:
+        >>> from unanimity.durable import DraftDecision
+        >>> DraftDecision("rejected", "ann", reason="not a duplicate").approved
+        False
+    """
+
+    state: str
+    by: str | None = None
+    at: datetime | None = None
+    reason: str | None = None
+
+    @property
+    def approved(self) -> bool:
+        """Whether the draft may be applied."""
+        return self.state == "approved"
+
+    def __bool__(self) -> bool:
+        return self.approved
+
+
+def _service() -> ServiceCore:
+    return CURRENT_TASK.get()[0].service
+
+
+async def _patiently(work: Awaitable[_Result]) -> _Result:
+    """Keep outages and unknown outcomes from using up a step's retries."""
+    try:
+        return await work
+    except UnanimityError as error:
+        is_unknown = isinstance(error, TransactionInDoubt) or is_interruption(error)
+        if is_unknown or is_temporary(error):
+            raise RetryAfter(_RETRY_SECONDS) from error
+        raise
+
+
+async def _create(id: str, title: str) -> None:
+    await _patiently(StoredDraft.create(_service(), id, title))
+
+
+async def _cancel(id: str) -> None:
+    if (stored := await _patiently(StoredDraft.find(_service(), id))) is not None:
+        await _patiently(stored.close("cancelled", OPEN_STATES))
+
+
+_create_step: StepFunction[[str, str], None] = StepFunction(
+    _create, step_options(None, (), None, compensation=_cancel), "draft.create"
+)
+
+
+class Draft:
+    """Changes that a workflow collects, asks a person about, and applies.
+
+    In a synchronous workflow, omit each `await`.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> async def restock(tx, item: str) -> None:
+        ...     tx.on("stock").put(item, 5)
+        >>> @durable.workflow
+        ... async def buy() -> str:
+        ...     draft = durable.Draft("Restock")
+        ...     await draft.add(restock, "lamp")
+        ...     decision = await draft.ask("buyers", timeout_seconds=0.01)
+        ...     if decision.approved:
+        ...         await draft.apply()
+        ...     return decision.state
+        >>> stores = {"stock": MemoryStore(), "drafts": SqliteStore("drafts.db")}
+        >>> service = CoordinationService(stores, journal="memory:", workflows=[buy])
+        >>> await (await service.start_workflow(buy)).result()
+        'expired'
+    """
+
+    def __init__(self, title: str) -> None:
+        """Start without changes. Nothing is stored until first use."""
+        if (run := run_here()) is None:
+            raise InvalidUse(
+                "durable.Draft can be used only in a workflow; elsewhere, use service.draft(title)"
+            )
+        self._run, self.title = run, checked_text(title, "title")
+        # A draft outlives its run, whose id can be used again.
+        unique = f"{run.id} {run.now:.3f} {run.random.getrandbits(128)}"
+        self.id = sha256(unique.encode()).hexdigest()[:32]
+        self._is_created = self._is_submitted = False
+        self._positions, self._turn = count(1), asyncio.Lock()
+        self._stored: StoredDraft | None = None
+
+    def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
+        """Call `function(tx, *args, **kwargs)`, record its changes, and return its result."""
+        inner = checked_function(function)
+        name, shape = getattr(inner, "__name__", "add"), Shape(inner, skips_first=True)
+        # The function gets copies, because a replay would not repeat its changes to the originals.
+        arguments = shape.bind(args, kwargs, name)
+
+        async def call(tx: DraftTransaction) -> Any:
+            result = await tx.call(taking_transaction(inner, *shape.arguments(arguments)))
+            return shape.record_result(result, name)
+
+        async def add() -> Any:
+            position = next(self._positions)
+            recorded = await self._step("add", lambda it: it.add(position, call), inner)
+            return shape.result(recorded, stable_sets=True)
+
+        return self._in_turn("add", add)
+
+    def ask(
+        self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
+    ) -> Awaitable[DraftDecision]:
+        """Submit the draft for review, and wait for the decision."""
+        seconds = self._submit(reviewers, timeout_seconds)
+
+        async def ask() -> DraftDecision:
+            try:
+                row = await self._row(
+                    "ask", lambda it: it.propose(reviewers, seconds, self._run.id)
+                )
+                if row["state"] == "pending":
+                    with suppress(TimeoutError, asyncio.TimeoutError):
+                        await self._run.receive(topic_of(self.id), Any, seconds)
+                    # The stored state decides a race between a reviewer and the timeout.
+                    row = await self._row("decision", lambda it: it.close("expired", ["pending"]))
+            except asyncio.CancelledError:
+                await self._row("cancel", lambda it: it.close("cancelled", OPEN_STATES))
+                raise
+            at = time_in(row, "decided_at")
+            return DraftDecision(row["state"], row["decided_by"], at, row["reason"])
+
+        return self._in_turn("ask", ask)
+
+    def propose(
+        self, reviewers: str, *, timeout_seconds: float | timedelta | None = None
+    ) -> Awaitable[None]:
+        """Submit the draft for review without waiting. It is applied when it is approved."""
+        seconds = self._submit(reviewers, timeout_seconds)
+
+        async def propose() -> None:
+            await self._row("propose", lambda it: it.propose(reviewers, seconds, None))
+
+        return self._in_turn("propose", propose)
+
+    def apply(self) -> Awaitable[None]:
+        """Apply the changes atomically and exactly once, or raise `DraftOutdated`."""
+
+        async def apply() -> None:
+            check_applied(await self._row("apply", StoredDraft.apply))
+
+        return self._in_turn("apply", apply)
+
+    def _submit(self, reviewers: str, timeout: float | timedelta | None) -> float | None:
+        checked_text(reviewers, "reviewers")
+        seconds = checked_timeout(timeout)
+        if self._is_submitted:
+            raise InvalidUse("a draft can be submitted only once; create another one")
+        self._is_submitted = True
+        return seconds
+
+    def _in_turn(self, name: str, work: Callable[[], Awaitable[_Result]]) -> Awaitable[_Result]:
+        async def run() -> _Result:
+            async with self._turn:
+                if not self._is_created:
+                    await _create_step(self.id, self.title)
+                    self._is_created = True
+                return await work()
+
+        return cast("Awaitable[_Result]", awaited(lambda: self._run.tracked(name, run())))
+
+    async def _step(
+        self,
+        name: str,
+        work: Callable[[StoredDraft], Awaitable[Any]],
+        code: Callable[..., Any] | None = None,
+    ) -> Any:
+        async def call() -> Any:
+            self._stored = self._stored or await _patiently(StoredDraft.find(_service(), self.id))
+            if self._stored is None:
+                raise InvalidRequest(f"the draft {self.id} was deleted", code="request.not_found")
+            return await _patiently(work(self._stored))
+
+        return await call_closure(f"draft.{name}", call, _OPTIONS, code=code)
+
+    async def _row(self, name: str, work: Callable[[StoredDraft], Awaitable[Row]]) -> Row:
+        async def summarize(stored: StoredDraft) -> Row:
+            row = await work(stored)
+            return {column: row[column] for column in _RECORDED_COLUMNS}
+
+        return cast(Row, await self._step(name, summarize))
+
+    def __repr__(self) -> str:
+        return f"Draft({self.id!r}, {self.title!r})"

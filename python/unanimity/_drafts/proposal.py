@@ -1,0 +1,184 @@
+"""A draft as its reviewers see it."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from .._base.arguments import checked_text
+from .._base.ids import mint
+from .._base.times import sortable_time
+from .._exceptions import DraftOutdated, InvalidRequest, RevertConflict
+from .._views.model import Facts, State, View
+from .._views.viewed import Viewed
+from .changes import KeyChange, diff_of
+from .content import Keys
+from .recording import DraftTransaction
+from .stored import STATES, Row, StoredDraft, not_possible, state_of, tables_of
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+
+__all__ = ["Proposal", "find_drafts", "outdated_keys", "time_in"]
+
+
+def time_in(row: Row, column: str) -> datetime | None:
+    """Parse an optional time."""
+    return None if row[column] is None else datetime.fromisoformat(row[column])
+
+
+def outdated_keys(row: Row) -> Keys:
+    """Return the keys because of which a draft was not applied."""
+    return [(store, key) for store, key in json.loads(row["outdated_keys"] or "[]")]
+
+
+class Proposal(Viewed):
+    """A stored draft, as it was when it was read or last decided through this object.
+
+    Examples:
+        >>> stores = {"stock": MemoryStore(), "drafts": SqliteStore("drafts.db")}
+        >>> service = CoordinationService(stores, journal="memory:")
+        >>> async def restock(tx):
+        ...     tx.on("stock").put("lamp", 5)
+        >>> draft = service.draft("Restock")
+        >>> await draft.add(restock)
+        >>> proposal = await draft.propose("buyers")
+        >>> await proposal.approve(by="ann"), proposal.state, await stores["stock"].get("lamp")
+        (True, 'applied', 5)
+    """
+
+    def __init__(self, stored: StoredDraft, row: Row, changes: list[KeyChange]) -> None:
+        """Proposals are returned by a service's `drafts` and `get_draft`."""
+        self._stored = stored
+        self.id = stored.id
+        self.digest: str | None = row["digest"]
+        self.created_at = datetime.fromisoformat(row["created_at"])
+        self.changes = changes
+        self._update(row)
+
+    def _update(self, row: Row) -> None:
+        self.title: str = row["title"]
+        self.state = state_of(row)
+        self.reviewers: str | None = row["reviewers"]
+        self.run_id: str | None = row["waiting_run"]
+        self.expires_at = time_in(row, "expires_at")
+        self.decided_by: str | None = row["decided_by"]
+        self.decided_at = time_in(row, "decided_at")
+        self.reason: str | None = row["reason"]
+        self.outdated_keys = outdated_keys(row)
+        self.transaction_id: str | None = row["transaction_id"]
+        if self.state == "erased":
+            self.changes = []
+
+    @classmethod
+    async def _read(cls, stored: StoredDraft, row: Row | None = None) -> Proposal:
+        # The row is read first, because the content is complete once the row has a digest.
+        row = row or await stored.read()
+        return cls(stored, row, (await stored.content()).changes())
+
+    async def approve(
+        self, *, by: str, reason: str | None = None, digest: str | None = None
+    ) -> bool:
+        """Approve the content with this digest. Returns False if the draft was already decided.
+
+        Unless a workflow is waiting, this also applies the changes, or raises `DraftOutdated`.
+        """
+        is_first = await self._decide(
+            "approved", by, reason, self.digest if digest is None else digest
+        )
+        if is_first and self.state == "outdated":
+            raise DraftOutdated.of(f"the draft {self.id}", self.outdated_keys)
+        return is_first
+
+    async def reject(self, *, by: str, reason: str | None = None) -> bool:
+        """Reject the draft. Returns False if it was already decided."""
+        return await self._decide("rejected", by, reason, None)
+
+    async def _decide(self, state: str, by: str, reason: str | None, digest: str | None) -> bool:
+        reason = None if reason in (None, "") else checked_text(reason, "reason")
+        row = await self._stored.decide(state, checked_text(by, "by"), reason, digest)
+        self._update(row or await self._stored.read())
+        return row is not None
+
+    async def revert(self, reviewers: str | None = None) -> Proposal:
+        """Propose the inverse of an applied draft, by default to the same reviewers.
+
+        Raises `RevertConflict` if a key has changed since.
+        """
+        await self._check_applied()
+        reviewers = checked_text(reviewers or self.reviewers, "reviewers")
+        inverse = await StoredDraft.create(self._stored.service, mint(), f"Revert: {self.title}")
+
+        async def invert(tx: DraftTransaction) -> None:
+            # The inverse exists by now, so it learns of any erasure that these reads miss.
+            content = await self._stored.content()
+            await self._check_applied()
+            if keys := await tx.call(content.invert):
+                raise RevertConflict.of(f"the draft {self.id}", keys)
+
+        try:
+            await inverse.add(1, invert)
+        except (InvalidRequest, RevertConflict):
+            await inverse.delete()
+            raise
+        return await Proposal._read(inverse, await inverse.propose(reviewers, None, None))
+
+    async def _check_applied(self) -> None:
+        self._update(await self._stored.read())
+        if self.state != "applied":
+            raise not_possible(self.id, self.state, "reverted")
+
+    async def delete(self) -> None:
+        """Delete the draft and the record of its decision. Applied changes stay applied."""
+        await self._stored.delete()
+
+    def _view(self) -> View:
+        facts = [
+            ("draft", self.id),
+            ("state", State(self.state)),
+            ("reviewers", self.reviewers),
+            ("run", self.run_id),
+            ("created", self.created_at),
+            ("expires", self.expires_at if self.state in ("pending", "expired") else None),
+            ("decided by", self.decided_by),
+            ("decided", self.decided_at),
+            ("reason", self.reason),
+            *(("changed since", f"{store}: {key}") for store, key in self.outdated_keys),
+        ]
+        data = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        known = Facts([(name, value) for name, value in facts if value is not None])
+        return View(self.title, data, (known, diff_of(self.changes)))
+
+    def __str__(self) -> str:
+        return self.to_text()
+
+    def __repr__(self) -> str:
+        return f"Proposal({self.id!r}, {self.title!r}, {self.state})"
+
+
+async def find_drafts(
+    service: ServiceCore, reviewers: str | None, state: str | None, limit: int | None
+) -> list[tuple[StoredDraft, Row]]:
+    """Read the rows of the matching drafts, newest first."""
+    if state is not None and state not in STATES:
+        raise InvalidRequest(f"state must be None or one of {', '.join(STATES)}, got {state!r}")
+    if limit is not None and (type(limit) is not int or limit < 1):
+        raise InvalidRequest(f"limit must be None or a positive integer, got {limit!r}")
+    conditions, parameters = ["1 = 1"], []
+    if reviewers is not None:
+        conditions.append("reviewers = ?")
+        parameters.append(checked_text(reviewers, "reviewers"))
+    if state is not None:
+        current = "CASE WHEN state = 'pending' AND expires_at <= ? THEN 'expired' ELSE state END"
+        conditions.append(f"state IN ('pending', ?) AND {current} = ?")
+        parameters += [state, sortable_time(), state]
+    ending = f" ORDER BY created_at DESC{'' if limit is None else f' LIMIT {limit}'}"
+    await service.start()
+    # Two stores may be the same database.
+    found: dict[str, tuple[StoredDraft, Row]] = {}
+    for tables in tables_of(service):
+        if await tables.exists():
+            for row in await tables.select(" AND ".join(conditions) + ending, *parameters):
+                found.setdefault(row["id"], (StoredDraft(service, tables, row["id"]), row))
+    return sorted(found.values(), key=lambda it: it[1]["created_at"], reverse=True)[:limit]

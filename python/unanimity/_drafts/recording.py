@@ -1,0 +1,203 @@
+"""Calls a function with a transaction that only records, and returns the addition to a draft.
+
+An addition is a dict of plain values: its `operations`, the digests of the `keys` that it depends
+on, the `changes` to show, the records of `layers` such as a memory, and the function's `result`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any
+
+from .._audit.literals import literals_of
+from .._audit.records import strings_in
+from .._base.arguments import checked_text
+from .._base.workflow_names import INBOX_STORE
+from .._coordination.transaction import Transaction
+from .._engine import values_to_json
+from .._exceptions import InvalidRequest, InvalidUse
+from .._runtime.bridge import in_step_thread
+from .._runtime.noted_calls import noted_by
+from .._stores import is_async, own_method
+from .._stores.names import name_in
+from .._types import CoordinationRequest, CoordinationType
+from .._values.untyped import for_stores
+from .changes import KeyChange
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+
+Addition = dict[str, Any]
+_STRUCTURAL_FIELDS = ("store", "operation_id")
+# A longer value is content, and not the name of a person or a key.
+_NAME_LENGTH_MAX = 256
+
+
+@dataclass(frozen=True)
+class Contribution:
+    """A layer's part of an addition. `erase` voids the draft for any of the `names`."""
+
+    record: Any
+    changes: Sequence[KeyChange]
+    names: set[str]
+
+
+def changed_twice(store: str, key: str) -> InvalidRequest:
+    """Return the error for a key that two additions change."""
+    return InvalidRequest(
+        f"the draft already changes {key!r} in the store '{store}'; make all changes to it in "
+        "one call of add()",
+        store=store,
+    )
+
+
+async def read_key(service: ServiceCore, store: str, key: str) -> Any:
+    """Read a committed value from a store whose `get` may be synchronous."""
+    get = service.stores[store].get
+    value = get(key) if is_async(get) else await in_step_thread(lambda: get(key))
+    return await value if isawaitable(value) else value
+
+
+def value_digest(value: Any) -> str:
+    """Return a digest of a value that does not depend on the order of a dict's keys."""
+    plain = json.loads(values_to_json(value, "the value"))
+    return sha256(json.dumps(plain, sort_keys=True).encode()).hexdigest()
+
+
+class DraftTransaction(Transaction):
+    """A transaction that neither locks nor commits."""
+
+    def __init__(self, service: ServiceCore, id: str, earlier: Sequence[Addition]) -> None:
+        """`earlier` are the draft's previous additions."""
+        request = CoordinationRequest(id, CoordinationType.TWO_PHASE_COMMIT, [], [])
+        super().__init__(service, request, is_new=True)
+        self._earlier = earlier
+        self._values: dict[tuple[str, str], Any] = {}
+        self._keys: dict[tuple[str, str], str | None] = {}
+        self.contributors: dict[str, Callable[[], Contribution]] = {}
+
+    def earlier_records(self, layer: str) -> list[Any]:
+        """Return what a layer has recorded in the previous additions."""
+        return [it["layers"][layer] for it in self._earlier if layer in it["layers"]]
+
+    @noted_by(Transaction._note_call)
+    async def lock(
+        self, store: object, key: str, *, shared: bool = False, timeout_seconds: float | None = 30
+    ) -> None:
+        """Note the key's value. The draft is outdated if that changes."""
+        self._check_not_finished()
+        await self.note(name_in(self._service.stores, store), checked_text(key, "key"))
+
+    @noted_by(Transaction._note_call)
+    async def enlist(self, connection: Any, store: str | None = None) -> None:
+        """Raise `InvalidUse`, because a connection's statements cannot be recorded."""
+        raise InvalidUse(
+            "enlist() is not available in a draft; add the statements with tx.on(store).execute()"
+        )
+
+    async def note(self, store: str, key: str) -> Any:
+        """Return the value on which the draft depends, which is the first one that it has read."""
+        if (store, key) not in self._keys:
+            if own_method(self._service.stores[store], "get") is None:
+                self._keys[store, key] = None
+            else:
+                value = await read_key(self._service, store, key)
+                self._keys[store, key] = value_digest(self._values.setdefault((store, key), value))
+        return self._values.get((store, key))
+
+    async def _end(self, kind: type[BaseException] | None) -> None:
+        """Send nothing."""
+
+    async def call(self, function: Callable[[Any], Any]) -> Any:
+        """Call the function in the transaction's block."""
+        async with self:
+            if is_async(function):
+                return await function(self)
+            blocking = self._service._blocking_transaction(self)
+            # A lambda may return a coroutine, which the list keeps from being awaited there.
+            [result] = await in_step_thread(lambda: [function(blocking)])
+            if isawaitable(result):
+                getattr(result, "close", lambda: None)()
+                raise InvalidUse(
+                    "the function of add() is synchronous, but returned an awaitable; define it "
+                    "with `async def`"
+                )
+            return result
+
+    async def addition(self, result: Any) -> tuple[Addition, set[str]]:
+        """Return everything that was recorded, and the names by which `erase` finds it."""
+        operations = [
+            {
+                **operation,
+                "operation_id": operation.get("operation_id") or f"{self.coordination_id}:{n}",
+            }
+            for n, operation in enumerate(for_stores(self._request.operations, "the draft"))
+        ]
+        changes = [{**vars(it), "layer": None} for it in await self._changes(operations)]
+        layers, names = {}, {key for _, key in self._keys}
+        for layer, contribute in self.contributors.items():
+            contribution = contribute()
+            layers[layer] = contribution.record
+            changes += [{**vars(it), "layer": layer} for it in contribution.changes]
+            names |= contribution.names
+        names |= _names_in(operations, changes, result)
+        keys = [[store, key, digest] for (store, key), digest in self._keys.items()]
+        addition = {"operations": operations, "keys": keys, "changes": changes, "layers": layers}
+        return {**addition, "result": result}, names
+
+    async def _changes(self, operations: Sequence[Mapping[str, Any]]) -> list[KeyChange]:
+        taken = {
+            (change["store"], change["key"])
+            for addition in self._earlier
+            for change in addition["changes"]
+            if change["layer"] is None
+        }
+        checked = {it["store"] for it in operations if it["type"] == "check"}
+        changes = []
+        for operation in operations:
+            store, kind, key = operation["store"], operation["type"], operation.get("key")
+            if store != INBOX_STORE:
+                name_in(self._service.stores, store)
+            if kind == "check":
+                continue
+            if key is not None and (store, key) in taken:
+                raise changed_twice(store, key)
+            fields = {k: it for k, it in operation.items() if k not in _STRUCTURAL_FIELDS}
+            if kind in ("put", "delete") and isinstance(key, str):
+                before = await self.note(store, key)
+                if (store, key) in self._values:
+                    more = {k: it for k, it in fields.items() if k not in ("type", "key", "value")}
+                    after = operation.get("value")
+                    changes.append(KeyChange(store, key, before, after, operation=more or None))
+                    continue
+            is_checked = operation.get("expect_rows") is not None or (
+                "statement" in operation and store in checked
+            )
+            changes.append(KeyChange(store, key, is_checked=is_checked, operation=fields))
+        return changes
+
+
+def has_values(change: Mapping[str, Any]) -> bool:
+    """Whether a recorded change has an old and a new value, instead of only an operation."""
+    return "type" not in (change["operation"] or {})
+
+
+def _names_in(
+    operations: Sequence[Mapping[str, Any]], changes: Sequence[Mapping[str, Any]], result: Any
+) -> set[str]:
+    values = [result]
+    for change in changes:
+        for side in (change["before"], change["after"]):
+            # The field names of a layer's values are not data.
+            values.append(list(side.values()) if change["layer"] and side else side)
+    for operation in operations:
+        values += [it for k, it in operation.items() if k not in (*_STRUCTURAL_FIELDS, "type")]
+        values += literals_of(operation.get("statement"))
+        if isinstance(parameters := operation.get("parameters"), (list, tuple)):
+            values += [str(it) for it in parameters if type(it) is int]
+    names = {name for name in strings_in(values) if len(name) <= _NAME_LENGTH_MAX}
+    return names | set(strings_in([change["key"] for change in changes]))

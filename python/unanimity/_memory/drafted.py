@@ -1,0 +1,171 @@
+"""A memory's part of a draft.
+
+It records states instead of operations, so that the history gets the time of the apply, and the
+effects on derived facts can be checked again. Invariant: exactly the shown edits are applied.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from .._audit.facts.provenance import digest_of, document_of, document_version
+from .._audit.records import strings_in
+from .._drafts.changes import KeyChange
+from .._drafts.recording import Contribution, DraftTransaction, changed_twice
+from .._types import LockType
+from .change_record import embedding_in, read_overwritten
+from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, decoded, encoded, shown, shown_pair
+from .joined import JoinedTransaction
+from .transitions import Transition, apply_transitions
+
+if TYPE_CHECKING:
+    from .._coordination.transaction import Transaction
+    from ..memory import Memory
+
+__all__ = ["DraftedChanges", "MemoryDrafts"]
+
+
+class MemoryDrafts:
+    """Applies and inverts the records of one memory. It implements `DraftLayer`."""
+
+    def __init__(self, memory: Memory) -> None:
+        """Identify the memory by its stores, all of which the applying process needs."""
+        self._memory = memory
+        self.store = memory._names["rows"]
+        keys = json.dumps(memory.keys, sort_keys=True)
+        self.name = f"Memory({keys}, history={memory._history is not None})"
+
+    async def start(self) -> None:
+        """Start the memory."""
+        await self._memory.start()
+
+    async def apply(self, tx: Transaction, records: Sequence[Any]) -> list[tuple[str, str]]:
+        """Add the recorded edits to a transaction, or return the keys that have changed."""
+        joined, entries = self._memory._part_of(tx), _entries(records)
+        documents = {(name, it) for one in records for name, it in one["documents"].items()}
+        notes = {(id, digest) for one in records for id, digest in one["notes"].items()}
+        await joined.lock_documents({name for name, _ in documents}, LockType.EXCLUSIVE)
+        states = await joined.read({id for id, _ in notes})
+        changed = {id for id, digest in notes if _digest(states[id]) != digest}
+        for name, version in documents:
+            if document_version(await joined.chunks_of(name)) != version:
+                changed.add(name)
+        transitions = {
+            id: Transition(decoded(it["before"]), _edit_in(it), embedding_in(it["saved"]))
+            for id, it in entries.items()
+        }
+        changed = changed or await apply_transitions(joined, transitions, may_mark_stale=False)
+        return [(self.store, id) for id in sorted(changed)]
+
+    async def invert(self, tx: Transaction, records: Sequence[Any]) -> list[tuple[str, str]]:
+        """Add the inverse edits to a transaction, or return the keys that have changed."""
+        transitions = {}
+        for id, entry in _entries(records).items():
+            applied, saved = _edit_in(entry), entry["saved"]
+            inverse = Edit(decoded(entry["before"]), embedding_in(saved), saved=saved)
+            if applied.fact is not None or inverse.fact is not None:
+                transitions[id] = Transition(applied.fact, inverse, applied.embedding)
+        joined = self._memory._part_of(tx)
+        changed = await apply_transitions(joined, transitions, may_mark_stale=True)
+        return [(self.store, id) for id in sorted(changed)]
+
+
+class DraftedChanges(JoinedTransaction):
+    """Records the edits of one addition. It sees those of the draft's earlier additions."""
+
+    is_draft = True
+
+    def __init__(self, memory: Memory, tx: DraftTransaction) -> None:
+        """Load the earlier additions."""
+        super().__init__(memory, tx)
+        self._layer = MemoryDrafts(memory)
+        entries = _entries(tx.earlier_records(self._layer.name))
+        self._edits = {id: _edit_in(entry) for id, entry in entries.items()}
+        self._saved = {id: entry["saved"] for id, entry in entries.items()}
+        self._taken = {id for id, edit in self._edits.items() if not edit.is_indirect}
+        self.before |= {id: decoded(entry["before"]) for id, entry in entries.items()}
+        self._track(self._edits)
+        self._changed: dict[str, None] = {}
+        self._noted: set[str] = set()
+        self._documents: dict[str, str | None] = {}
+        tx.contributors[self._layer.name] = self._contribution
+
+    async def lock(self, requests: Iterable[tuple[str, LockType]]) -> None:
+        """Do nothing: a draft is checked when it is applied."""
+
+    def depend_on(self, ids: Collection[str], document: str | None = None) -> None:
+        """Make the draft outdated if one of these facts changes, or the document's chunks do."""
+        self._noted.update(ids)
+        if document is not None:
+            self._documents.setdefault(document, document_version(ids))
+
+    def check_changeable(self, id: str, *, deletes: bool = False) -> None:
+        """Also reject a fact that an earlier addition changes."""
+        if id in self._taken:
+            raise changed_twice(self._layer.store, id)
+        super().check_changeable(id, deletes=deletes)
+
+    async def add(self, edits: Mapping[str, Edit]) -> None:
+        """Record edits whose links are final."""
+        for id, saved in (await read_overwritten(self.memory, self.before, edits)).items():
+            edit, earlier = edits[id], self._edits.get(id)
+            if edit.is_indirect and earlier is not None and edit.fact is not None:
+                edit = replace(earlier, fact=edit.fact)
+            self._edits[id], self._changed[id] = edit, None
+            self._saved[id] = saved | self._saved.get(id, {})
+        self._noted.update(edits)
+        self._track(edits)
+
+    def _contribution(self) -> Contribution:
+        entries, changes = {}, []
+        for id in self._changed:
+            old, edit = self.before[id], self._edits[id]
+            entries[id] = {"before": encoded(old), "saved": self._saved[id], **_recorded(edit)}
+            sides = shown_pair(old, edit.fact, edit.embedding is not None)
+            changes.append(KeyChange(self._layer.store, id, *sides))
+        notes = {id: _digest(self.before[id]) for id in sorted(self._noted)}
+        # The function may have copied text from any fact that it has read.
+        read = [
+            (id, document_of(id), (shown(self.before[id]) or {}).get("subject")) for id in notes
+        ]
+        record = {"entries": entries, "notes": notes, "documents": self._documents}
+        return Contribution(record, changes, set(strings_in(read)))
+
+
+def _digest(fact: State) -> str:
+    return digest_of(json.loads(encoded(fact)))
+
+
+def _entries(records: Iterable[Any]) -> dict[str, Any]:
+    return {id: entry for record in records for id, entry in record["entries"].items()}
+
+
+def _recorded(edit: Edit) -> dict[str, Any]:
+    entry = {"after": encoded(edit.fact), "is_indirect": edit.is_indirect}
+    entry |= {"since": edit.fact and edit.fact.get("since"), "restored": dict(edit.saved)}
+    if isinstance(edit.embedding, StoredEmbedding):
+        return {**entry, "embedding": edit.embedding.value}
+    if edit.embedding is NO_EMBEDDING:
+        return {**entry, "embedding": None}
+    return {**entry, "vector": _plain(edit.embedding)}
+
+
+def _plain(vector: Any) -> Any:
+    if isinstance(vector, Mapping):
+        return {name: _plain(named) for name, named in vector.items()}
+    if hasattr(vector, "tolist"):
+        return vector.tolist()
+    return [_plain(it) for it in vector] if isinstance(vector, Collection) else vector
+
+
+def _edit_in(entry: Mapping[str, Any]) -> Edit:
+    fact = decoded(entry["after"])
+    return Edit(
+        fact and {**fact, "since": entry["since"]},
+        entry.get("vector") or embedding_in(entry),
+        saved=entry["restored"],
+        is_indirect=entry["is_indirect"],
+    )

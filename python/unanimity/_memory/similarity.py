@@ -1,0 +1,37 @@
+"""Compares embeddings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import hypot, isclose
+from numbers import Real
+from operator import mul
+from typing import Any
+
+# The precision of float16, in which some stores keep embeddings.
+_TOLERANCE = 1e-3
+
+
+def similarity(one: Any, other: Any) -> float:
+    """Return the cosine similarity of two embeddings."""
+    length = hypot(*one) * hypot(*other)
+    return float(sum(map(mul, one, other)) / length) if length else 0.0
+
+
+def is_same_vector(written: Any, stored: Any) -> bool:
+    """Whether a store, which may round and normalize, returns `stored` for an embedding."""
+    if isinstance(written, Mapping):
+        return isinstance(stored, Mapping) and all(
+            name in stored and is_same_vector(written[name], stored[name]) for name in written
+        )
+    if isinstance(stored, Mapping) or len(written) != len(stored):
+        return False
+    if len(written) and not isinstance(written[0], Real):
+        return all(map(is_same_vector, written, stored))
+    return any(
+        all(
+            isclose(one / length, other, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE**2)
+            for one, other in zip(written, stored, strict=True)
+        )
+        for length in (1, hypot(*written) or 1)
+    )

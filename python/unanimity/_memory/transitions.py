@@ -1,0 +1,97 @@
+"""Moves facts from one recorded state to another. Reverts and drafts are both applied this way.
+
+Invariant: a fact that is not in its expected state is never overwritten.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from .._audit.facts.provenance import updated
+from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, is_same_state, links_of, subjects_of
+from .joined import JoinedTransaction
+from .plan import Plan
+
+__all__ = ["Transition", "apply_transitions"]
+
+
+@dataclass(frozen=True)
+class Transition:
+    """An edit whose links are final, and the state to which it applies."""
+
+    expected: State
+    edit: Edit
+    expected_embedding: Any = None
+    """In any form that `Edit.embedding` can have. None is not checked."""
+
+
+async def apply_transitions(
+    joined: JoinedTransaction, transitions: Mapping[str, Transition], *, may_mark_stale: bool
+) -> set[str]:
+    """Add all transitions to the transaction, or none. Returns the ids that conflict."""
+    subjects = subjects_of(*(it.edit.fact for it in transitions.values()))
+    await joined.read(transitions, subjects)
+    async with joined.planning:
+        conflicts = await _changed_embeddings(joined, transitions)
+        plan = Plan(joined)
+        for id, transition in transitions.items():
+            joined.check_changeable(id, deletes=transition.edit.fact is None)
+            plan.edits[id] = transition.edit
+            if not is_same_state(joined.state(id), transition.expected):
+                conflicts.add(id)
+        conflicts = conflicts or await _check_sources(plan, may_mark_stale)
+        if conflicts:
+            return conflicts
+        for id, links in (await plan.effects()).items():
+            old = links_of(plan.edits[id].fact if id in plan.edits else joined.state(id))
+            if links is None or links.sources != old.sources or not may_mark_stale:
+                conflicts.add(id)
+            plan.relink(id, links)
+        if not conflicts:
+            for edit in plan.edits.values():
+                await joined.memory._check_length(_vector_of(joined, edit.embedding))
+            await joined.add(plan.edits)
+        return conflicts
+
+
+async def _check_sources(plan: Plan, may_mark_stale: bool) -> set[str]:
+    """Compare the edited facts' sources with their current versions, and return the conflicts."""
+    all_links = {id: links_of(edit.fact) for id, edit in plan.edits.items()}
+    sources = {(it.kind, it.name) for links in all_links.values() for it in links.sources}
+    versions = await plan.versions(sorted(sources))
+    conflicts = {name for (_, name), version in versions.items() if version is None}
+    for id, links in () if conflicts else all_links.items():
+        if await plan.closes_cycle(id):
+            conflicts.add(id)
+        elif may_mark_stale:
+            plan.relink(id, updated(links, versions))
+        elif not links.is_stale:
+            conflicts |= {it.name for it in links.sources if versions[it[:2]] != it.digest}
+    return conflicts
+
+
+async def _changed_embeddings(
+    joined: JoinedTransaction, transitions: Mapping[str, Transition]
+) -> set[str]:
+    vectors = joined.memory._vectors
+    ids = [id for id, it in transitions.items() if it.expected_embedding is not None]
+    if vectors is None or not ids:
+        return set()
+    stored = await vectors.read(ids)
+    return {
+        id
+        for id in ids
+        if not vectors.is_stored_as(
+            _vector_of(joined, transitions[id].expected_embedding), stored.get(id)
+        )
+    }
+
+
+def _vector_of(joined: JoinedTransaction, embedding: Any) -> Any:
+    vectors = joined.memory._vectors
+    if vectors is None or embedding is NO_EMBEDDING:
+        return None
+    is_stored = isinstance(embedding, StoredEmbedding)
+    return vectors.vector_in(embedding.value) if is_stored else embedding

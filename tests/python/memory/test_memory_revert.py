@@ -1,0 +1,124 @@
+"""Reverting the changes to a memory."""
+
+from __future__ import annotations
+
+from datetime import datetime, timezone
+
+import pytest
+
+from memory_parts import all_parts, postgres_parts, sqlite_parts, word_counts
+from unanimity import InvalidRequest, RevertConflict, SqliteStore
+from unanimity.memory import Memory
+
+OPTIONS = {"graph": True, "history": True, "journal": "memory:"}
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(params=[all_parts, postgres_parts])
+async def memory(request, tmp_path, postgres):
+    async with Memory(**request.param(tmp_path, postgres), embed=word_counts, **OPTIONS) as memory:
+        yield memory
+
+
+async def latest(memory):
+    return (await memory.changes(limit=1))[0]
+
+
+async def test_reverts_in_reverse_order_restore_every_earlier_state(memory):
+    async def state():
+        return {it.id: it for it in await memory.recall("tea", limit=100)}
+
+    metadata = {"big": 1e23, "$bytes": {"$result": "x"}, "zero": -0.0}
+    states = []
+    for change in (
+        lambda: memory.put_document("d", ["tea", "sea"], subject="ann"),
+        lambda: memory.remember("1", "tea", [3, 2, 1], metadata, derived_from=["d"]),
+        lambda: memory.revise("1", embedding=[1, 2, 3]),
+        lambda: memory.put_document("d", [("tea", {"page": 1}), "tea sea"]),
+        lambda: memory.revise("1", "sea", relations=[("a", "b", "c")]),
+        lambda: memory.put_document("d", []),
+    ):
+        states.append(await state())
+        await change()
+    assert len(await memory.changes("d")) == 3
+    first = await memory.changes(limit=4)
+    for change in [*first, *await memory.changes(before=first[-1].id)]:
+        await memory.revert(change.id)
+        assert await state() == states.pop()
+    assert not states
+    assert (await memory.compare()).is_same
+
+
+async def test_a_revert_reports_each_kind_of_later_change(memory):
+    await memory.remember("1", "tea")
+    created = await latest(memory)
+    for key, later in (
+        ("1", lambda: memory.revise("1", metadata={"seen": True})),
+        ("1", lambda: memory.revise("1", embedding=[5, 5, 5])),
+        ("1", lambda: memory.revise("1", entities=["Ann"])),
+        ("1", lambda: memory.forget("1")),
+        ("2", lambda: memory.remember("2", "sea", derived_from=["1"])),
+    ):
+        await later()
+        with pytest.raises(RevertConflict) as caught:
+            await memory.revert(created)
+        assert caught.value.keys == [("rows", key)]
+        await memory.revert(await latest(memory))
+    removed = await latest(memory)
+    await memory.revise("1", "green tea")
+    await memory.revert(removed)
+    assert (await memory.get("2")).is_stale
+
+
+@pytest.mark.parametrize("parts", [sqlite_parts, postgres_parts])
+async def test_a_forgotten_row_returns_with_its_history_and_all_columns(parts, tmp_path, postgres):
+    rows = parts(tmp_path, postgres)["rows"]
+    columns = {"text": "body", "subject": "owner"}
+    memory = Memory(rows, keys={"rows": "Notes.id"}, columns=columns, **OPTIONS)
+    async with memory.service.transaction() as tx:
+        tx.on(rows).execute(
+            'CREATE TABLE "Notes" (id INTEGER PRIMARY KEY, body TEXT, owner TEXT, "due?" DATE, '
+            "price NUMERIC NOT NULL, twice NUMERIC GENERATED ALWAYS AS (2 * price) STORED)"
+        )
+        tx.on(rows).execute("""INSERT INTO "Notes" VALUES (7, 'tea', 'ann', '2030-01-02', 1.10)""")
+    async with memory:
+        await memory.revise("7", "green tea", entities=["tea"])
+        before = await rows.fetch('SELECT * FROM "Notes"'), await memory.history("7")
+        await memory.forget("7")
+        assert await memory.history("7") == []
+        again = Memory(rows, keys=memory.keys, columns=columns, service=memory.service, **OPTIONS)
+        await again.revert(await latest(again))
+        assert (await rows.fetch('SELECT * FROM "Notes"'), await memory.history("7")) == before
+        assert [fact.id for fact in await memory.related("tea")] == ["7"]
+        with pytest.raises(InvalidRequest, match="neither a fact nor a document"):
+            await memory.revise("7", derived_from=["8"])
+
+
+async def test_a_revert_after_a_switch_of_models_embeds_the_old_text(tmp_path):
+    parts = sqlite_parts(tmp_path, None)
+    async with Memory(**parts, **OPTIONS) as old:
+        await old.remember("1", "tea", [0, 1, 0])
+        await old.forget("1")
+        keys = {"vectors": "memory_vectors_2.id"}
+        new = Memory(**parts, keys=keys, service=old.service, embed=word_counts, **OPTIONS)
+        await new.revert(await latest(new))
+        assert (await new.recall("tea"))[0].score == pytest.approx(1)
+
+
+async def test_a_repeated_transaction_is_logged_once_and_pruning_removes_it():
+    since = datetime(2020, 1, 1, tzinfo=timezone.utc)
+    async with Memory(SqliteStore("rows.db"), history=True, journal="memory:") as memory:
+        await memory.remember("old", "sea")
+        for _ in range(2):
+            async with memory.service.transaction("once") as tx:
+                await memory.remember("1", "tea", since=since, tx=tx)
+                await memory.forget("old", tx=tx)
+        change = await latest(memory)
+        assert await memory.prune_changes(before=since) == 0
+        assert await memory.prune_changes(before=datetime.now(timezone.utc)) == 2
+        with pytest.raises(InvalidRequest, match="pruned"):
+            await memory.revert(change)
