@@ -1,4 +1,4 @@
-"""The ids in a FalkorDB graph: one property of the nodes that have a given label."""
+"""The ids in a graph store: one property of the nodes that have a given label."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from typing import Any
 
 from .._client_stores.falkor import FalkorStore
 from .._exceptions import InvalidRequest
+from .facts.graph import GraphStore
 from .keys import Operation, StoredContent, StoreKeys, is_number
 from .literals import literals_of
 
-__all__ = ["GraphKeys"]
+__all__ = ["GraphKeys", "LadybugKeys"]
 
 _NODES_PER_PAGE = 10_000
 
@@ -18,7 +19,9 @@ _NODES_PER_PAGE = 10_000
 class GraphKeys(StoreKeys):
     """The ids in a node property, specified as `Label.property`."""
 
-    def __init__(self, name: str, store: FalkorStore, location: str, content: str | None) -> None:
+    _POSITION = "id(n)"
+
+    def __init__(self, name: str, store: GraphStore, location: str, content: str | None) -> None:
         """Validate the location. `content` names another property."""
         super().__init__(name, content)
         label, _, key = location.partition(".")
@@ -34,8 +37,9 @@ class GraphKeys(StoreKeys):
     async def pages(self) -> AsyncIterator[list[tuple[str, bytes | None]]]:
         """Yield all ids, in node order."""
         statement = (
-            f"{self._nodes} WHERE id(n) > $after AND {self._id} IS NOT NULL "
-            f"RETURN {self._id}, {self._content}, id(n) ORDER BY id(n) LIMIT {_NODES_PER_PAGE}"
+            f"{self._nodes} WHERE {self._POSITION} > $after AND {self._id} IS NOT NULL "
+            f"RETURN {self._id}, {self._content}, {self._POSITION} AS position "
+            f"ORDER BY position LIMIT {_NODES_PER_PAGE}"
         )
         after = -1
         while rows := await self._fetch(statement, {"after": after}):
@@ -44,11 +48,15 @@ class GraphKeys(StoreKeys):
 
     async def read(self, ids: list[str]) -> dict[str, StoredContent]:
         """Read the nodes with these ids."""
+        if not ids:
+            return {}
         statement = f"{self._matching} RETURN {self._id}, {self._content}"
-        rows = await self._fetch(statement, {"ids": _values(ids)})
+        rows = await self._fetch(statement, {"ids": self._values(ids)})
         return {str(id): StoredContent(content) for id, content in rows}
 
     async def _fetch(self, statement: str, parameters: dict[str, Any]) -> list[list[Any]]:
+        if not isinstance(self._store, FalkorStore):
+            return await self._store.fetch(statement, parameters)
         try:
             return await self._store.fetch(statement, parameters)
         except self._store._response_error as error:
@@ -73,8 +81,10 @@ class GraphKeys(StoreKeys):
 
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Check that the node is still as it was read, or still absent."""
-        statement, parameters = self._matching, {"ids": _values([id])}
-        if found is not None and self.content is not None:
+        statement, parameters = self._matching, {"ids": self._values([id])}
+        if found is not None and self.content is not None and found.value is None:
+            statement += f" AND {self._content} IS NULL"
+        elif found is not None and self.content is not None:
             statement += f" AND {self._content} = $content"
             parameters["content"] = found.value
         return {
@@ -92,7 +102,9 @@ class GraphKeys(StoreKeys):
     def delete_all(self, ids: list[str]) -> list[Operation]:
         """Delete the nodes and their edges."""
         statement = f"{self._matching} DETACH DELETE n"
-        return [{"type": "execute", "statement": statement, "parameters": {"ids": _values(ids)}}]
+        return [
+            {"type": "execute", "statement": statement, "parameters": {"ids": self._values(ids)}}
+        ]
 
     def write(self, id: str, found: StoredContent | None, value: Any) -> list[Operation] | None:
         """Update a node's content. A missing node cannot be recreated from its content alone."""
@@ -102,18 +114,30 @@ class GraphKeys(StoreKeys):
             "type": "execute",
             "key": id,
             "statement": f"{self._matching} SET {self._content} = $content",
-            "parameters": {"ids": _values([id]), "content": value},
+            "parameters": {"ids": self._values([id]), "content": value},
         }
         return [self.check(id, found), change]
+
+    def _values(self, ids: list[str]) -> list[Any]:
+        """Return the ids as strings, and also as integers if they are numeric."""
+        return [*ids, *(int(id) for id in ids if is_number(id))]
+
+
+class LadybugKeys(GraphKeys):
+    """Compares ids as strings, because the items of a list in Ladybug have one type."""
+
+    _POSITION = "offset(id(n))"
+
+    @property
+    def _matching(self) -> str:
+        return f"{self._nodes} WHERE CAST({self._id} AS STRING) IN $ids"
+
+    def _values(self, ids: list[str]) -> list[Any]:
+        return ids
 
 
 def _quoted(name: str) -> str:
     return f"`{name.replace('`', '')}`"
-
-
-def _values(ids: list[str]) -> list[Any]:
-    """Return the ids as strings, and also as integers if they are numeric."""
-    return [*ids, *(int(id) for id in ids if is_number(id))]
 
 
 def _scalars(value: Any) -> Iterator[str]:

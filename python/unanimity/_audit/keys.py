@@ -16,11 +16,13 @@ from typing import Any
 
 from .._base.batches import batches
 from .._client_stores.falkor import FalkorStore
+from .._client_stores.ladybug import LadybugStore
 from .._engine import values_to_json
 from .._exceptions import InvalidRequest
 from .._stores import own_method
 from .._stores.key_pattern import KeyPattern
 from ..stores import SqlStore
+from .facts.graph import LOCATION, is_graph_store
 from .literals import literals_of
 from .tables import Table
 
@@ -293,16 +295,21 @@ def keys_of(
     """Create the `StoreKeys` for each store."""
     _check_names(stores, keys, "stores")
     _check_names(keys, contents, "contents")
-    # Imported here, because `graph_keys` imports this module.
-    from .graph_keys import GraphKeys
+    # Imported here, because they import this module.
+    from .facts.graph_keys import FactKeys
+    from .graph_keys import GraphKeys, LadybugKeys
 
-    def kind_of(store: Any) -> Callable[[str, Any, str, str | None], StoreKeys]:
+    def kind_of(store: Any, location: str) -> Callable[[str, Any, str, str | None], StoreKeys]:
         if isinstance(store, SqlStore):
             return TableKeys
+        if is_graph_store(store) and location == LOCATION:
+            return FactKeys
+        if isinstance(store, LadybugStore):
+            return LadybugKeys
         return GraphKeys if isinstance(store, FalkorStore) else KeyValueKeys
 
     return [
-        kind_of(stores[name])(name, stores[name], location, contents.get(name))
+        kind_of(stores[name], location)(name, stores[name], location, contents.get(name))
         for name, location in keys.items()
     ]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from .._base.extras import needed
@@ -115,6 +115,16 @@ class FalkorStore(StagedDuties):
         """Run a read-only statement against committed data and return its rows."""
         rows: list[list[Any]] = await in_thread(self._rows, statement, parameters or {})
         return rows
+
+    def _create_schema(self, statements: Sequence[str]) -> None:
+        """Create the indexes that do not exist yet, outside of any coordination."""
+        # Without the first index, the commit of n statements takes quadratic time.
+        for statement in (f"CREATE INDEX FOR (d:{_DONE}) ON (d.id)", *statements):
+            try:
+                self.graph.query(statement)
+            except self._response_error as error:
+                if "already indexed" not in str(error):
+                    raise
 
     def _close_all(self) -> None:
         super()._close_all()

@@ -1,0 +1,198 @@
+"""`LadybugStore`: an embedded Ladybug graph database, modified with Cypher statements.
+
+Ladybug cannot prepare a transaction. Before voting, the store therefore runs all statements and
+rolls them back. The commit runs them again. Invariant: the transaction that commits the statements
+also creates a marker node, which makes the commit idempotent.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from .._base.contexts import contextmanager
+from .._base.extras import needed
+from .._exceptions import ConfigError, InvalidRequest
+from .._stores.operations import AddOperation, GraphOperations
+from .._stores.staged_duties import StagedDuties, in_thread, staging_at
+from .._stores.staging import Change, Refused
+from .ladybug_database import shared_database
+from .ladybug_statements import checked_parameters
+
+__all__ = ["LadybugStore"]
+
+_MARK = "mark"
+_CREATE_MARKERS = "CREATE NODE TABLE IF NOT EXISTS UnanimityDone (id STRING PRIMARY KEY)"
+_MARKER = "(marker:UnanimityDone {id: $id})"
+# Ladybug raises RuntimeError for everything. Other errors, such as a full disk, may be transient.
+_PERMANENT_ERRORS = (
+    *(
+        f"{kind} exception"
+        for kind in ("Parser", "Binder", "Catalog", "Conversion", "Overflow", "Runtime")
+    ),
+    "Can not execute a write query",
+    "Parameter ",
+)
+
+
+class LadybugStore(StagedDuties):
+    """A graph store backed by the embedded database Ladybug. Supports execute and check.
+
+    `execute` runs a Cypher statement at commit time. The statement refers to its `parameters` as
+    `$name`. `check` runs a read-only statement on committed data before the vote, and aborts the
+    transaction if it returns no rows (or, with `exists=False`, if it returns any).
+
+    Concurrent transactions whose operations have the same `key` are mutually exclusive, so a
+    checked condition still holds at commit time. Only one process can have the database open.
+
+    Examples:
+        >>> people = LadybugStore("people.lbug", staging="people.db")
+        >>> service = CoordinationService({"people": people}, journal="memory:")
+        >>> async def greet(name):
+        ...     async with service.transaction() as tx:
+        ...         graph = tx.on(people)
+        ...         graph.execute("CREATE NODE TABLE IF NOT EXISTS User (name STRING PRIMARY KEY)")
+        ...         graph.execute("MERGE (:User {name: $name})", {"name": name})
+    """
+
+    _prepares_once = True
+
+    def __init__(
+        self, database: Any, name: str = "ladybug", *, staging: str | os.PathLike[str]
+    ) -> None:
+        """Create the store. It opens the database on first use.
+
+        Args:
+            database: The path of the database file, or an open `ladybug.Database`.
+            name: The name of the store in messages.
+            staging: The location of the staging area. See `StagedStore`.
+        """
+        package = needed("ladybug", "LadybugStore")
+        if not isinstance(database, package.Database):
+            path = os.fspath(database) if isinstance(database, os.PathLike) else database
+            if not isinstance(path, str) or path in ("", ":memory:") or "://" in path:
+                raise ConfigError(
+                    f"database must be a file path or a ladybug.Database, got {database!r}"
+                )
+            if os.path.realpath(path) == os.path.realpath(staging):
+                raise ConfigError(f"database and staging are both {path!r}; use two files")
+        self._shared = shared_database(package, database)
+        super().__init__(staging_at(staging, name), name)
+
+    @property
+    def database(self) -> Any:
+        """The open `ladybug.Database`, for your own connections. Do not open its file again."""
+        return self._shared.open(self)
+
+    def operations_for(self, add: AddOperation) -> GraphOperations:
+        """Return the store's operations as methods. Called by `Transaction.on`."""
+        return GraphOperations(add)
+
+    async def fetch(
+        self, statement: str, parameters: dict[str, Any] | None = None
+    ) -> list[list[Any]]:
+        """Run a read-only statement against committed data and return its rows."""
+        [rows] = await self._fetch_each([(statement, parameters)])
+        return rows
+
+    async def _fetch_each(self, queries: Sequence[tuple[str, Any]]) -> list[list[list[Any]]]:
+        """Run statements with their parameters in one read-only transaction."""
+        try:
+            return await in_thread(self._read, queries)
+        except Refused as refused:
+            raise InvalidRequest(str(refused), store=self.store_name) from None
+
+    def _read(self, queries: Sequence[tuple[Any, Any]]) -> list[list[list[Any]]]:
+        results = []
+        with self._shared.connect(self) as run:
+            run("BEGIN TRANSACTION READ ONLY")
+            for statement, parameters in queries:
+                with self._refusing(statement):
+                    results.append(run(statement, checked_parameters(statement, parameters)))
+        return results
+
+    def _create_schema(self, statements: Sequence[str]) -> None:
+        """Run idempotent schema changes, outside of any coordination."""
+        with self._shared.connect(self) as run:
+            for statement in ("BEGIN TRANSACTION", *statements, "COMMIT"):
+                run(statement)
+
+    def _close_all(self) -> None:
+        super()._close_all()
+        self._shared.release(self)
+
+    def _keys_to_hold(self, operations: list[dict[str, Any]]) -> set[str]:
+        return {str(operation["key"]) for operation in operations if "key" in operation}
+
+    def _changes(
+        self, operations: list[dict[str, Any]], note: Callable[[list[Change]], None]
+    ) -> tuple[list[Change], Any]:
+        statements: list[list[Any]] = []
+        for operation in operations:
+            kind, statement = operation.get("type"), operation.get("statement")
+            if kind == "check":
+                self._check(operation)
+            elif kind == "execute":
+                with self._refusing(statement):
+                    parameters = checked_parameters(statement, operation.get("parameters"))
+                statements.append([statement, parameters])
+            else:
+                raise Refused(f"unknown operation {kind!r}; this store supports execute and check")
+        with self._shared.connect(self) as run:
+            run("BEGIN TRANSACTION")
+            for statement, parameters in statements:
+                with self._refusing(statement):
+                    run(statement, parameters)
+        return [Change(_MARK, uuid.uuid4().hex), Change("statements", statements)], None
+
+    def _check(self, operation: dict[str, Any]) -> None:
+        [rows] = self._read([(operation.get("statement"), operation.get("parameters"))])
+        if bool(rows) is not bool(operation.get("exists", True)):
+            raise Refused(
+                f"the check failed: the query returned {'a row' if rows else 'no rows'}: "
+                f"{operation['statement']}"
+            )
+
+    @contextmanager
+    def _refusing(self, statement: object) -> Iterator[None]:
+        """Convert a permanent error to a refusal that names the statement."""
+        try:
+            yield
+        except (RuntimeError, ValueError) as error:
+            if self._refusal_of(error) is None:
+                raise
+            raise Refused(f"cannot run the statement {statement!r}: {error}") from None
+
+    def _refusal_of(self, error: Exception) -> str | None:
+        is_refusal = type(error) is RuntimeError and str(error).startswith(_PERMANENT_ERRORS)
+        return str(error) if is_refusal else super()._refusal_of(error)
+
+    def _apply(self, changes: list[Change]) -> None:
+        mark, statements = changes
+        with self._shared.connect(self) as run:
+            run(_CREATE_MARKERS)
+            run("BEGIN TRANSACTION")
+            if run(f"MATCH {_MARKER} RETURN 1", {"id": mark.value}):
+                return
+            for statement, parameters in statements.value:
+                run(statement, parameters)
+            # Last, so that a statement that deletes all nodes does not delete it.
+            run(f"CREATE {_MARKER}", {"id": mark.value})
+            run("COMMIT")
+
+    def _drop_idempotency_records(self, changes: list[Change]) -> None:
+        with self._shared.connect(self) as run:
+            run(f"MATCH {_MARKER} DELETE marker", {"id": changes[0].value})
+
+    def _clean_traces(self, keys: list[str]) -> list[str]:
+        """Empty the write-ahead log, and report that the file may retain deleted values."""
+        if not keys:
+            return []
+        with self._shared.connect(self) as run:
+            run("CHECKPOINT")
+        return [
+            f"deleted values in {self._shared.path}, which Ladybug does not overwrite; run EXPORT "
+            "DATABASE, run IMPORT DATABASE in a new file, and replace the old file with it"
+        ]
