@@ -48,6 +48,8 @@ from ._types import CoordinationRequest
 if TYPE_CHECKING:
     from ._client_stores.chroma import ChromaStore
     from ._client_stores.falkor import FalkorStore
+    from ._client_stores.ladybug import LadybugStore
+    from ._client_stores.lance import LanceStore
     from ._client_stores.qdrant import QdrantStore
     from ._client_stores.s3 import S3Store
     from ._stores.outbox_block import OutboxBlock
@@ -56,6 +58,8 @@ __all__ = [
     "ChromaStore",
     "FalkorStore",
     "FileStore",
+    "LadybugStore",
+    "LanceStore",
     "Match",
     "MemoryStore",
     "MySqlStore",
@@ -69,7 +73,14 @@ __all__ = [
 ]
 
 # The client-based stores are slow to import, so they are imported lazily.
-_LATE = {"ChromaStore": "chroma", "FalkorStore": "falkor", "QdrantStore": "qdrant", "S3Store": "s3"}
+_LATE = {
+    "ChromaStore": "chroma",
+    "FalkorStore": "falkor",
+    "LadybugStore": "ladybug",
+    "LanceStore": "lance",
+    "QdrantStore": "qdrant",
+    "S3Store": "s3",
+}
 
 
 def __getattr__(name: str) -> object:

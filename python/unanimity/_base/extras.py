@@ -18,6 +18,8 @@ _EXTRAS = {
     "boto3": "s3",
     "chromadb": "chroma",
     "falkordb": "falkordb",
+    "ladybug": "ladybug",
+    "lancedb": "lancedb",
     "psycopg": "staging",
     "qdrant_client": "qdrant",
     "redis": "falkordb",

@@ -37,6 +37,8 @@ CLIENTS = {
     "send_answer": "pydantic_ai",
     "ChromaStore": "chromadb",
     "FalkorStore": "falkordb",
+    "LadybugStore": "ladybug",
+    "LanceStore": "lancedb",
     "RabbitMqEventBus": "aiormq",
     "S3Store": "boto3",
     "LangChainStore": "langchain_core",

@@ -16,12 +16,12 @@ from uuid import UUID
 
 import pytest
 
-from client_stores import make_chroma, make_qdrant, pgvector_cluster
+from client_stores import VECTOR_STORES, pgvector_cluster
 from postgres_cluster import PostgresCluster
 from suite_rules import with_client
 from unanimity import CoordinationService, InvalidRequest
 from unanimity.memory import Memory
-from unanimity.stores import ChromaStore, PostgresStore, QdrantStore, SqliteStore
+from unanimity.stores import ChromaStore, LanceStore, PostgresStore, QdrantStore, SqliteStore
 
 numpy = pytest.importorskip("numpy")
 COLUMNS = {"text": "body", "metadata": "extra", "subject": "owner"}
@@ -55,6 +55,12 @@ def put_points(store: Any, points: dict[str, list[float]], payload: dict[str, An
             for id, vector in points.items()
         ]
         store.client.upsert("texts", structs)
+    elif isinstance(store, LanceStore):
+        rows = [
+            {"id": id, "vector": list(map(float, vector)), "payload": json.dumps(payload)}
+            for id, vector in points.items()
+        ]
+        pytest.importorskip("lancedb").connect(store._table._folder).create_table("texts", rows)
     else:
         ids, vectors = list(points), list(points.values())
         documents = [f"document {id}" for id in ids]
@@ -62,11 +68,10 @@ def put_points(store: Any, points: dict[str, list[float]], payload: dict[str, An
         store.collection.upsert(ids, embeddings=vectors, metadatas=metadatas, documents=documents)
 
 
-@pytest.fixture(params=[with_client(name, name) for name in ("qdrant_client", "chromadb")])
+@pytest.fixture(params=[with_client(name, name) for name in VECTOR_STORES])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     pytest.importorskip(request.param)
-    make = make_qdrant if request.param == "qdrant_client" else make_chroma
-    return make(str(tmp_path), str(tmp_path / "staging.db"))
+    return VECTOR_STORES[request.param](str(tmp_path), str(tmp_path / "staging.db"))
 
 
 def test_facts_are_found_whose_points_another_program_wrote(
@@ -176,6 +181,8 @@ def new_collection(store: Any, folder: Path, length: int) -> Any:
         size = models.VectorParams(size=length, distance=models.Distance.DOT)
         store.client.create_collection("texts-2", vectors_config=size)
         return QdrantStore(store.client, "texts-2", staging=staging)
+    if isinstance(store, LanceStore):
+        return LanceStore(folder / "lance", "texts-2", staging=staging)
     return ChromaStore(store._client.get(), "texts-2", staging=staging)
 
 

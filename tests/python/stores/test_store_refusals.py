@@ -13,13 +13,21 @@ import asyncio
 import re
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from client_stores import chroma_at, free_port, make_chroma, pgvector_cluster, s3_client, s3_server
+from client_stores import (
+    chroma_at,
+    free_port,
+    make_chroma,
+    make_lance,
+    pgvector_cluster,
+    s3_client,
+    s3_server,
+)
 from postgres_cluster import PostgresCluster
 from suite import ROOT
 from unanimity import CoordinationService, InvalidRequest, TransactionAborted
@@ -157,7 +165,23 @@ POSTGRES = (
     Row("PostgresStore", "a statement with more than 65,535 parameters", {"": 35_000}, "65535"),
     Row("PostgresStore", "many rows", some(2000, [1, 2])),
 )
-ROWS = (*CHROMA, *QDRANT, *S3, *POSTGRES)
+LANCE = (
+    *(replace(row, store="LanceStore") for row in CHROMA[:4]),
+    Row("LanceStore", "a key of more than 4096 bytes", {"é" * 2049: point()}, "4096 bytes"),
+    Row(
+        "LanceStore",
+        "a row of more than 24 MiB",
+        {"a": point(payload={"text": "a" * 24 * MEGABYTE})},
+        "24 MiB",
+    ),
+    Row("LanceStore", "more points than fit in a request", some(5100, point())),
+    Row(
+        "LanceStore",
+        "more bytes than fit in a request",
+        some(20, point(payload={"text": "a text. " * (MEGABYTE // 8)})),
+    ),
+)
+ROWS = (*CHROMA, *LANCE, *QDRANT, *S3, *POSTGRES)
 
 
 def operations_of(row: Row) -> list[dict[str, Any]]:
@@ -232,6 +256,16 @@ def test_the_page_has_the_same_rows() -> None:
     assert page == {
         (row.store, row.what, "committed" if row.refused is None else "rejected") for row in ROWS
     }
+
+
+# --- LanceDB -----------------------------------------------------------------------------------
+
+
+@pytest.mark.long("clients")
+@named(LANCE)
+def test_lance(row: Row, tmp_path: Path) -> None:
+    store = make_lance(str(tmp_path), str(tmp_path / "staging.db"))
+    asyncio.run(check(row, store, lambda: len(list(store.read_keys(""))), tmp_path))
 
 
 # --- Chroma ------------------------------------------------------------------------------------

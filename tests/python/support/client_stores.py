@@ -21,7 +21,14 @@ import pytest
 from minio_server import LOGIN, MinioServer, find_minio
 from postgres_cluster import PostgresCluster
 from redis_server import RedisServer
-from unanimity.stores import ChromaStore, FalkorStore, PostgresStore, QdrantStore, S3Store
+from unanimity.stores import (
+    ChromaStore,
+    FalkorStore,
+    LanceStore,
+    PostgresStore,
+    QdrantStore,
+    S3Store,
+)
 from unanimity.testing import StoreWords
 
 
@@ -38,6 +45,14 @@ def make_qdrant(folder: str, staging: str) -> QdrantStore:
 def make_chroma(folder: str, staging: str) -> ChromaStore:
     """Create a store in an in-process database."""
     return ChromaStore(f"{folder}/chroma", "texts", staging=staging)
+
+
+def make_lance(folder: str, staging: str) -> LanceStore:
+    """Create a store whose first write creates its table."""
+    return LanceStore(f"{folder}/lance", "texts", staging=staging)
+
+
+VECTOR_STORES = {"qdrant_client": make_qdrant, "chromadb": make_chroma, "lancedb": make_lance}
 
 
 def free_port() -> int:
