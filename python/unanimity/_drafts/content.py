@@ -11,6 +11,7 @@ from .._coordination.internals import Internals, TransactionInternals
 from .._engine import values_from_json
 from .._exceptions import InvalidRequest, InvalidUse
 from .._stores.names import name_in
+from .._stores.similarity import is_same_vector
 from .changes import KeyChange
 from .recording import Addition, DraftTransaction, has_values, read_key, value_digest
 
@@ -143,6 +144,8 @@ def _is_stored_as(store: Any, written: Any, current: Any) -> bool:
         return written is current
     if isinstance(current, bytes) and isinstance(written, (str, int, float)):
         written = str(written).encode()
+    if hasattr(store, "nearest") and is_same_vector(written["vector"], current["vector"]):
+        written = {**written, "vector": current["vector"]}
     if (is_same := getattr(store, "_is_same", None)) is not None:
         return bool(is_same(current, written))
     return value_digest(current) == value_digest(written)

@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from inspect import isawaitable
+from inspect import isawaitable, iscoroutine
 from typing import TYPE_CHECKING, Any
 
 from .._audit.literals import literals_of
@@ -120,13 +120,16 @@ class DraftTransaction(Transaction):
             blocking = self._service._blocking_transaction(self)
             # A lambda may return a coroutine, which the list keeps from being awaited there.
             [result] = await in_step_thread(lambda: [function(blocking)])
-            if isawaitable(result):
-                getattr(result, "close", lambda: None)()
+            if not iscoroutine(result):
+                return result
+            result.close()
+            if self._request.operations or self._parts:
                 raise InvalidUse(
-                    "the function of add() is synchronous, but returned an awaitable; define it "
+                    "the function of add() makes changes and also returns a coroutine; define it "
                     "with `async def`"
                 )
-            return result
+            # It only wraps an async function, which needs the async transaction.
+            return await function(self)
 
     async def addition(self, result: Any) -> tuple[Addition, set[str]]:
         """Return everything that was recorded, and the names by which `erase` finds it."""

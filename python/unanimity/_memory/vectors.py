@@ -24,10 +24,10 @@ from .._exceptions import InvalidRequest
 from .._runtime.bridge import in_thread
 from .._stores.key_pattern import KeyPattern
 from .._stores.pgvector import nearest_rows
+from .._stores.similarity import is_same_vector
 from ..stores import PostgresStore, SqlStore
 from .loaded import LoadedVectors
 from .matching import is_scalar, is_unchanged
-from .similarity import is_same_vector
 from .unindexed import ITEM_KEY
 
 _logger = logger("unanimity.memory")
@@ -598,7 +598,7 @@ class VectorKeys(ScannedVectors):
 
 
 async def _values(store: Any, pattern: KeyPattern, ids: Sequence[str]) -> dict[str, Any]:
-    found = {}
+    found: dict[str, Any] = {}
     for some in batches(list(ids), _KEYS_PER_BATCH):
         values = await asyncio.gather(*[store.get(pattern.key_of(id)) for id in some])
         found |= {id: value for id, value in zip(some, values, strict=True) if value is not None}

@@ -319,6 +319,8 @@ class LanceStore(ClientStore, async_class=_stores.LanceStore):
         >>> service = CoordinationService({"texts": texts}, journal="memory:")
     """
 
+    table = Attribute[Any]()
+
     @derived_init(_stores.LanceStore.__init__)
     def __init__(self) -> None: ...
 
@@ -336,6 +338,8 @@ class LadybugStore(ClientStore, async_class=_stores.LadybugStore):
         >>> people = LadybugStore("people.lbug", staging="people.db")
         >>> service = CoordinationService({"people": people}, journal="memory:")
     """
+
+    database = Attribute[Any]()
 
     @derived_init(_stores.LadybugStore.__init__)
     def __init__(self) -> None: ...

@@ -263,7 +263,7 @@ class ObjectOperations(_KeyOperations):
 
 
 class VectorOperations(_KeyOperations):
-    """The operations of `QdrantStore`."""
+    """The operations of `QdrantStore` and `LanceStore`."""
 
     __slots__ = ()
 

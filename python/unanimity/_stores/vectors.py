@@ -27,8 +27,8 @@ class Match:
     """One result of a search in a vector store.
 
     `score` uses the store's own metric. For a similarity, higher is nearer: Qdrant returns one for
-    cosine, dot product and sparse vectors. For a distance, lower is nearer: Chroma and pgvector
-    always return one, and Qdrant does for Euclid and Manhattan.
+    cosine, dot product and sparse vectors. For a distance, lower is nearer: Chroma, LanceDB and
+    pgvector always return one, and Qdrant does for Euclid and Manhattan.
 
     Examples:
         >>> Match("sea", 0.98, {"about": "salt"}).key

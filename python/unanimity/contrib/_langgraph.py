@@ -41,8 +41,8 @@ from .._memory.arguments import check_id
 from .._memory.edits import DELETE, NO_EMBEDDING, Edit
 from .._memory.embedding_policy import try_to_embed
 from .._memory.matching import is_scalar
-from .._memory.similarity import similarity
 from .._memory.unindexed import ITEM_KEY, is_unindexed
+from .._stores.similarity import similarity
 from ._either_memory import EitherMemory
 from ._langgraph_buffer import PreparedItem, WriteBuffer, Writer
 from ._langgraph_filters import check_filter, is_match

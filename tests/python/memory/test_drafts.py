@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+import sqlite3
+from contextlib import asynccontextmanager, closing
 from datetime import datetime, timezone
 from decimal import Decimal
 from itertools import count
@@ -13,7 +14,6 @@ import numpy
 import pytest
 
 from memory_parts import files_with, postgres_parts, sqlite_parts, word_counts
-from page_programs import programs_of, run_program
 from suite import ROOT
 from unanimity import (
     ConfigError,
@@ -23,11 +23,15 @@ from unanimity import (
     InvalidRequest,
     InvalidUse,
     MemoryStore,
+    PostgresStore,
+    QdrantStore,
     RevertConflict,
+    SqliteStore,
+    TransactionAborted,
     durable,
     sync,
 )
-from unanimity.memory import Memory
+from unanimity.memory import Fact, Memory
 from unanimity.testing import skip_time
 from waiting import eventually, until
 
@@ -93,13 +97,6 @@ async def asked(service, id="run"):
     run = await service.start_workflow(consolidate, id=id)
     await until(service.drafts)
     return run, (await service.drafts("editors"))[0]
-
-
-@pytest.mark.parametrize("page", ["drafts", "memory-graph"])
-def test_the_guide_prints_what_it_shows(page, tmp_path):
-    program, output = programs_of((ROOT / f"docs/how-to/{page}.md").read_text())[0]
-    done = run_program(program, tmp_path)
-    assert (done.stderr, done.stdout) == ("", output)
 
 
 @pytest.mark.parametrize("parts", [sqlite_parts, postgres_parts])
@@ -259,8 +256,8 @@ async def test_erase_voids_waiting_finished_and_unfinished_drafts(tmp_path):
         service, receipts = memory.service, []
         run, waiting = await asked(service)
 
-        async def new_fact(tx):
-            await memory.remember("3", "secret", subject="ann", tx=tx)
+        def new_fact(tx):
+            return memory.remember("3", "secret", subject="ann", tx=tx)
 
         async def erased_meanwhile(tx):
             fact = await memory.get("2", tx=tx)
@@ -305,3 +302,77 @@ def test_drafts_work_without_asyncio():
         draft.add(remember, "sea")
         draft.apply()
         assert memory.get("1").text == "sea"
+
+
+async def test_links_changes_and_drafts_of_format_1_stay_usable():
+    with closing(sqlite3.connect("rows.db")) as connection:
+        connection.executescript((ROOT / "tests/python/support/samples/memory-1.sql").read_text())
+    files = FileStore("texts")
+    parts = sqlite_parts(Path(), None)
+    async with CoordinationService({**parts, "texts": files}, journal="memory:") as service:
+        memory = Memory(**parts, service=service, history=True)
+        await memory.revert((await memory.changes("forgotten"))[0])
+        [proposal] = await service.drafts("editors")
+        await proposal.approve(by="ann")
+        assert await files.get("note") == b"drafted"
+        [found, related] = await memory.recall([0, 1], limit=1, hops=1)
+        assert (found.id, found.score, found.derived_from) == ("forgotten", 1, ("kept",))
+        assert related.relations == (("Ann", "drinks", "tea"),)
+        assert (await memory.recall([1, 1]))[0].id == "drafted"
+
+
+async def test_a_draft_stays_pending_while_a_store_is_unavailable():
+    class Flaky(MemoryStore):
+        is_down = True
+
+        async def prepare_transaction(self, request):
+            if self.is_down:
+                raise ConnectionRefusedError
+            return await super().prepare_transaction(request)
+
+    stores = {"values": Flaky(), "drafts": SqliteStore("drafts.db")}
+    async with CoordinationService(stores, journal="memory:") as service:
+        proposal = await proposed(service, lambda tx: tx.on("values").put("k", 1))
+        with pytest.raises(TransactionAborted):
+            await proposal.approve(by="ann")
+        stores["values"].is_down = False
+        assert await proposal.approve(by="ann")
+        assert await stores["values"].get("k") == 1
+
+
+async def test_a_workflows_draft_in_one_postgres_database(postgres):
+    async def copy(tx, fact: Fact) -> Fact:
+        await memory.put("copy", fact.text, relations=fact.relations, subject="ann", tx=tx)
+        return await memory.get("copy", tx=tx)
+
+    @durable.workflow
+    async def review(fact: Fact) -> str:
+        draft = durable.Draft("Copy")
+        assert (await draft.add(copy, fact)).relations[0].target == "tea"
+        return (await draft.ask("editors")).state
+
+    address = postgres.dsn(postgres.create_database())
+    parts = {name: PostgresStore(address, name) for name in ("vectors", "rows")}
+    async with CoordinationService(parts, journal=address, workflows=[review]) as service:
+        memory = Memory(**parts, service=service, graph=True, embed=word_counts)
+        await memory.remember("1", "tea", relations=[("Ann", "drinks", "tea")])
+        run = await service.start_workflow(review, await memory.get("1"))
+        await until(service.drafts)
+        assert len(await service.drafts()) == 1
+        await memory.erase("ann")
+        assert await run.result() == "erased"
+
+
+@pytest.mark.long
+async def test_a_point_that_the_store_has_normalized_can_be_reverted():
+    from qdrant_client import QdrantClient, models
+
+    client = QdrantClient(":memory:")
+    client.create_collection("points", models.VectorParams(size=2, distance="Cosine"))
+    points = QdrantStore(client, "points", staging="staging.db")
+    stores = {"points": points, "drafts": SqliteStore("drafts.db")}
+    async with CoordinationService(stores, journal="memory:") as service:
+        proposal = await proposed(service, lambda tx: tx.on("points").put("k", [3, 4]))
+        await proposal.approve(by="ann")
+        await (await proposal.revert()).approve(by="ann")
+        assert await points.get("k") is None

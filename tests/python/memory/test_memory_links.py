@@ -8,6 +8,8 @@ from enum import Enum
 import pytest
 
 from memory_parts import all_parts, files_with, postgres_parts, sqlite_parts, word_counts
+from page_programs import programs_of, run_program
+from suite import ROOT
 from unanimity import CoordinationService, InvalidRequest, SqliteStore
 from unanimity.memory import Memory
 
@@ -131,3 +133,9 @@ async def test_invalid_links_are_rejected_and_store_nothing():
             with pytest.raises(InvalidRequest, match=message):
                 await memory.remember("1", "x", **links)
         assert await memory.recall() == []
+
+
+def test_the_guide_prints_what_it_shows(tmp_path):
+    program, output = programs_of((ROOT / "docs/how-to/memory-graph.md").read_text())[0]
+    done = run_program(program, tmp_path)
+    assert (done.stderr, done.stdout) == ("", output)

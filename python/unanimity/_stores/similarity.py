@@ -20,6 +20,14 @@ def similarity(one: Any, other: Any) -> float:
 
 def is_same_vector(written: Any, stored: Any) -> bool:
     """Whether a store, which may round and normalize, returns `stored` for an embedding."""
+    if isinstance(written, Mapping) and isinstance(stored, Mapping) and "indices" in stored:
+        # Stores sort a sparse vector by its indices.
+        one, other = (
+            dict(zip(it["indices"], it["values"], strict=True)) for it in (written, stored)
+        )
+        return one.keys() == other.keys() and is_same_vector(
+            [one[it] for it in other], stored["values"]
+        )
     if isinstance(written, Mapping):
         return isinstance(stored, Mapping) and all(
             name in stored and is_same_vector(written[name], stored[name]) for name in written

@@ -1,0 +1,27 @@
+-- The rows store of a memory with links, changes and a pending draft, in format 1.
+CREATE TABLE `memory` (`id` TEXT PRIMARY KEY, text TEXT, metadata TEXT NOT NULL, subject TEXT) WITHOUT ROWID;
+INSERT INTO "memory" VALUES('kept','Ann drinks tea','{}','ann');
+CREATE TABLE `memory_history` (id TEXT, since TEXT, text TEXT, metadata TEXT NOT NULL, PRIMARY KEY (id, since)) WITHOUT ROWID;
+INSERT INTO "memory_history" VALUES('kept','2026-12-28T03:20:11.129152+00:00','Ann drinks tea','{}');
+CREATE TABLE unanimity_draft_parts (draft TEXT, position INTEGER, names TEXT, content TEXT, PRIMARY KEY (draft, position));
+INSERT INTO "unanimity_draft_parts" VALUES('0663a926c526909f4eb93e3145095031',1,'["A new fact", "drafted", "note"]','{"operations":[{"store":"texts","type":"put","key":"note","value":"drafted","operation_id":"draft-0663a926c526909f4eb93e3145095031-1:0"}],"keys":[["texts","note","74234e98afe7498fb5daf1f36ac2d78acc339464f950703b8c019892f982b90b"]],"changes":[{"store":"texts","key":"note","before":null,"after":"drafted","is_checked":true,"operation":null,"layer":null},{"store":"rows","key":"drafted","before":null,"after":{"text":"A new fact","metadata":{},"subject":null},"is_checked":true,"operation":null,"layer":"Memory({\"rows\": \"memory.id\", \"vectors\": \"memory_vectors.id\"}, history=True)"}],"layers":{"Memory({\"rows\": \"memory.id\", \"vectors\": \"memory_vectors.id\"}, history=True)":{"entries":{"drafted":{"before":"null","saved":{},"after":"{\"text\": \"A new fact\", \"metadata\": {}, \"subject\": null, \"links\": []}","is_indirect":false,"since":null,"restored":{},"vector":[1,1]}},"notes":{"drafted":"74234e98afe7498fb5daf1f36ac2d78a"},"documents":{}}},"result":null}');
+CREATE TABLE unanimity_drafts (id TEXT PRIMARY KEY, format INTEGER, title TEXT, state TEXT, reviewers TEXT, digest TEXT, created_at TEXT, expires_at TEXT, waiting_run TEXT, decided_by TEXT, decided_at TEXT, reason TEXT, outdated_keys TEXT, transaction_id TEXT, erasure_marks TEXT);
+INSERT INTO "unanimity_drafts" VALUES('0663a926c526909f4eb93e3145095031',1,'A draft','pending','editors','14547895e1060ea7e1c45e1e764df78df39017e44777d04966a809ee5df68565','2026-12-28T03:20:11.365860+00:00',NULL,NULL,NULL,NULL,NULL,NULL,NULL,NULL);
+CREATE TABLE `unanimity_memory_changes` (position INTEGER PRIMARY KEY, format INTEGER, change TEXT, id TEXT, document TEXT, transaction_id TEXT, changed_at TEXT, is_erased INTEGER, old_subject TEXT, new_subject TEXT, sources TEXT, has_embedding INTEGER, old_fact TEXT, new_fact TEXT, saved TEXT);
+INSERT INTO "unanimity_memory_changes" VALUES(1,1,'0663a926c1ea17cab5c68e051752915b','kept',NULL,NULL,'2026-12-28T03:20:11.129396+00:00',0,NULL,'ann',NULL,0,'null','{"text": "Ann drinks tea", "metadata": {}, "subject": "ann", "links": [[0, "entity", "Ann", "implied", null], [1, "entity", "tea", "implied", null], [2, "relation", "Ann", "drinks", "tea"]]}','{}');
+INSERT INTO "unanimity_memory_changes" VALUES(2,1,'0663a926c27f1407a83ec607b7a348b7','forgotten',NULL,'0663a926c27ec951c4a08b599fe1a42e','2026-12-28T03:20:11.167520+00:00',0,NULL,NULL,'[["fact", "kept"]]',0,'null','{"text": "Ann is thirsty", "metadata": {}, "subject": null, "links": [[0, "entity", "Ann", null, null], [1, "fact", "kept", "9b60e16277b02775812bc715c0b05449", null]]}','{}');
+INSERT INTO "unanimity_memory_changes" VALUES(3,1,'0663a926c35c2d501118a6e6ef1c0fd1','forgotten',NULL,NULL,'2026-12-28T03:20:11.224134+00:00',0,NULL,NULL,'[["fact", "kept"]]',1,'{"text": "Ann is thirsty", "metadata": {}, "subject": null, "links": [[0, "entity", "Ann", null, null], [1, "fact", "kept", "9b60e16277b02775812bc715c0b05449", null]]}','null','{"embedding":{"$bytes":"AAAAAAAAgD8="},"location":"vectors memory_vectors.id","versions":[["2026-12-28T03:20:11.178972+00:00","Ann is thirsty","{}"]]}');
+CREATE TABLE `unanimity_memory_links` (id TEXT, position INTEGER, kind TEXT NOT NULL, name TEXT NOT NULL, detail TEXT, target TEXT, subject TEXT, PRIMARY KEY (id, position)) WITHOUT ROWID;
+INSERT INTO "unanimity_memory_links" VALUES('kept',0,'entity','Ann','implied',NULL,'ann');
+INSERT INTO "unanimity_memory_links" VALUES('kept',1,'entity','tea','implied',NULL,'ann');
+INSERT INTO "unanimity_memory_links" VALUES('kept',2,'relation','Ann','drinks','tea','ann');
+CREATE INDEX `memory_subject` ON `memory` (subject);
+CREATE TRIGGER `memory_history_deleted` AFTER DELETE ON `memory` BEGIN DELETE FROM `memory_history` WHERE id = CAST(OLD.`id` AS TEXT); END;
+CREATE INDEX `unanimity_memory_changes_change` ON `unanimity_memory_changes` (change, position) WHERE change IS NOT NULL;
+CREATE INDEX `unanimity_memory_changes_id` ON `unanimity_memory_changes` (id, position) WHERE id IS NOT NULL;
+CREATE INDEX `unanimity_memory_changes_document` ON `unanimity_memory_changes` (document, position) WHERE document IS NOT NULL;
+CREATE INDEX `unanimity_memory_changes_transaction_id` ON `unanimity_memory_changes` (transaction_id, position) WHERE transaction_id IS NOT NULL;
+CREATE INDEX `unanimity_memory_links_name` ON `unanimity_memory_links` (kind, name, id);
+CREATE INDEX `unanimity_memory_links_subject` ON `unanimity_memory_links` (subject, kind, name, id) WHERE subject IS NOT NULL;
+CREATE TRIGGER `unanimity_memory_links_deleted` AFTER DELETE ON `memory` BEGIN DELETE FROM `unanimity_memory_links` WHERE id = CAST(OLD.`id` AS TEXT); END;
+CREATE INDEX unanimity_drafts_state ON unanimity_drafts (state, created_at);
