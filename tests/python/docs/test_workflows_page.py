@@ -21,6 +21,7 @@ NAMES = [
     "child-workflows",
     "streams",
     "continue-as-new",
+    "drafts",
 ]
 PAGES = {name: (ROOT / "docs/how-to" / f"{name}.md").read_text(encoding="utf-8") for name in NAMES}
 TEXT = "".join(PAGES.values())
