@@ -88,17 +88,23 @@ class Content:
 
     async def apply(self, tx: Transaction) -> Keys:
         """Add the changes to a transaction, which must not commit if any keys are returned."""
-        changed, service = [], self._service
+        changed = []
         for layer, records in await self._layers():
             changed += await layer.apply(tx, records)
-        for store, key, digest in sorted(self._all("keys"), key=lambda it: it[:2]):
+        for store, key, noted in sorted(self._all("keys"), key=lambda it: it[:2]):
             await tx.lock(store, key)
-            if digest is not None and value_digest(await read_key(service, store, key)) != digest:
+            if noted is not None and not await self._is_unchanged(store, key, noted):
                 changed.append((store, key))
         for operation in self._all("operations"):
             fields = {name: it for name, it in operation.items() if name not in ("store", "type")}
             TransactionInternals(tx).add(operation["store"], operation["type"], fields)
         return list(dict.fromkeys(changed))
+
+    async def _is_unchanged(self, store: str, key: str, noted: Any) -> bool:
+        current = await read_key(self._service, store, key)
+        if isinstance(noted, str):
+            return value_digest(current) == noted
+        return _is_stored_as(self._service.stores[store], noted["point"], current)
 
     def rejected_by(self, message: str) -> Keys:
         """Return the operations that a store's message rejects, by key or statement."""
@@ -144,7 +150,12 @@ def _is_stored_as(store: Any, written: Any, current: Any) -> bool:
         return written is current
     if isinstance(current, bytes) and isinstance(written, (str, int, float)):
         written = str(written).encode()
-    if hasattr(store, "nearest") and is_same_vector(written["vector"], current["vector"]):
+    are_points = all(isinstance(it, Mapping) and "vector" in it for it in (written, current))
+    if (
+        are_points
+        and hasattr(store, "nearest")
+        and is_same_vector(written["vector"], current["vector"])
+    ):
         written = {**written, "vector": current["vector"]}
     if (is_same := getattr(store, "_is_same", None)) is not None:
         return bool(is_same(current, written))

@@ -77,7 +77,7 @@ class DraftTransaction(Transaction):
         super().__init__(service, request, is_new=True)
         self._earlier = earlier
         self._values: dict[tuple[str, str], Any] = {}
-        self._keys: dict[tuple[str, str], str | None] = {}
+        self._keys: dict[tuple[str, str], Any] = {}
         self.contributors: dict[str, Callable[[], Contribution]] = {}
 
     def earlier_records(self, layer: str) -> list[Any]:
@@ -106,7 +106,10 @@ class DraftTransaction(Transaction):
                 self._keys[store, key] = None
             else:
                 value = await read_key(self._service, store, key)
-                self._keys[store, key] = value_digest(self._values.setdefault((store, key), value))
+                value = self._values.setdefault((store, key), value)
+                # The last bits of a stored vector can change, so a point has no stable digest.
+                is_point = hasattr(self._service.stores[store], "nearest") and value is not None
+                self._keys[store, key] = {"point": value} if is_point else value_digest(value)
         return self._values.get((store, key))
 
     async def _end(self, kind: type[BaseException] | None) -> None:
@@ -147,7 +150,7 @@ class DraftTransaction(Transaction):
             layers[layer] = contribution.record
             changes += [{**vars(it), "layer": layer} for it in contribution.changes]
             names |= contribution.names
-        names |= _names_in(operations, changes, result)
+        names |= _names_in(operations, changes, [result, *self._values.values()])
         keys = [[store, key, digest] for (store, key), digest in self._keys.items()]
         addition = {"operations": operations, "keys": keys, "changes": changes, "layers": layers}
         return {**addition, "result": result}, names
@@ -190,9 +193,9 @@ def has_values(change: Mapping[str, Any]) -> bool:
 
 
 def _names_in(
-    operations: Sequence[Mapping[str, Any]], changes: Sequence[Mapping[str, Any]], result: Any
+    operations: Sequence[Mapping[str, Any]], changes: Sequence[Mapping[str, Any]], others: list[Any]
 ) -> set[str]:
-    values = [result]
+    values = list(others)
     for change in changes:
         for side in (change["before"], change["after"]):
             # The field names of a layer's values are not data.

@@ -48,6 +48,7 @@ from .._stores.outbox_block import OutboxBlock as _OutboxBlock
 from .._stores.row_reads import RowSnapshot as _RowSnapshot
 from .._stores.staged_duties import StagedDuties as _StagedDuties
 from .._types import CoordinationContext, CoordinationRequest, CoordinationResult
+from .._views.viewed import ViewedList
 from .._workflows.handle import WorkflowRun as _WorkflowRun
 from .._workflows.schedules import Schedule as _Schedule
 from . import CoordinationService as _CoordinationService
@@ -620,7 +621,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     ) -> list[Proposal]:
         """List the drafts for these reviewers in this state, newest first. None matches any."""
         found = self._wait("drafts", (reviewers,), {"state": state, "limit": limit})
-        return [self._wrapped(proposal) for proposal in found]
+        return ViewedList(self._wrapped(proposal) for proposal in found)
 
     def get_draft(self, id: str) -> Proposal | None:
         """Return the draft with this id, or None if there is none."""

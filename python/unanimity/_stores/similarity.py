@@ -36,10 +36,12 @@ def is_same_vector(written: Any, stored: Any) -> bool:
         return False
     if len(written) and not isinstance(written[0], Real):
         return all(map(is_same_vector, written, stored))
+    # Qdrant's local mode returns either form of the same point.
+    divisors = ((1, 1), (hypot(*written) or 1, 1), (1, hypot(*stored) or 1))
     return any(
         all(
-            isclose(one / length, other, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE**2)
+            isclose(one / first, other / second, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE**2)
             for one, other in zip(written, stored, strict=True)
         )
-        for length in (1, hypot(*written) or 1)
+        for first, second in divisors
     )

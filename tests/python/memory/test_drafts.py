@@ -367,12 +367,16 @@ async def test_a_workflows_draft_in_one_postgres_database(postgres):
 async def test_a_point_that_the_store_has_normalized_can_be_reverted():
     from qdrant_client import QdrantClient, models
 
-    client = QdrantClient(":memory:")
-    client.create_collection("points", models.VectorParams(size=2, distance="Cosine"))
-    points = QdrantStore(client, "points", staging="staging.db")
-    stores = {"points": points, "drafts": SqliteStore("drafts.db")}
-    async with CoordinationService(stores, journal="memory:") as service:
+    def service_with_points():
+        points = QdrantStore("qdrant", "points", staging="staging.db")
+        return CoordinationService({"points": points, "drafts": SqliteStore("drafts.db")})
+
+    with closing(QdrantClient(path="qdrant")) as client:
+        client.create_collection("points", models.VectorParams(size=2, distance="Cosine"))
+    async with service_with_points() as service:
         proposal = await proposed(service, lambda tx: tx.on("points").put("k", [3, 4]))
         await proposal.approve(by="ann")
-        await (await proposal.revert()).approve(by="ann")
-        assert await points.get("k") is None
+        await proposal.revert()
+    async with service_with_points() as service:
+        await (await service.drafts())[0].approve(by="ann")
+        assert await service.stores["points"].get("k") is None
