@@ -102,21 +102,19 @@ class LoadedVectors:
 
     async def _refresh(self) -> None:
         fetch = self._table.store.fetch
-        [noted] = await fetch(
-            f"SELECT min(number) AS first, max(number) AS last FROM {self._changes}"
-        )
-        first, last = noted["first"] or 0, noted["last"] or 0
-        if (
-            self._seen is None
-            or last < self._seen
-            or (last > self._seen and first > self._seen + 1)
-        ):
+        # Unlike the log, which `erase` empties, the sequence never decreases.
+        sequence = await fetch("SELECT seq FROM sqlite_sequence WHERE name = ?", [self.name])
+        last = sequence[0]["seq"] if sequence else 0
+        if self._seen is None or last < self._seen:
             await self._load()
-        elif last > self._seen and self._is_loadable:
-            select = f"SELECT DISTINCT id FROM {self._changes} WHERE number > ? AND number <= ?"
+        elif last > self._seen:
+            select = f"SELECT id FROM {self._changes} WHERE number > ? AND number <= ?"
             changed = [str(row["id"]) for row in await fetch(select, [self._seen, last])]
-            for ids in batches(changed, _IDS_PER_QUERY):
-                await self._read(ids)
+            if len(changed) < last - self._seen:
+                await self._load()
+            elif self._is_loadable:
+                for ids in batches(list(dict.fromkeys(changed)), _IDS_PER_QUERY):
+                    await self._read(ids)
         self._seen = last
 
     async def _load(self) -> None:

@@ -81,3 +81,12 @@ def test_embeddings_of_several_lengths_and_large_tables_stay_on_disk(
             assert vectors.loaded._ids == []
 
     asyncio.run(main())
+
+
+async def test_a_search_sees_changes_that_erase_has_removed_from_the_log(tmp_path):
+    stores = SqliteStore(tmp_path / "rows.db"), SqliteStore(tmp_path / "vectors.db")
+    async with Memory(*stores, journal="memory:") as memory:
+        for count in (1, 2):
+            await memory.put(str(count), "tea", [1, 0])
+            await memory.erase("ann")
+            assert len(await memory.recall([1, 0])) == count

@@ -122,3 +122,10 @@ async def test_a_repeated_transaction_is_logged_once_and_pruning_removes_it():
         assert await memory.prune_changes(before=datetime.now(timezone.utc)) == 2
         with pytest.raises(InvalidRequest, match="pruned"):
             await memory.revert(change)
+
+
+async def test_erase_removes_the_persons_versions_of_a_fact_that_remains(memory):
+    for text, subject in (("first", "bob"), ("secret", "ann"), ("last", "bob")):
+        await memory.put("1", text, subject=subject)
+    await memory.erase("ann")
+    assert [version.text for version in await memory.history("1")] == ["first", "last"]

@@ -141,6 +141,14 @@ class ChangeLog:
                     derived[kind, name].add(row["id"])
         return derived
 
+    async def states_of(self, ids: Sequence[str]) -> dict[str, list[Any]]:
+        """Read the successive states of these facts, as JSON values."""
+        select = f"SELECT id, old_fact, new_fact FROM {self._name} WHERE id IN (...)"
+        states = defaultdict[str, list[Any]](list)
+        for row in await self._table.fetch_among(f"{select} ORDER BY position", ids):
+            states[row["id"]] += json.loads(row["old_fact"]), json.loads(row["new_fact"])
+        return states
+
     def erase(self, ids: Sequence[str]) -> list[Operation]:
         """Return the operations that delete these facts' rows, and mark their changes."""
         own = f"FROM {self._name} WHERE id IN (...)"

@@ -5,7 +5,9 @@ The tables are found by name, so that the command line erases as much as a `Memo
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import json
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from ..tables import Operation, Table
 from .change_log import ChangeLog
@@ -42,7 +44,36 @@ class FactErasure:
             logged = await self._log.ids_about(self._subject, [*ids, *derived])
             operations += self._log.erase(sorted(logged))
             self.logged |= logged
+            operations += await self._old_versions(sorted(logged.difference(ids, derived)))
         return derived, operations
+
+    async def _old_versions(self, remaining: list[str]) -> list[Operation]:
+        """Delete the versions from the time when these facts had the subject or its sources."""
+        table, states = self._table, await self._log.states_of(remaining)
+        sources = {(FACT, id) for id in self.logged}
+        sources |= {(DOCUMENT, it) for it in map(document_of, self.logged) if it}
+
+        def is_personal(fact: Mapping[str, Any]) -> bool:
+            own = (source[:2] for source in Links.from_rows(fact["links"]).sources)
+            return fact["subject"] == self._subject or not sources.isdisjoint(own)
+
+        personal = {
+            id: [
+                _content(it)
+                for it in facts
+                if it and is_personal(it) and _content(it) != _content(facts[-1])
+            ]
+            for id, facts in states.items()
+        }
+        history = table.quoted(f"{table.bare_name}_history")
+        delete = f"DELETE FROM {history} WHERE id = ? AND since = ?"
+        return [
+            table.execute(delete, row["id"], row["since"])
+            for row in await table.fetch_among(
+                f"SELECT * FROM {history} WHERE id IN (...)", [*states]
+            )
+            if (row["text"], json.loads(row["metadata"])) in personal[row["id"]]
+        ]
 
     async def _affected(self, ids: set[str]) -> dict[str, Links | None]:
         versions: dict[SourceKey, str | None] = {(FACT, id): None for id in ids}
@@ -56,3 +87,7 @@ class FactErasure:
             return {id: links for id, (_, links) in found.items()}
 
         return await propagate(versions, read_derived)
+
+
+def _content(fact: Mapping[str, Any] | None) -> tuple[Any, Any] | None:
+    return None if fact is None else (fact["text"], fact["metadata"])
