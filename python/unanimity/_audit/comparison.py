@@ -87,11 +87,9 @@ class Comparer:
                 )
             while suspects := await in_thread(spool.suspects):
                 differing = await self._read_until_stable(suspects)
-                repairs = self._repairs(differing, rebuild)
-                for some in batches(list(repairs), _REPAIR_CONCURRENCY):
-                    done = await asyncio.gather(*[one.run(is_repair) for one in some])
-                    for difference in done:
-                        self.report.add(difference, limit)
+                repairs = list(self._repairs(differing, rebuild))
+                for difference in await self._resolve(repairs, is_repair):
+                    self.report.add(difference, limit)
         finally:
             await run_to_completion(in_thread(spool.close))
         return self.report
@@ -166,6 +164,13 @@ class Comparer:
         return open_ids
 
     # ---- repairs --------------------------------------------------------------------------------
+
+    async def _resolve(self, repairs: list[Repair], is_repair: bool) -> list[Difference]:
+        """Describe the differences, and repair them if `is_repair`."""
+        differences: list[Difference] = []
+        for some in batches(repairs, _REPAIR_CONCURRENCY):
+            differences += await asyncio.gather(*[one.run(is_repair) for one in some])
+        return differences
 
     def _repairs(
         self,

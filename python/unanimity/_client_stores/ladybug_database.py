@@ -8,7 +8,9 @@ Ladybug rejects a second writer, and a reader can make a checkpoint fail.
 from __future__ import annotations
 
 import os
+import re
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -16,9 +18,15 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from .._base.contexts import contextmanager
+from .._base.log import logger
 from .._exceptions import StoreError
 
 __all__ = ["Run", "SharedDatabase", "shared_database"]
+
+_LOG = logger("unanimity.stores")
+_INCOMPLETE_LOG = re.compile(
+    r"wal file is corrupted|corrupted wal|past the end of the file .*\.wal ", re.IGNORECASE
+)
 
 Run = Callable[..., list[list[Any]]]
 """Runs a statement with optional parameters, and returns its rows."""
@@ -61,11 +69,28 @@ class SharedDatabase:
     def _open_file(self) -> Any:
         try:
             Path(self.path).parent.mkdir(parents=True, exist_ok=True)
-            return self._package.Database(self.path)
+            return self._recover()
         except (RuntimeError, OSError) as error:
             if "Could not set lock" in str(error):
                 raise self._in_use() from error
             raise StoreError(f"cannot open the Ladybug database {self.path}: {error}") from error
+
+    def _recover(self) -> Any:
+        """Open the file. By default, Ladybug rejects a log that a kill has left incomplete."""
+        try:
+            return self._package.Database(self.path)
+        except RuntimeError as error:
+            if not _INCOMPLETE_LOG.search(str(error)):
+                raise
+            _LOG.warning(
+                "recovering %s up to the last complete transaction in its log; this is expected "
+                "after a crash, and otherwise the stores should be compared: %s",
+                self.path,
+                error,
+            )
+        # Closing runs a checkpoint, so that no commit is appended to the incomplete record.
+        self._package.Database(self.path, throw_on_wal_replay_failure=False).close()
+        return self._package.Database(self.path)
 
     def release(self, user: object) -> None:
         """Close the file unless it has other users."""
@@ -82,10 +107,15 @@ class SharedDatabase:
         """Use the database exclusively. A transaction that is left open is rolled back."""
         self._check_process()
         # A connection keeps every plan, even after the schema or the sizes of tables have changed.
-        with self._lock, closing(self._package.Connection(self.open(user))) as connection:
+        with self._lock, closing(self._package.Connection(self.open(user), 1)) as connection:
+            runs: Counter[str] = Counter()
 
             def run(statement: str, parameters: dict[str, Any] | None = None) -> list[list[Any]]:
-                with closing(connection.execute(statement, parameters)) as result:
+                # A plan for a small table scans it, which is slow once the transaction has filled
+                # it. Plans are cached by their text, so padding renews them as the count doubles.
+                runs[statement] += 1
+                padded = statement + " " * (runs[statement] // 16).bit_length()
+                with closing(connection.execute(padded, parameters)) as result:
                     return list(result.get_all())
 
             try:

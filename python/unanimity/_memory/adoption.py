@@ -4,6 +4,8 @@ The data stays in place. Embeddings in a vector database are re-keyed to match t
 without an embedding get one. Invariants: nothing changes unless `is_applied` is set; each run
 recomputes the remaining work, so an interrupted run can be repeated; the only thing ever deleted is
 an embedding's old key, in the same transaction that stores it under the new key.
+
+A graph store receives the nodes and edges of each row for which it has no correct copy.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from .._base.batches import batches
 from .._exceptions import InvalidRequest
 from .._views.model import Facts, Table, View
 from .._views.viewed import Viewed
+from .graph_comparison import GraphComparer
 from .unindexed import unindexed_among
 from .vectors import VectorDatabase, VectorTable
 
@@ -47,11 +50,13 @@ class Adoption(Viewed):
     problems: list[str] = field(default_factory=list)
     others: dict[str, tuple[int, int, int]] = field(default_factory=dict)
     """For each other store: its number of ids, of missing rows, and of ids without a row."""
+    to_link: int = 0
+    """Rows that are missing or different in the graph store."""
 
     @property
     def is_complete(self) -> bool:
         """Whether no work remains."""
-        return not (self.to_move or self.to_embed or self.problems)
+        return not (self.to_move or self.to_embed or self.to_link or self.problems)
 
     def _view(self) -> View:
         steps = [
@@ -61,6 +66,8 @@ class Adoption(Viewed):
             ("rows without an embedding", self.to_embed, "embedded with the memory's model"),
             ("surplus embeddings", self.surplus, "kept, but never returned by searches"),
         ]
+        if self.to_link:
+            steps.append(("rows not in the graph", self.to_link, "copied to the graph store"))
         facts: list[tuple[str, object]] = [("done", self.done)] if self.done else []
         facts += [("problem", problem) for problem in self.problems]
         others = [(name, *counts) for name, counts in self.others.items()]
@@ -113,6 +120,7 @@ class _Adopter:
         # Maps the key of each embedding that must move to the id of its row.
         self._moves: dict[str, str] = {}
         self._missing: list[str] = []
+        self._unlinked: dict[str, bool] = {}
 
     async def run(self, others: Mapping[str, str]) -> _Adopter:
         """Read all ids."""
@@ -124,6 +132,9 @@ class _Adopter:
             )
         await memory.start()
         ids = await self._rows()
+        if memory._graph is not None and not report.problems:
+            self._unlinked = await GraphComparer(memory).outdated()
+            report.to_link = len(self._unlinked)
         if memory._vectors is not None:
             known = await self._embedded()
             report.embeddings = len(known)
@@ -194,7 +205,9 @@ class _Adopter:
         return self._memory._vectors.key_of(id)
 
     async def apply(self) -> int:
-        """Do the remaining work in small transactions, and count the embeddings written."""
+        """Do the remaining work in small transactions, and count the embeddings and nodes."""
+        if self._unlinked:
+            await GraphComparer(self._memory).copy(self._unlinked)
         for some in batches(list(self._moves), _MOVE_BATCH):
             await self._move(some)
         embedder = self._memory._embedder
@@ -204,7 +217,7 @@ class _Adopter:
             await asyncio.gather(
                 *[self._memory.revise(id, embedding=embedder.of_text) for id in ids]
             )
-        return len(self._moves) + len(self._missing)
+        return len(self._moves) + len(self._missing) + len(self._unlinked)
 
     async def _move(self, ids: list[str]) -> None:
         """Store embeddings under the keys of their rows, and delete the old keys."""

@@ -14,6 +14,7 @@ from .._exceptions import InvalidRequest
 from .callbacks import embedded
 from .editor import missing
 from .embedding_policy import embed_prefix
+from .graph_comparison import GraphComparer
 from .rows import Operation
 from .unindexed import is_unindexed, unindexed_among
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 __all__ = ["MemoryComparison"]
 
+_LISTED_MAX = 1000
+
 
 class MemoryComparison:
     """One call of `Memory.compare`."""
@@ -29,6 +32,9 @@ class MemoryComparison:
     def __init__(self, memory: Memory) -> None:
         """Compare the stores of `memory`, which has been started."""
         self._memory = memory
+        # The graph store is compared separately, because its contents count too.
+        graph = memory._names.get("graph")
+        self._keys = {name: location for name, location in memory.keys.items() if name != graph}
 
     async def run(
         self, repair: bool, embed: Callable[[str], Any] | None, changed_since: datetime | None
@@ -40,6 +46,24 @@ class MemoryComparison:
             if not repair or embed is None:
                 raise InvalidRequest("changed_since requires repair=True and an embed function")
             await self._embed_changed(embed, changed_since)
+        if self._memory._graph is None:
+            return await self._compare_ids(repair, embed)
+        graph = await GraphComparer(self._memory).run({}, repair, _LISTED_MAX)
+        if len(self._keys) == 1:
+            return graph
+        others = await self._compare_ids(repair, embed)
+        return Comparison(
+            others.truth,
+            keys=others.keys | graph.keys,
+            counts=others.counts | graph.counts,
+            differences=[*others.differences, *graph.differences][:_LISTED_MAX],
+            repaired=others.repaired + graph.repaired,
+            # An open change is skipped by both comparisons.
+            under_way=max(others.under_way, graph.under_way),
+            still_open=sorted({*others.still_open, *graph.still_open}),
+        )
+
+    async def _compare_ids(self, repair: bool, embed: Callable[[str], Any] | None) -> Comparison:
         rebuild: dict[str, Rebuild] = {}
         if self._memory._cache is not None:
             rebuild[self._memory._names["cache"]] = self._rebuild_cached
@@ -48,10 +72,10 @@ class MemoryComparison:
         truth = self._memory._names["rows"]
         return await compare(
             self._memory.service,
-            self._memory.keys,
+            self._keys,
             truth=truth,
             contents=None,
-            limit=1000,
+            limit=_LISTED_MAX,
             patience=10.0,
             repair=repair,
             rebuild=rebuild,
@@ -67,7 +91,7 @@ class MemoryComparison:
         """Read ids for `compare`; an unindexed item is complete without an embedding."""
         found = await self._memory._whole.read(read, ids_of, patience)
         if self._memory._vectors is not None:
-            stores = list(self._memory.keys)
+            stores = list(self._keys)
             rows, vectors = (
                 stores.index(self._memory._names[name]) for name in ("rows", "vectors")
             )

@@ -24,12 +24,18 @@ LINKS = "links"
 """The `content` that compares the subject, the entities and the relations of each fact."""
 
 _FACTS_PER_PAGE = 10_000
+_NODES_PER_SCAN = 5000
 _FACTS = "MATCH (f:MemoryFact)"
 _NAMES = "MATCH (f:MemoryFact)-[n:MEMORY_NAMES]->(e:MemoryEntity)"
 _RELATIONS = "MATCH (a:MemoryEntity)-[r:MEMORY_RELATION]->(b:MemoryEntity)"
 _UNUSED = (
     "MATCH (e:MemoryEntity) WHERE NOT (e)<-[:MEMORY_NAMES]-() "
     "AND NOT (e)-[:MEMORY_RELATION]->() AND NOT (e)<-[:MEMORY_RELATION]-()"
+)
+# In FalkorDB, degrees are much faster than patterns.
+_UNUSED_BY_DEGREE = (
+    "MATCH (e:MemoryEntity) WHERE indegree(e, 'MEMORY_NAMES', 'MEMORY_RELATION') = 0 "
+    "AND outdegree(e, 'MEMORY_RELATION') = 0"
 )
 
 
@@ -55,6 +61,7 @@ class FactKeys(GraphKeys):
             )
         super().__init__(name, store, location, content)
         self._is_falkor = isinstance(store, FalkorStore)
+        self._unused = _UNUSED_BY_DEGREE if self._is_falkor else _UNUSED
         # A node or an edge that has lost its id is listed under the empty id.
         self._id, self._fact, self._entity = (
             f"coalesce({f'toStringOrNull({it})' if self._is_falkor else it}, '')"
@@ -86,15 +93,16 @@ class FactKeys(GraphKeys):
     async def _where(self, condition: str, **parameters: Any) -> dict[str, StoredContent]:
         """Read the facts that meet a condition, in which `{0}` stands for the id."""
         parts: dict[str, list[list[Any]]] = defaultdict(list)
-        for kind, match, id, columns, key in (
-            ("fact", _FACTS, self._id, "f.subject", "f.key, f.id"),
+        for kind, node, match, id, columns, key in (
+            ("fact", "f", _FACTS, self._id, "f.subject", "f.key, f.id"),
             # FalkorDB merges parallel edges unless the statement refers to them.
-            ("entity", _NAMES, self._id, "e.name", "e.key, e.name, id(n)"),
-            ("relation", _RELATIONS, self._fact, "a.name, r.name, b.name", ""),
+            ("entity", "f", _NAMES, self._id, "e.name", "e.key, e.name, id(n)"),
+            ("relation", "a", _RELATIONS, self._fact, "a.name, r.name, b.name", ""),
         ):
             if self.content is None and kind == "entity":
                 continue
             rows = await self._rows(
+                node,
                 f"{match} WHERE {condition.format(id)}",
                 f"{id}, {columns}, {f'[{key}]' if self._is_falkor else 'false'}",
                 parameters,
@@ -106,16 +114,25 @@ class FactKeys(GraphKeys):
             return dict.fromkeys(parts, StoredContent(None))
         return {id: _content(found) for id, found in parts.items()}
 
-    async def _rows(self, match: str, columns: str, parameters: dict[str, Any]) -> list[list[Any]]:
+    async def _rows(
+        self, node: str, match: str, columns: str, parameters: dict[str, Any]
+    ) -> list[list[Any]]:
+        """Scan a pattern that starts at the variable `node` and ends with a condition."""
         if not self._is_falkor:
             return await self._fetch(f"{match} RETURN {columns}", parameters)
-        # One row, because the server may be configured to truncate long results.
-        found = await self._fetch(f"{match} RETURN collect([{columns}])", parameters)
-        return found[0][0] if found else []
+        # Short queries with one row each, because the server may limit both time and rows.
+        part = f"{match} AND id({node}) >= $low AND id({node}) < $high RETURN collect([{columns}])"
+        last = await self._fetch("MATCH (n) RETURN coalesce(max(id(n)), -1)", {})
+        rows: list[list[Any]] = []
+        for low in range(0, last[0][0] + 1 if last else 0, _NODES_PER_SCAN):
+            bounds = {"low": low, "high": low + _NODES_PER_SCAN}
+            [[found]] = await self._fetch(part, parameters | bounds)
+            rows += found
+        return rows
 
     async def unused_entities(self) -> list[str]:
         """Return the entities that belong to no fact."""
-        return sorted(name for [name] in await self._rows(_UNUSED, self._entity, {}))
+        return sorted(name for [name] in await self._rows("e", self._unused, self._entity, {}))
 
     def covers(self, operation: Operation) -> bool:
         """Whether the statement mentions the memory's nodes."""
@@ -161,7 +178,7 @@ class FactKeys(GraphKeys):
 
     def delete_unused_entities(self) -> Operation:
         """Delete the entities that belong to no fact at commit time."""
-        return {"type": "execute", "statement": f"{_UNUSED} DETACH DELETE e"}
+        return {"type": "execute", "statement": f"{self._unused} DETACH DELETE e"}
 
     def write(self, id: str, found: StoredContent | None, value: Any) -> None:
         """Only a memory can rewrite a fact, because that requires the fact's lock."""
