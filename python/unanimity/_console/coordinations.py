@@ -21,7 +21,7 @@ from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
 from .._types import CoordinationType, TransactionState
 from .._views.data import as_json
-from .._views.model import Facts, Section, Table
+from .._views.model import Diff, Facts, Section, Table
 from .actions import actions, for_record, redrive
 from .failures import BAD
 from .frame import Frame, notice, page, pager, section
@@ -402,6 +402,7 @@ def _part(part: Section) -> Markup | None:
         return section(title, table(part.columns, rows, part.empty), more)
     from .._views.svg import svg_of_picture
 
+    assert not isinstance(part, Diff), "the view of a coordination has no diff"
     if _boxes(part) > _BOXES_MAX:
         return tag("section", tag("p", "The diagram is too large to display.", class_="note"))
     what = "timeline of each store and diagram of the steps; the tables below have the same data"

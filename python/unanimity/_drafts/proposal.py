@@ -10,7 +10,7 @@ from .._base.arguments import checked_text
 from .._base.ids import mint
 from .._base.times import sortable_time
 from .._exceptions import DraftOutdated, InvalidRequest, RevertConflict
-from .._views.model import Facts, State, View
+from .._views.model import DraftState, Facts, View
 from .._views.viewed import Viewed
 from .changes import KeyChange, diff_of
 from .content import Keys
@@ -135,8 +135,9 @@ class Proposal(Viewed):
 
     def _view(self) -> View:
         facts = [
+            ("title", self.title or None),
             ("draft", self.id),
-            ("state", State(self.state)),
+            ("state", DraftState(self.state)),
             ("reviewers", self.reviewers),
             ("run", self.run_id),
             ("created", self.created_at),
@@ -148,7 +149,7 @@ class Proposal(Viewed):
         ]
         data = {name: value for name, value in vars(self).items() if not name.startswith("_")}
         known = Facts([(name, value) for name, value in facts if value is not None])
-        return View(self.title, data, (known, diff_of(self.changes)))
+        return View("", data, (known, diff_of(self.changes)))
 
     def __str__(self) -> str:
         return self.to_text()

@@ -12,7 +12,7 @@ from .._drafts.changes import KeyChange, diff_of
 from .._engine import values_from_json
 from .._exceptions import InvalidRequest, RevertConflict, StoreError
 from .._views.model import Facts, View
-from .._views.viewed import Viewed
+from .._views.viewed import Viewed, ViewedList
 from .change_record import embedding_in
 from .edits import NO_EMBEDDING, Edit, State, decoded, shown_pair
 from .embedding_policy import embed_prefix
@@ -75,7 +75,7 @@ async def list_changes(
         sides = shown_pair(*_states_in(row), row["has_embedding"])
         if any(sides):
             change.changes.append(KeyChange(memory._names["rows"], row["id"], *sides))
-    return [found[id] for id in ids if id in found]
+    return ViewedList(found[id] for id in ids if id in found)
 
 
 async def revert(joined: JoinedTransaction, change: str) -> None:

@@ -291,9 +291,10 @@ class CoordinationService(AuditedService, ICoordinationService):
     ) -> list[Proposal]:
         """List the drafts for these reviewers in this state, newest first. None matches any."""
         from .._drafts.proposal import Proposal, find_drafts
+        from .._views.viewed import ViewedList
 
         found = await find_drafts(self, reviewers, state, limit)
-        return [await Proposal._read(stored, row) for stored, row in found]
+        return ViewedList([await Proposal._read(stored, row) for stored, row in found])
 
     async def get_draft(self, id: str) -> Proposal | None:
         """Return the draft with this id, or None if there is none."""

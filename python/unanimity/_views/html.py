@@ -13,7 +13,8 @@ from datetime import timedelta
 from html import escape
 
 from .._base.formatting import begin_of, count_of, plain
-from .model import Facts, Lanes, Section, State, Steps, Table, View, Waits
+from .diff import DIFF_STYLE, diff_html
+from .model import Diff, Facts, Lanes, Section, State, Steps, Table, View, Waits
 
 _LIGHT = "--good:#1a7f37;--bad:#c02a2a;--open:#8a5d00;--line:rgba(128,128,128,.35)"
 _DARK = "--good:#5fd07a;--bad:#ff8a80;--open:#e3b341;--line:rgba(160,160,160,.3)"
@@ -83,6 +84,8 @@ def _section(section: Section) -> str:
         if not section.rows:
             return f"<div>{escape(section.empty)}</div>" if section.empty else ""
         return _heading(section.title) + html_table(section.columns, section.rows)
+    if isinstance(section, Diff):
+        return f"<style>{DIFF_STYLE}</style>{diff_html(section.entries())}"
     boxes = _boxes(section)
     if boxes > _PICTURE_BOXES_MAX:
         return f"<div>a diagram of {boxes} boxes was omitted; use to_svg() to draw it</div>"

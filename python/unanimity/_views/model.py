@@ -7,10 +7,10 @@ appropriately; nothing here is escaped yet.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, TypedDict
 
 
 class State(str):
@@ -41,6 +41,19 @@ _TONES = {
     "voter": "",
     "learner": "",
 }
+
+
+class DraftState(State):
+    """The state of a draft. Unlike a pending step, a pending draft needs attention."""
+
+    __slots__ = ()
+
+    @property
+    def tone(self) -> str:
+        """See `State.tone`."""
+        if self in ("collecting", "pending", "approved"):
+            return "open"
+        return {"applied": "good", "outdated": "bad"}.get(self, "")
 
 
 @dataclass(frozen=True)
@@ -116,8 +129,31 @@ class Steps:
     is_titled: bool = True
 
 
+Passage = tuple[str, str]
+"""A kind ("same", "changed" or "note") and its text."""
+DiffLine = tuple[str, str, Sequence[Passage]]
+"""A sign ("-", "+" or a space), the name of a field, and its value."""
+
+
+class DiffEntry(TypedDict):
+    """The change to one key, or one operation. Its names and values are `literals`."""
+
+    kind: str
+    store: str
+    key: str | None
+    is_checked: bool
+    lines: Sequence[DiffLine]
+
+
+@dataclass(frozen=True)
+class Diff:
+    """Values before and after a change. They are compared only when they are displayed."""
+
+    entries: Callable[[], Sequence[DiffEntry]]
+
+
 Picture = Lanes | Waits | Steps
-Section = Facts | Table | Lanes | Waits | Steps
+Section = Facts | Table | Diff | Lanes | Waits | Steps
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,9 @@ from contextvars import ContextVar
 from datetime import timedelta
 
 from .._base.formatting import plain, shortened, text_width
+from .diff import diff_text
 from .graphs import draw_waits
-from .model import Facts, Lanes, Section, Steps, Table, View, Waits
+from .model import Diff, Facts, Lanes, Section, Steps, Table, View, Waits
 
 CELL_CHARACTERS_MAX = 160
 terminal_columns: ContextVar[int | None] = ContextVar("terminal_columns", default=None)
@@ -46,6 +47,8 @@ def _section(section: Section) -> str:
         if not section.rows:
             return section.empty
         return text_table(section.columns, section.rows)
+    if isinstance(section, Diff):
+        return diff_text(section.entries())
     if isinstance(section, Lanes):
         return _lanes(section)
     if isinstance(section, Waits):

@@ -6,10 +6,12 @@ formats are rendered from the same view.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from .model import View
+
+_Item = TypeVar("_Item")
 
 
 class Viewed:
@@ -46,6 +48,27 @@ class Viewed:
 
     def _repr_html_(self) -> str:
         return self.to_html()
+
+
+class ViewedList(list[_Item], Viewed):
+    """A list that is displayed as the views of its items, one after the other."""
+
+    def _each(self, method: str) -> list[Any]:
+        # The items may be synchronous wrappers, which have only the public methods.
+        return [getattr(item, method)() for item in self]
+
+    def _view(self) -> View:
+        from .model import View
+
+        return View("", self._each("to_dict"), ())
+
+    def to_text(self) -> str:
+        """Return a text representation for a terminal."""
+        return "\n\n\n".join(self._each("to_text")) or "none"
+
+    def to_html(self) -> str:
+        """Return a single HTML element, without scripts or external resources."""
+        return f"<div>{'<hr>'.join(self._each('to_html')) or 'none'}</div>"
 
 
 class Drawn(Viewed):
