@@ -1,6 +1,5 @@
 """Routes console requests to a page, or to the action of a button.
 
-The pages are in `overview`, `coordinations`, `workflows`, `run_page`, `stores` and `locks`.
 Invariants: a GET changes nothing; every change has a reason, and the next page shows its result.
 """
 
@@ -21,7 +20,18 @@ from .._exceptions import UnanimityError
 from .._history.disk_space import full_disk
 from .._history.operators import signed
 from .._runtime.http_server import Request, Response
-from . import coordinations, download, locks, operators, overview, run_page, stores, workflows
+from . import (
+    coordinations,
+    download,
+    draft_actions,
+    drafts,
+    locks,
+    operators,
+    overview,
+    run_page,
+    stores,
+    workflows,
+)
 from .frame import Frame, asset, notice, page
 from .markup import Visit, here, tag, url_of, visit
 from .message_form import FormError, message_in
@@ -41,7 +51,15 @@ _COUNT_SECONDS = 10.0
 _CONFIRMATIONS_MAX = 100
 _CHANGED_MAX = 100
 # For these actions, the service records the operator's name separately from the reason.
-_SIGNED_BY_SERVICE = ("/act/pause", "/act/resume")
+_SIGNED_BY_SERVICE = (
+    "/act/pause",
+    "/act/resume",
+    "/act/approve-draft",
+    "/act/reject-draft",
+    "/act/revert-draft",
+)
+# Another process can erase a draft at any time.
+_UNCACHED_PAGES = ("/drafts", "/draft")
 
 Query = Mapping[str, str]
 
@@ -50,11 +68,17 @@ class PageContext:
     """The data for one page, loaded lazily."""
 
     def __init__(
-        self, source: Source, query: Query, status: dict[str, Any], changed: Sequence[str] = ()
+        self,
+        source: Source,
+        query: Query,
+        status: dict[str, Any],
+        changed: Sequence[str] = (),
+        etag: str | None = None,
     ) -> None:
         """`status` is the journal's status, which may be slightly stale. Nothing is read yet.
 
-        `changed` has the ids that this console's buttons have recently acted on.
+        `changed` has the ids that this console's buttons have recently acted on. `etag` identifies
+        the version that the browser is showing, and is None unless this is an automatic refresh.
         """
         # Cache the services, because finding them connects to each one.
         self.source = replace(source, services=cache(source.services))
@@ -62,6 +86,7 @@ class PageContext:
         self.query = query
         self.status = status
         self.changed = changed
+        self.etag = etag
 
     @cached_property
     def alive(self) -> frozenset[str]:
@@ -112,12 +137,17 @@ class Console:
         make = _PAGES.get("/stuck" if request.path == "/dead-letters" else request.path)
         if make is None:
             return self._message_page(404, "Page not found", f"There is no page at {request.path}.")
+        if request.path in _UNCACHED_PAGES:
+            return self._page(request, make)
         return self._pages.answer(request, lambda: self._page(request, make))
 
     def _page(self, request: Request, make: Callable[[PageContext, Frame], Response]) -> Response:
         query = {name: given[-1] for name, given in parse_qs(request.query).items()}
+        etag = request.headers.get("if-none-match", "") if "x-renew" in request.headers else None
         try:
-            context = PageContext(self._source, query, self._status.read(), tuple(self._changed))
+            context = PageContext(
+                self._source, query, self._status.read(), tuple(self._changed), etag
+            )
             location = str(context.status["location"])
             count = self._count_stuck(context, is_exact=request.path in _PAGES_OF_OPEN_WORK)
             done = self._confirmations.get(query.get("done", ""))
@@ -179,7 +209,9 @@ class Console:
         )
 
     def _with_confirmation(self, location: str, done: str) -> str:
-        """Return the URL of a page that also shows the confirmation message `done`."""
+        """Return the URL of a page that also shows the confirmation message `done`, if any."""
+        if not done:
+            return location
         # Keep the text on the server, so that a crafted link cannot put arbitrary text on the page.
         name = secrets.token_hex(8)
         self._confirmations[name] = done
@@ -257,6 +289,9 @@ _ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]]
     "/act/pause": _pause,
     "/act/resume": _resume,
     "/act/release": _release,
+    "/act/approve-draft": draft_actions.approve,
+    "/act/reject-draft": draft_actions.reject,
+    "/act/revert-draft": draft_actions.revert,
 }
 _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/": overview.overview,
@@ -266,6 +301,8 @@ _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/coordination": coordinations.one,
     "/workflows": workflows.listing,
     "/run": run_page.one,
+    "/drafts": drafts.listing,
+    "/draft": drafts.one,
     "/history.csv": download.as_csv,
     "/history.jsonl": download.as_json_lines,
     "/operators": operators.operators,

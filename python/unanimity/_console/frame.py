@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from .._runtime.http_server import Response
+from .._views.diff import DIFF_STYLE
 from .markup import Markup, join, tag, url_of, visit
 from .script import SCRIPT
 
@@ -43,6 +44,7 @@ PAGES = (
     ("/", "Overview"),
     ("/coordinations", "Coordinations"),
     ("/workflows", "Workflows"),
+    ("/drafts", "Drafts"),
     ("/stuck", "Stuck"),
     ("/waits", "Locks"),
     ("/stores", "Stores"),
@@ -146,7 +148,10 @@ def pager(
 
 def asset(path: str) -> Response | None:
     """Return the stylesheet or the script; None for any other path."""
-    kinds = {"/console.css": ("text/css", STYLE), "/console.js": ("text/javascript", SCRIPT)}
+    kinds = {
+        "/console.css": ("text/css", STYLE + DIFF_STYLE),
+        "/console.js": ("text/javascript", SCRIPT),
+    }
     if path not in kinds:
         return None
     kind, text = kinds[path]

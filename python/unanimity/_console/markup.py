@@ -109,7 +109,8 @@ def sentence(text: str) -> Markup:
 
 def pill(state: str) -> Markup:
     """Render a state as a coloured badge."""
-    tone = "bad" if state == "refused" else State(state).tone or "quiet"
+    state = state if isinstance(state, State) else State(state)
+    tone = "bad" if state == "refused" else state.tone or "quiet"
     return tag("span", state, class_=f"pill {tone}")
 
 

@@ -141,7 +141,9 @@ async function renew() {
           const fresh = new DOMParser().parseFromString(text, "text/html");
           const next = fresh.querySelector("main"), links = fresh.querySelector("header nav");
           tag = answer.headers.get("etag") || "";
-          if (next) renewNode(main, next);
+          // Erased content must disappear even if it is selected.
+          if (next?.querySelector("[data-replace]")) main.replaceWith(next);
+          else if (next) renewNode(main, next);
           if (links) renewNode(document.querySelector("header nav"), links);
           document.title = fresh.title;
           prepare();

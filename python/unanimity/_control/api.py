@@ -27,13 +27,14 @@ METHODS = frozenset(
         *("nodes", "process", "release", "refusals"),
         *("interventions", "count_ended", "events", "stream", "stream_version", "last_event"),
         *("begin_work", "result_of_work", "cancel_work", "list_runs", "read_run"),
-        *("send", "resolve_call"),
+        *("send", "resolve_call", "drafts", "draft", "draft_diff", "decide_draft", "revert_draft"),
     )
 )
 _MUTATING = frozenset(
     (
         *("redrive", "redrive_steps", "resolve", "abort", "pause", "resume", "release"),
         *("begin_work", "result_of_work", "cancel_work", "send", "resolve_call"),
+        *("decide_draft", "revert_draft"),
     )
 )
 

@@ -238,6 +238,32 @@ class ServiceClient:
         count: int = self._call("release", holder=holder, reason=reason)
         return count
 
+    def drafts(self, state: str | None, limit: int) -> list[dict[str, Any]] | None:
+        """List the newest drafts without their content; None if no store can keep drafts."""
+        rows: list[dict[str, Any]] | None = self._call("drafts", state=state, limit=limit)
+        return rows
+
+    def draft(self, id: str) -> dict[str, Any] | None:
+        """Return a draft without its content, or None if there is none."""
+        row: dict[str, Any] | None = self._call("draft", id=id)
+        return row
+
+    def draft_diff(self, id: str, start: int, limit: int) -> dict[str, Any]:
+        """Return one page of a draft's diff, and the digest of its content."""
+        diff: dict[str, Any] = self._call("draft_diff", id=id, start=start, limit=limit)
+        return diff
+
+    def decide_draft(self, id: str, decision: str, by: str, reason: str, digest: str) -> str | None:
+        """Approve or reject a draft. Returns its new state, or None if it was already decided."""
+        state: str | None = self._call(
+            "decide_draft", id=id, decision=decision, by=by, reason=reason, digest=digest
+        )
+        return state
+
+    def revert_draft(self, id: str, by: str, reason: str) -> str:
+        """Propose the inverse of an applied draft, and return the new draft's id."""
+        return str(self._call("revert_draft", id=id, by=by, reason=reason))
+
     def waits(self) -> dict[str, Any]:
         """Return the wait-for graph, and the locks that each waiter wants."""
         waits: dict[str, Any] = self._call("waits")

@@ -333,13 +333,53 @@ class ServiceReader:
             _log(f"release {count_of(count, 'lock')} of {holder}", reason)
         return count
 
+    def drafts(self, state: str | None, limit: int) -> list[dict[str, Any]] | None:
+        """List the newest drafts without their content; None if no store can keep drafts."""
+        from .drafts import list_drafts
+
+        return self._run_on_loop(lambda service: list_drafts(service, state, limit))
+
+    def draft(self, id: str) -> dict[str, Any] | None:
+        """Return a draft without its content, or None if there is none."""
+        from .drafts import read_row
+
+        return self._run_on_loop(lambda service: read_row(service, id))
+
+    def draft_diff(self, id: str, start: int, limit: int) -> dict[str, Any]:
+        """Return one page of a draft's diff, and the digest of its content."""
+        from .drafts import diff_page, read_parts
+
+        parts = self._run_on_loop(lambda service: read_parts(service, id))
+        return diff_page(self.service(), parts, start, limit)
+
+    def decide_draft(self, id: str, decision: str, by: str, reason: str, digest: str) -> str | None:
+        """Approve or reject a draft. Returns its new state, or None if it was already decided."""
+        from .drafts import decide
+
+        # The reason is kept only in the draft, where `erase` can remove it.
+        _log(f"record the draft {id} as {decision}", None, by)
+        state = self._run_on_loop(lambda service: decide(service, id, decision, by, reason, digest))
+        if state is not None:
+            outcome = ", which was outdated" if state == "outdated" else ""
+            self._record_intervention(f"{decision} the draft {id}{outcome}", None, by)
+        return state
+
+    def revert_draft(self, id: str, by: str, reason: str) -> str:
+        """Propose the inverse of an applied draft, and return the new draft's id."""
+        from .drafts import propose_revert
+
+        _log(f"propose reverting the draft {id}", reason, by)
+        inverse = self._run_on_loop(lambda service: propose_revert(service, id))
+        self._record_intervention(f"proposed reverting the draft {id}", reason, by)
+        return inverse
+
     def _record_intervention(self, did: str, why: str | None, who: str | None = None) -> None:
         """Remember an operator action that is not journaled. The reason may be signed."""
         at = time.time_ns() // 1000
         self._interventions.append({"at": at, "who": who, "did": did, "why": why})
 
     def interventions(self) -> list[dict[str, Any]]:
-        """List recent pauses, resumes and lock releases, which belong to no coordination."""
+        """List recent actions on stores, locks and drafts, which belong to no coordination."""
         return list(self._interventions)
 
     def waits(self) -> dict[str, Any]:
