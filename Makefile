@@ -9,6 +9,7 @@ VENV := $(CURDIR)/target/venv
 BENCH_VENV := $(CURDIR)/target/bench-venv
 PEERS_VENV := $(CURDIR)/target/bench-peers-venv
 CLIENTS_VENV := $(CURDIR)/target/clients-venv
+EXAMPLE_VENV := $(CURDIR)/target/example-venv
 SITE_VENV := $(CURDIR)/target/site-venv
 PACKAGING := $(CURDIR)/target/packaging-venv
 PEERS_NPM := $(CURDIR)/target/bench-peers-npm
@@ -31,6 +32,7 @@ PARTS ?= rust python faults torture browsers clients upgrade servers
 SEED ?=
 SEEDS ?=
 FOLDER ?= docs
+NOTES ?= examples/notes
 PROTOCOL_TESTS := test(/^(protocol|model|scenarios|coverage|protocols_page|simulation|tidy)/)
 NEXTEST := cargo nextest run --no-fail-fast
 # The whole engine, as the wheel has it; without, it has neither MySQL nor NATS nor ZooKeeper.
@@ -43,7 +45,7 @@ STAGES = MAKE="$(MAKE)" .ci/stages
 .PHONY: build-tests build-rust-tests build-python-tests check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-upgrade long-servers
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
-.PHONY: fix quick python wheel demo released bench bench-peers bench-docs bench-growth bench-counts
+.PHONY: fix quick python wheel demo demo-build example released bench bench-peers bench-docs bench-growth bench-counts
 .PHONY: licences wheels try-wheel sdist check-systems workflows
 .PHONY: simulate simulate-cluster scenarios docs audit site site-serve
 
@@ -220,11 +222,24 @@ audit:
 	cargo audit --db $(ADVISORIES) --no-fetch --deny yanked --deny unsound
 
 # make demo             builds the package as fast as can be and runs the demo on FOLDER (the project's docs by default)
-demo:
+demo: demo-build
+	$(BIN)/unanimity demo $(FOLDER)
+
+demo-build:
 	.ci/install build
 	$(MAKE) --no-print-directory $(BIN)/maturin
 	$(BIN)/maturin develop --quiet --profile demo
-	$(BIN)/unanimity demo $(FOLDER)
+
+$(EXAMPLE_VENV)/ready: examples/requirements.txt | demo-build
+	@$(BIN)/python -c 'import sys; sys.exit("the example needs Python 3.11 or later" if sys.version_info < (3, 11) else 0)'
+	$(BIN)/python -m venv $(EXAMPLE_VENV)
+	$(EXAMPLE_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -r $<
+	touch $@
+
+# make example          builds the package and runs examples/reviewed_memory.py; NOTES=folder ingests your own files
+example: demo-build $(EXAMPLE_VENV)/ready
+	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(EXAMPLE_VENV)/lib/python3*/site-packages/
+	$(EXAMPLE_VENV)/bin/python examples/reviewed_memory.py "$(NOTES)"
 
 $(BENCH_VENV)/ready: benches/requirements.txt
 	$(PYTHON) -m venv $(BENCH_VENV)
@@ -274,7 +289,7 @@ simulate:
 		-E 'test(/^simulated_cluster::engines::.*seeds_test::/)'
 
 # The gate's environment, and the clients that are slow to install.
-$(CLIENTS_VENV)/ready: requirements-clients.txt $(VENV)/ready
+$(CLIENTS_VENV)/ready: requirements-clients.txt examples/requirements.txt $(VENV)/ready
 	$(PYTHON) -m venv $(CLIENTS_VENV)
 	$(BIN)/uv pip install --quiet --python $(CLIENTS_VENV)/bin/python -r $< || \
 		$(CLIENTS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
