@@ -169,6 +169,10 @@ class TransactionInternals:
         """The request that the transaction is building."""
         return self._tx._request
 
+    def blocking(self) -> Any:
+        """Return the transaction's synchronous wrapper, for use in another thread."""
+        return self._tx._service._blocking_transaction(self._tx)
+
     def belongs_to(self, service: ServiceCore) -> bool:
         """Whether this service created the transaction."""
         return self._tx._service is service

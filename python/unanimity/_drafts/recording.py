@@ -17,6 +17,7 @@ from .._audit.literals import literals_of
 from .._audit.records import strings_in
 from .._base.arguments import checked_text
 from .._base.workflow_names import INBOX_STORE
+from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
 from .._engine import values_to_json
 from .._exceptions import InvalidRequest, InvalidUse
@@ -120,7 +121,7 @@ class DraftTransaction(Transaction):
         async with self:
             if is_async(function):
                 return await function(self)
-            blocking = self._service._blocking_transaction(self)
+            blocking = TransactionInternals(self).blocking()
             # A lambda may return a coroutine, which the list keeps from being awaited there.
             [result] = await in_step_thread(lambda: [function(blocking)])
             if not iscoroutine(result):
