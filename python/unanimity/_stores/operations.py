@@ -300,7 +300,7 @@ class ChromaOperations(_KeyOperations):
 
 
 class GraphOperations(Operations):
-    """The operations of `FalkorStore`."""
+    """The operations of `FalkorStore` and `LadybugStore`."""
 
     fields = frozenset({"exists", "parameters", "statement"})
     __slots__ = ()
