@@ -508,7 +508,7 @@ class RevertConflict(_KeysChanged):
     """
 
     default_code = "revert.conflict"
-    _outcome, _hint = "reverted", "revert the later changes first"
+    _outcome, _hint = "reverted", "unless it is already reverted, revert the later changes first"
 
 
 class InternalError(UnanimityError):

@@ -36,7 +36,7 @@ from ._base.log import logger
 from ._base.times import sortable_time
 from ._coordination.internals import Internals, TransactionInternals
 from ._coordination.transaction import Transaction
-from ._drafts.recording import DraftTransaction
+from ._drafts.recording import DraftTransaction, is_recording
 from ._exceptions import (
     DeadlockDetected,
     InvalidRequest,
@@ -332,6 +332,12 @@ class Memory(AsyncResource):
         """Register the call, so that the transaction can detect a missing `await`."""
         if isinstance(tx, Transaction):
             TransactionInternals(tx).expect_await(call)
+        elif tx is None and is_recording(self.service):
+            _logger.warning(
+                "%s() was called without tx= while a draft was being collected, so it takes "
+                "effect without a review",
+                call.__name__,
+            )
 
     @noted_by(_note_call)
     async def remember(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, UnanimityError
-from .draft_tables import DraftTables, draft_tables_of, topic_of
+from .draft_tables import SUBJECT, DraftTables, Name, draft_tables_of, topic_of
 from .tables import Operation
 
 if TYPE_CHECKING:
@@ -44,14 +44,14 @@ class DraftErasure:
                 )
         return left
 
-    async def operations(self, names: set[str]) -> list[Operation]:
+    async def operations(self, names: set[Name]) -> list[Operation]:
         """Return the operations that void the drafts with the subject or one of these names."""
         # Two stores may be the same database, and would then wait for each other's row locks.
         owners: dict[str, str] = {}
         return [
             {**operation, "store": tables.store}
             for tables in self._tables
-            for operation in await tables.erase(self._subject, {self._subject, *names})
+            for operation in await tables.erase(self._subject, {(SUBJECT, self._subject), *names})
             if owners.setdefault(operation["listed_as"], tables.store) == tables.store
         ]
 

@@ -14,17 +14,12 @@ from .._exceptions import StoreError
 from ..stores import PostgresStore, SqliteStore, SqlStore
 from .tables import Operation, Table
 
-__all__ = [
-    "DRAFT_NAMES",
-    "DRAFT_PREFIX",
-    "DraftTables",
-    "draft_tables_of",
-    "erasure_marks",
-    "topic_of",
-]
-
 DRAFT_NAMES = "unanimity_draft_names"
 """The metadata key of the strings by which `erase` finds a draft's content in the journal."""
+
+Name = tuple[str, str]
+"""A store and a string that may be an id or a key there, or `SUBJECT` and a possible subject."""
+SUBJECT = ""
 
 _FORMAT = 1
 _DRAFTS, _PARTS = "unanimity_drafts", "unanimity_draft_parts"
@@ -42,7 +37,7 @@ def topic_of(id: str) -> str:
     return f"draft {id}"
 
 
-def erasure_marks(id: str, names: Iterable[str]) -> set[str]:
+def erasure_marks(id: str, names: Iterable[Name]) -> set[str]:
     """Return digests by which one draft recognizes names without storing them."""
     return {sha256(json.dumps([id, name]).encode()).hexdigest()[:16] for name in names}
 
@@ -95,7 +90,7 @@ class DraftTables:
         operation = self._execute(row["id"], update, *values.values(), row["id"], row["state"])
         return {**operation, "expect_rows": 1}
 
-    def add_part(self, id: str, position: int, names: Collection[str], content: str) -> Operation:
+    def add_part(self, id: str, position: int, names: Collection[Name], content: str) -> Operation:
         """Return the operation that stores an addition."""
         insert = f"INSERT INTO {_PARTS} (draft, position, names, content) VALUES (?, ?, ?, ?)"
         return self._execute(id, insert, id, position, json.dumps(sorted(names)), content)
@@ -134,7 +129,7 @@ class DraftTables:
         rows = await self._table.fetch(f"{select} ORDER BY position", id, after)
         return {row["position"]: row["content"] for row in rows}
 
-    async def erase(self, subject: str, names: set[str]) -> list[Operation]:
+    async def erase(self, subject: str, names: set[Name]) -> list[Operation]:
         """Return the operations that void the drafts that contain one of these names."""
         ids, operations = await self._containing(names), []
         for row in await self.select("1 = 1"):
@@ -149,7 +144,7 @@ class DraftTables:
                     operations.append(self.update(row, erasure_marks=json.dumps(sorted(marks))))
         return operations
 
-    async def _containing(self, names: set[str]) -> set[str]:
+    async def _containing(self, names: set[Name]) -> set[str]:
         select = (
             f"SELECT draft, position, names FROM {_PARTS} WHERE (draft, position) > (?, ?) "
             f"ORDER BY draft, position LIMIT {_PARTS_PER_PAGE}"
@@ -157,5 +152,9 @@ class DraftTables:
         ids, after = set[str](), ("", 0)
         while rows := await self._table.fetch(select, *after):
             after = rows[-1]["draft"], rows[-1]["position"]
-            ids |= {it["draft"] for it in rows if not names.isdisjoint(json.loads(it["names"]))}
+            ids |= {
+                it["draft"]
+                for it in rows
+                if not names.isdisjoint(map(tuple, json.loads(it["names"])))
+            }
         return ids

@@ -283,7 +283,10 @@ class Eraser:
         derived, operations = await self._facts.plan(ids)
         self._deleted_ids.update(derived)
         affected = self._deleted_ids | self._facts.logged | self._facts.stale
-        names = {*self._names_of(affected), *filter(None, map(document_of, affected))}
+        names = {(self._table.name, it) for it in map(document_of, affected) if it}
+        for store in self._stores:
+            keys = map(store.key_of, affected) if isinstance(store, KeyValueKeys) else affected
+            names.update((store.name, key) for key in keys)
         # If this erasure is interrupted, the next one finds the derived facts by this note.
         noted = {NOTED_IDS: [[id, self._subject] for id in derived], _ERASING: self._subject}
         async with self._service.transaction(metadata=noted) as transaction:

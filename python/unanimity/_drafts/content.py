@@ -107,8 +107,9 @@ class Content:
         return _is_stored_as(self._service.stores[store], noted["point"], current)
 
     def rejected_by(self, message: str) -> Keys:
-        """Return the operations that a store's message rejects, by key or statement."""
-        operations = self._all("operations")
+        """Return the checks that a store's message reports as failed, by key or statement."""
+        is_count = "expect_rows" in message
+        operations = [it for it in self._all("operations") if is_count or it["type"] == "check"]
         named = [it for it in operations if f"'{it['operation_id']}'" in message]
         if not named and (failed := re.search("the check failed: (.*)", message, re.DOTALL)):
             checks = [it for it in operations if it["type"] == "check"]

@@ -15,7 +15,7 @@ from .._workflows.definitions import StepFunction, WorkflowFunction
 from .._workflows.run import run_here
 from .._workflows.transactions import TransactionFunction, taking_transaction
 from .proposal import Proposal, outdated_keys
-from .recording import DraftTransaction
+from .recording import DraftTransaction, is_recording
 from .stored import Row, StoredDraft, not_possible, state_of
 
 if TYPE_CHECKING:
@@ -48,6 +48,14 @@ class ServiceDraft:
         self._stored: StoredDraft | None = None
         self._positions, self._turn = count(1), asyncio.Lock()
 
+    def _next_turn(self) -> asyncio.Lock:
+        if self._turn.locked() and is_recording(self._service):
+            raise InvalidUse(
+                "a draft cannot be used by a function that is being added to it; pass that "
+                "function's tx to other functions instead"
+            )
+        return self._turn
+
     async def _open(self) -> StoredDraft:
         if self._stored is None:
             self._stored = await StoredDraft.create(self._service, self.id, self.title)
@@ -60,7 +68,7 @@ class ServiceDraft:
         async def call(tx: DraftTransaction) -> None:
             results.append(await tx.call(bound))
 
-        async with self._turn:
+        async with self._next_turn():
             await (await self._open()).add(next(self._positions), call)
         return results[-1]
 
@@ -69,7 +77,7 @@ class ServiceDraft:
     ) -> Proposal:
         """Submit the draft for review. It is applied when it is approved."""
         reviewers, seconds = checked_text(reviewers, "reviewers"), checked_timeout(timeout_seconds)
-        async with self._turn:
+        async with self._next_turn():
             stored = await self._open()
             row = await stored.propose(reviewers, seconds, None)
         if row["reviewers"] != reviewers:
@@ -78,7 +86,7 @@ class ServiceDraft:
 
     async def apply(self) -> None:
         """Apply the changes without a review, exactly once, or raise `DraftOutdated`."""
-        async with self._turn:
+        async with self._next_turn():
             check_applied(await (await self._open()).apply())
 
     def __repr__(self) -> str:

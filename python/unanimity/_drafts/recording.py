@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from hashlib import sha256
 from inspect import isawaitable, iscoroutine
 from typing import TYPE_CHECKING, Any
 
+from .._audit.draft_tables import SUBJECT, Name
 from .._audit.literals import literals_of
 from .._audit.records import strings_in
 from .._base.arguments import checked_text
@@ -36,6 +38,7 @@ Addition = dict[str, Any]
 _STRUCTURAL_FIELDS = ("store", "operation_id")
 # A longer value is content, and not the name of a person or a key.
 _NAME_LENGTH_MAX = 256
+_CURRENT: ContextVar[DraftTransaction | None] = ContextVar("unanimity_draft", default=None)
 
 
 @dataclass(frozen=True)
@@ -44,7 +47,13 @@ class Contribution:
 
     record: Any
     changes: Sequence[KeyChange]
-    names: set[str]
+    names: set[Name]
+
+
+def is_recording(service: ServiceCore) -> bool:
+    """Whether the caller is a function that is being added to a draft of this service."""
+    tx = _CURRENT.get()
+    return tx is not None and tx.is_open and TransactionInternals(tx).belongs_to(service)
 
 
 def changed_twice(store: str, key: str) -> InvalidRequest:
@@ -118,6 +127,19 @@ class DraftTransaction(Transaction):
 
     async def call(self, function: Callable[[Any], Any]) -> Any:
         """Call the function in the transaction's block."""
+        outer = _CURRENT.get()
+        _CURRENT.set(self)
+        try:
+            return await self._call(function)
+        finally:
+            _CURRENT.set(outer)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the function is still running."""
+        return not self._has_ended
+
+    async def _call(self, function: Callable[[Any], Any]) -> Any:
         async with self:
             if is_async(function):
                 return await function(self)
@@ -135,7 +157,7 @@ class DraftTransaction(Transaction):
             # It only wraps an async function, which needs the async transaction.
             return await function(self)
 
-    async def addition(self, result: Any) -> tuple[Addition, set[str]]:
+    async def addition(self, result: Any) -> tuple[Addition, set[Name]]:
         """Return everything that was recorded, and the names by which `erase` finds it."""
         operations = [
             {
@@ -145,13 +167,16 @@ class DraftTransaction(Transaction):
             for n, operation in enumerate(for_stores(self._request.operations, "the draft"))
         ]
         changes = [{**vars(it), "layer": None} for it in await self._changes(operations)]
-        layers, names = {}, {key for _, key in self._keys}
+        layers, names = (
+            {},
+            {(scope, key) for store, key in self._keys for scope in (store, SUBJECT)},
+        )
         for layer, contribute in self.contributors.items():
             contribution = contribute()
             layers[layer] = contribution.record
             changes += [{**vars(it), "layer": layer} for it in contribution.changes]
             names |= contribution.names
-        names |= _names_in(operations, changes, [result, *self._values.values()])
+        names |= _names_in(operations, [result, *self._values.values()])
         keys = [[store, key, digest] for (store, key), digest in self._keys.items()]
         addition = {"operations": operations, "keys": keys, "changes": changes, "layers": layers}
         return {**addition, "result": result}, names
@@ -193,18 +218,14 @@ def has_values(change: Mapping[str, Any]) -> bool:
     return "type" not in (change["operation"] or {})
 
 
-def _names_in(
-    operations: Sequence[Mapping[str, Any]], changes: Sequence[Mapping[str, Any]], others: list[Any]
-) -> set[str]:
-    values = list(others)
-    for change in changes:
-        for side in (change["before"], change["after"]):
-            # The field names of a layer's values are not data.
-            values.append(list(side.values()) if change["layer"] and side else side)
+def _names_in(operations: Sequence[Mapping[str, Any]], others: list[Any]) -> set[Name]:
+    """Any value may be a subject, and any value of a statement may be an id in its store."""
+    names = {(SUBJECT, it) for it in strings_in(others)}
     for operation in operations:
-        values += [it for k, it in operation.items() if k not in (*_STRUCTURAL_FIELDS, "type")]
+        values = [it for k, it in operation.items() if k not in (*_STRUCTURAL_FIELDS, "type")]
         values += literals_of(operation.get("statement"))
         if isinstance(parameters := operation.get("parameters"), (list, tuple)):
             values += [str(it) for it in parameters if type(it) is int]
-    names = {name for name in strings_in(values) if len(name) <= _NAME_LENGTH_MAX}
-    return names | set(strings_in([change["key"] for change in changes]))
+        scopes = (SUBJECT, operation["store"]) if "statement" in operation else (SUBJECT,)
+        names |= {(scope, it) for it in strings_in(values) for scope in scopes}
+    return {name for name in names if len(name[1]) <= _NAME_LENGTH_MAX}

@@ -179,7 +179,7 @@ class StoredDraft:
             if marks and not erasure_marks(self.id, names).isdisjoint(marks):
                 self._add(tx, self.tables.void(row))
                 return "erased", None
-            TransactionInternals(tx).extend_metadata(DRAFT_NAMES, sorted(names))
+            TransactionInternals(tx).extend_metadata(DRAFT_NAMES, sorted({it for _, it in names}))
             self._add(tx, [self.tables.add_part(self.id, position, names, part)])
             return "collecting", addition["result"]
 

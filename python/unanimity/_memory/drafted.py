@@ -7,17 +7,26 @@ effects on derived facts can be checked again. Invariant: exactly the shown edit
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .._audit.facts.provenance import digest_of, document_of, document_version
-from .._audit.records import strings_in
+from .._audit.draft_tables import SUBJECT, Name
+from .._audit.facts.provenance import digest_of, document_version
 from .._drafts.changes import KeyChange
 from .._drafts.recording import Contribution, DraftTransaction, changed_twice
 from .._types import LockType
 from .change_record import embedding_in, read_overwritten
-from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, decoded, encoded, shown, shown_pair
+from .edits import (
+    NO_EMBEDDING,
+    Edit,
+    State,
+    StoredEmbedding,
+    decoded,
+    encoded,
+    links_of,
+    shown_pair,
+)
 from .joined import JoinedTransaction
 from .transitions import Transition, apply_transitions
 
@@ -127,12 +136,17 @@ class DraftedChanges(JoinedTransaction):
             sides = shown_pair(old, edit.fact, edit.embedding is not None)
             changes.append(KeyChange(self._layer.store, id, *sides))
         notes = {id: _digest(self.before[id]) for id in sorted(self._noted)}
-        # The function may have copied text from any fact that it has read.
-        read = [
-            (id, document_of(id), (shown(self.before[id]) or {}).get("subject")) for id in notes
-        ]
         record = {"entries": entries, "notes": notes, "documents": self._documents}
-        return Contribution(record, changes, set(strings_in(read)))
+        return Contribution(record, changes, set(self._names()))
+
+    def _names(self) -> Iterator[Name]:
+        # The function may have copied text from any fact that it has read.
+        for id in self._noted:
+            yield self._layer.store, id
+            for fact in filter(None, (self.before[id], self.state(id))):
+                yield from ((self._layer.store, it.name) for it in links_of(fact).sources)
+                if fact["subject"] is not None:
+                    yield SUBJECT, str(fact["subject"])
 
 
 def _digest(fact: State) -> str:

@@ -43,6 +43,8 @@ class JoinedTransaction:
         """The committed state of the facts that were read."""
         self.after: dict[str, State] = {}
         """The new state of the facts that were changed."""
+        self.embeddings: dict[str, object] = {}
+        """The new embeddings, as in `Edit`."""
         self.derived: defaultdict[SourceKey, set[str]] = defaultdict(set)
         """The changed facts that have or had each source."""
         self.chunks: defaultdict[str, set[str]] = defaultdict(set)
@@ -155,6 +157,8 @@ class JoinedTransaction:
     def _track(self, edits: Mapping[str, Edit]) -> None:
         for id, edit in edits.items():
             self.after[id] = edit.fact
+            if edit.embedding is not None:
+                self.embeddings[id] = edit.embedding
             for source in links_of(edit.fact).sources:
                 self.derived[source.kind, source.name].add(id)
             if document := document_of(id):

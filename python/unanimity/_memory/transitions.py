@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._audit.facts.provenance import updated
+from .._stores.similarity import is_same_vector
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, is_same_state, links_of, subjects_of
 from .joined import JoinedTransaction
 from .plan import Plan
@@ -79,14 +80,16 @@ async def _changed_embeddings(
     ids = [id for id, it in transitions.items() if it.expected_embedding is not None]
     if vectors is None or not ids:
         return set()
-    stored = await vectors.read(ids)
-    return {
-        id
-        for id in ids
-        if not vectors.is_stored_as(
-            _vector_of(joined, transitions[id].expected_embedding), stored.get(id)
-        )
-    }
+    stored = {id: StoredEmbedding(it) for id, it in (await vectors.read(ids)).items()}
+
+    def is_expected(id: str) -> bool:
+        expected = _vector_of(joined, transitions[id].expected_embedding)
+        current = _vector_of(joined, joined.embeddings.get(id, stored.get(id)))
+        if expected is None or current is None:
+            return expected is current
+        return is_same_vector(expected, current)
+
+    return {id for id in ids if not is_expected(id)}
 
 
 def _vector_of(joined: JoinedTransaction, embedding: Any) -> Any:

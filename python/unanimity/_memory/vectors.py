@@ -24,7 +24,6 @@ from .._exceptions import InvalidRequest
 from .._runtime.bridge import in_thread
 from .._stores.key_pattern import KeyPattern
 from .._stores.pgvector import nearest_rows
-from .._stores.similarity import is_same_vector
 from ..stores import PostgresStore, SqlStore
 from .loaded import LoadedVectors
 from .matching import is_scalar, is_unchanged
@@ -81,12 +80,6 @@ class Vectors(ABC):
     ) -> list[Operation]:
         """Like `write`, for a value from `read`."""
         return await self.write(id, self.vector_in(stored), fact, old)
-
-    def is_stored_as(self, embedding: Any, stored: Any) -> bool:
-        """Whether a value from `read` is this embedding. Either may be None."""
-        if embedding is None or stored is None:
-            return embedding is stored
-        return is_same_vector(embedding, self.vector_in(stored))
 
     def clear(self, id: str) -> Operation:
         """Return the operation that deletes a fact's embedding but keeps the fact."""

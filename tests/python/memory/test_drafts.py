@@ -380,3 +380,31 @@ async def test_a_point_that_the_store_has_normalized_can_be_reverted():
     async with service_with_points() as service:
         await (await service.drafts())[0].approve(by="ann")
         assert await service.stores["points"].get("k") is None
+
+
+async def test_erase_does_not_confuse_ids_with_subjects(memory):
+    async def unrelated(tx):
+        await memory.revise("1", metadata={"page": "7"}, tx=tx)
+        await memory.put("9", "x", subject="7", tx=tx)
+        tx.on("values").put("7", "7")
+
+    await memory.put("7", "x", subject="1")
+    kept = await proposed(memory.service, unrelated)
+    await proposed(memory.service, lambda tx: memory.put("8", "x", derived_from=["7"], tx=tx))
+    await proposed(memory.service, lambda tx: tx.on("values").put("k", {"user": "1"}))
+    await memory.erase("1")
+    assert [it.id for it in await memory.service.drafts()] == [kept.id]
+
+
+async def test_mistakes_in_a_drafts_function_are_reported_as_such(memory, caplog):
+    draft = memory.service.draft("A draft")
+    with pytest.raises(InvalidUse, match="is being added to it"):
+        await draft.add(lambda tx: draft.add(merge, ["1"]))
+    await draft.add(lambda tx: memory.forget("2", tx=tx))
+    assert "without tx=" not in caplog.text
+    await draft.add(lambda tx: memory.forget("1"))
+    assert "forget() was called without tx=" in caplog.text
+    await draft.add(lambda tx: tx.on("rows").execute("DELETE FROM nothing_here", expect_rows=1))
+    with pytest.raises(TransactionAborted, match="no such table"):
+        await (await draft.propose("editors")).approve(by="bob")
+    assert len(await memory.service.drafts()) == 1

@@ -129,3 +129,20 @@ async def test_erase_removes_the_persons_versions_of_a_fact_that_remains(memory)
         await memory.put("1", text, subject=subject)
     await memory.erase("ann")
     assert [version.text for version in await memory.history("1")] == ["first", "last"]
+
+
+async def test_erase_reports_a_stale_fact_whose_source_was_forgotten_earlier(memory):
+    for name in ("ann", "bob"):
+        await memory.put(name, "tea", subject=name)
+    await memory.put("summary", "tea", derived_from=["ann", "bob"])
+    await memory.forget("ann")
+    assert (await memory.erase("ann")).left[0].startswith("1 stale fact")
+
+
+async def test_one_transaction_reverts_a_revision_and_the_creation(memory):
+    await memory.put("1", "tea")
+    await memory.put("1", "sea")
+    async with memory.service.transaction() as tx:
+        for change in await memory.changes():
+            await memory.revert(change, tx=tx)
+    assert await memory.recall() == []

@@ -44,7 +44,12 @@ class FactErasure:
             logged = await self._log.ids_about(self._subject, [*ids, *derived])
             operations += self._log.erase(sorted(logged))
             self.logged |= logged
-            operations += await self._old_versions(sorted(logged.difference(ids, derived)))
+            remaining = sorted(logged.difference(ids, derived))
+            operations += await self._old_versions(remaining)
+            if remaining and await self._links.exists():
+                # These may have lost their source before the erasure.
+                found = await self._links.read(remaining)
+                self.stale |= {id for id, (_, links) in found.items() if links.is_stale}
         return derived, operations
 
     async def _old_versions(self, remaining: list[str]) -> list[Operation]:
