@@ -1,0 +1,192 @@
+"""A memory agrees with a plain model under random operations, concurrent callers and kills."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import product, repeat
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import memory_model_workflow as workflow
+from client_stores import FalkorServer, pgvector_cluster
+from memory_model import ABORTED, CONFLICT, INVALID, OUTDATED
+from memory_model_checker import Checker
+from memory_model_driver import Driver, Stores
+from memory_model_operations import Erase, Propose, Review
+from memory_model_worker import Worker
+from suite import seed, sized
+from unanimity.testing import replay
+from unanimity.testing._fork_server import ForkServer
+
+SITUATIONS = {
+    *("remember", "put", "revise", "forget", "put_document", "revert", "erase"),
+    *("deleted by cascade", "stale by cascade", "applied draft", "inverse draft", "reverted text"),
+    *(ABORTED, CONFLICT, INVALID, OUTDATED),
+}
+POINTS = [
+    *("after_record:decision", "before_record:decision", "before_ask:commit:vectors"),
+    *("after_ask:commit:rows", "after_ask:prepare:vectors", "store_commit:rows"),
+    *("store_committed:rows", "after_ask:commit:vectors", "before_sync:decision"),
+    *("store_staged:rows", "before_record:begin", "before_record:end"),
+]
+GRAPH_POINTS = ["after_ask:prepare:graph", "before_ask:commit:graph", "after_ask:commit:graph"]
+
+
+def combination(*kinds: str) -> Any:
+    is_plain = set(kinds) <= {"sqlite", "postgres", "qdrant_client", "table", "files"}
+    mark = pytest.mark.long("python" if is_plain else "clients")
+    return pytest.param(kinds, id="-".join(kinds), marks=mark)
+
+
+COMBINATIONS = [
+    *(
+        combination(rows, vectors or rows, graph)
+        for rows, vectors, graph in product(
+            ("sqlite", "postgres"),
+            (None, "lancedb", "qdrant_client"),
+            ("table", "falkordb", "ladybug"),
+        )
+    ),
+    combination("sqlite", "sqlite", "table", "files"),
+    combination("postgres", "pgvector", "table"),
+    combination("sqlite", "chromadb", "table"),
+]
+
+
+@pytest.fixture
+def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stores]:
+    with ExitStack() as servers:
+
+        def address(kind: str) -> str:
+            if kind == "falkordb":
+                return servers.enter_context(FalkorServer()).url()
+            if kind == "pgvector":
+                cluster = servers.enter_context(pgvector_cluster())
+                return cluster.database_with("CREATE EXTENSION vector")
+            if kind == "postgres":
+                cluster = request.getfixturevalue("postgres")
+                return cluster.dsn(cluster.create_database())
+            return kind
+
+        kinds = getattr(request, "param", ())
+        yield Stores(tmp_path, *map(address, kinds[:3]), has_files="files" in kinds)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[ForkServer]:
+    with ForkServer("memory_model_driver", *sized(gate=[], long=["qdrant_client"])) as started:
+        yield started
+
+
+async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -> None:
+    first, reached = seed(), Counter[str]()
+    # Each step reads all changes and drafts, so several short histories cost less than a long one.
+    # With the gate's seed, history 11 alone reaches all situations.
+    for number in range(11, 31):
+        (folder := tmp_path / str(number)).mkdir()
+        checker, driver = Checker(f"{first}/{number}"), Driver(Stores(folder))
+        async with driver.memory:
+            for _ in range(60):
+                await checker.step(driver)
+            await checker.check_stores(driver)
+        reached += checker.model.reached
+        if not (rare := [it for it in SITUATIONS if reached[it] < sized(gate=1, long=3)]):
+            break
+    print(reached)
+    assert not rare
+
+
+async def test_a_serial_order_explains_concurrent_operations(stores: Stores) -> None:
+    checker, driver = Checker(seed()), Driver(stores)
+    async with driver.memory:
+        for _ in range(sized(gate=6, long=50)):
+            await checker.step(driver)
+            await checker.round(driver)
+        await checker.check_stores(driver)
+
+
+@pytest.mark.parametrize(
+    "stores",
+    [pytest.param((), id="sqlite"), combination("postgres", "postgres", "table", "files")],
+    indirect=True,
+)
+async def test_a_survivor_sees_all_or_nothing_of_a_killed_operation(
+    stores: Stores, server: ForkServer
+) -> None:
+    checker, survivor = Checker(seed()), Driver(stores)
+    async with survivor.memory:
+        await checker.step(survivor, workflow.FILL)
+        for point in sized(gate=POINTS[:1], long=POINTS):
+            with Worker(server, stores, f"{point}#{checker.generator.random.randint(1, 4)}") as it:
+                await checker.run_until_killed(it)
+            before, seen = checker.model.shown(), await survivor.facts()
+            await checker.recover(survivor)
+            assert seen in (before, checker.model.shown())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "stores", [("postgres", "sqlite", "table")], ids=["postgres"], indirect=True
+)
+async def test_a_serial_order_explains_the_operations_of_several_processes(
+    stores: Stores, server: ForkServer
+) -> None:
+    checker = Checker(seed())
+    with Worker(server, stores) as first, Worker(server, stores) as second:
+        for _ in range(30):
+            await checker.step(first)
+            await checker.round(second, first)
+        await checker.check_stores(first)
+
+
+@pytest.mark.sampled(every=len(POINTS))
+@pytest.mark.parametrize("point", POINTS)
+async def test_an_approval_that_is_killed_and_repeated_applies_once(
+    stores: Stores, server: ForkServer, point: str
+) -> None:
+    checker, driver = Checker(seed()), Driver(stores)
+    async with driver.memory:
+        await checker.step(driver, workflow.FILL)
+        await checker.step(driver, Propose(workflow.MERGE))
+    approve = Review("approve", checker.model.drafts[0].id)
+    with Worker(server, stores, point) as worker:
+        await checker.run_until_killed(worker, repeat(approve))
+    driver = Driver(stores)
+    async with driver.memory:
+        await checker.recover(driver)
+    assert checker.model.drafts[0].state == "applied" and len(checker.model.changes) == 2
+
+
+@pytest.mark.filterwarnings("ignore:XDG_RUNTIME_DIR is not set")
+@pytest.mark.parametrize("stores", COMBINATIONS, indirect=True)
+async def test_every_combination_of_stores_agrees_with_the_model(
+    stores: Stores, server: ForkServer, request: pytest.FixtureRequest
+) -> None:
+    checker = Checker(f"{seed()}/{request.node.name}")
+    random = checker.generator.random
+    # Only one process at a time can open an embedded store, so this one opens the memory last.
+    points = POINTS if stores.graph == "table" else POINTS + GRAPH_POINTS * 2
+    with Worker(server, stores, f"{random.choice(points)}#{random.randint(8, 16)}") as worker:
+        await checker.run_until_killed(worker)
+    driver = Driver(stores)
+    async with driver.memory:
+        await checker.recover(driver)
+        for _ in range(6):
+            for _ in range(4):
+                await checker.step(driver)
+            await checker.round(driver)
+        await checker.step(driver, Erase("ann"))
+
+
+@pytest.mark.long
+def test_a_merge_by_a_workflow_that_is_killed_at_any_record_applies_once() -> None:
+    point = Random(seed()).choice(["before_record", "after_record"])
+    functions = workflow.make_service, workflow.finish, workflow.check
+    report = replay(*functions, points=[point], occurrences=None)
+    print(len(report.reached), "kills")
+    assert len(report.reached) >= 20
