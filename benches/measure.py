@@ -42,7 +42,7 @@ Subject = Callable[[Case], Awaitable[Row]]
 
 def main(subjects: Mapping[str, Subject]) -> None:
     """Run the subject that the command line names, and print its row."""
-    case = _arguments(list(subjects))
+    case = arguments(list(subjects))
     row = asyncio.run(_awaited(subjects[case.subject], case))
     print(json.dumps(row))
 
@@ -51,7 +51,8 @@ async def _awaited(subject: Subject, case: Case) -> Row:
     return await subject(case)
 
 
-def _arguments(subjects: list[str]) -> Case:
+def arguments(subjects: list[str]) -> Case:
+    """Parse the command line of a case."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--subject", choices=subjects, required=True)
     parser.add_argument("--callers", type=int, default=1)

@@ -850,6 +850,23 @@ WORKLOADS = (
         relative_goals={_FILE: {1: 1.0, 16: 1.0, 64: 1.0}},
     ),
     Workload(
+        "memory-graph",
+        "A memory with a graph: 1,000 and 100,000 facts",
+        (Subject("both sizes", "cases.memory_graph", "", sweeps=True, per_round=False),),
+        callers=(1,),
+        count=100_000,
+        limits={
+            ("change, large", "times_small"): 1.2,
+            ("revert, large", "times_small"): 1.2,
+            ("recall with one hop, large", "times_plain"): 2.0,
+        },
+        note="Both memories use SQLite, `graph=True` and `history=True`. Each fact has three "
+        "relations, an embedding of 384 dimensions and one logged change. Entities have a Zipf "
+        "distribution. A change replaces one fact's text, embedding and relations. `recall` runs "
+        "an exact search for ten facts, and the hop adds ten more. The measurements alternate in "
+        "one process, and each time is the median of 100 calls.",
+    ),
+    Workload(
         "sustained",
         "Sustained load: a million transactions in one journal",
         (
