@@ -60,7 +60,7 @@ PAGES = (
             "workflow step transaction saga sleep receive now random uuid4 run_id patched "
             "call map start_child continue_as_new publish Queue QueueSummary Schedule "
             "ScheduleSummary ChildRun StreamItem Draft DraftDecision KeyChange Proposal "
-            "ServiceDraft "
+            "ServiceDraft DraftOutdated "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
             "WorkflowStep WorkflowMessage WorkflowSummary StepFailed WorkflowCancelled",
         ),

@@ -28,8 +28,6 @@ from typing import TYPE_CHECKING, ClassVar
 if TYPE_CHECKING:
     from ._types import CoordinationResult
 
-_KEYS_SHOWN = 5
-
 
 @dataclass(frozen=True)
 class ConfigProblem:
@@ -467,48 +465,28 @@ class TransactionInDoubt(TransactionError):
     default_code = "transaction.in_doubt"
 
 
-class _KeysChanged(UnanimityError):
-    _outcome: ClassVar[str]
-    _hint: ClassVar[str]
-    keys: Sequence[tuple[str, str]] = ()
-    """The store and the key of each conflict."""
-
-    @classmethod
-    def of(cls, what: str, keys: Sequence[tuple[str, str]]) -> UnanimityError:
-        """Create the error for a draft or a change, with a message that names the first keys."""
-        named = [f"{key!r} in '{store}'" for store, key in keys[:_KEYS_SHOWN]]
-        more = f" and {len(keys) - _KEYS_SHOWN} more" if len(keys) > _KEYS_SHOWN else ""
-        error = cls(
-            f"{what} was not {cls._outcome}, because it conflicts with later changes to "
-            f"{', '.join(named)}{more}",
-            hint=cls._hint,
-        )
-        error.keys = list(keys)
-        return error
-
-
-class DraftOutdated(_KeysChanged):
-    """A draft was not applied, because the `keys` on which it depends have changed.
+class DraftOutdated(UnanimityError):
+    """A draft was not applied, because the (store, key) pairs in `keys` have changed.
 
     Examples:
-        >>> DraftOutdated.of("the draft 7", [("stock", "lamp")]).keys
-        [('stock', 'lamp')]
+        >>> DraftOutdated().code
+        'draft.outdated'
     """
 
     default_code = "draft.outdated"
-    _outcome, _hint = "applied", "collect the changes again in a new draft"
+    keys: Sequence[tuple[str, str]] = ()
 
 
-class RevertConflict(_KeysChanged):
-    """Nothing was reverted, because that would overwrite later changes to `keys`.
+class RevertConflict(UnanimityError):
+    """Nothing was reverted, because of later changes to the (store, key) pairs in `keys`.
 
     Examples:
-        >>> RevertConflict.of("the change 7", [("rows", "tea")]).code
+        >>> RevertConflict().code
         'revert.conflict'
     """
 
     default_code = "revert.conflict"
-    _outcome, _hint = "reverted", "unless it is already reverted, revert the later changes first"
+    keys: Sequence[tuple[str, str]] = ()
 
 
 class InternalError(UnanimityError):

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
 from .._base.ids import mint
-from .._exceptions import DraftOutdated, InvalidRequest, InvalidUse
+from .._exceptions import InvalidRequest, InvalidUse
 from .._workflows.definitions import StepFunction, WorkflowFunction
 from .._workflows.run import run_here
 from .._workflows.transactions import TransactionFunction, taking_transaction
+from .conflicts import outdated
 from .proposal import Proposal, outdated_keys
 from .recording import DraftTransaction, is_recording
 from .stored import Row, StoredDraft, not_possible, state_of
@@ -96,7 +97,7 @@ class ServiceDraft:
 def check_applied(row: Row) -> None:
     """Raise unless the draft was applied. It may have been erased since."""
     if row["state"] == "outdated":
-        raise DraftOutdated.of(f"the draft {row['id']}", outdated_keys(row))
+        raise outdated(row["id"], outdated_keys(row))
     if row["transaction_id"] is None:
         raise not_possible(row["id"], row["state"], "applied")
 

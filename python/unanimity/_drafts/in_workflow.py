@@ -93,7 +93,7 @@ async def _cancel(id: str) -> None:
 
 
 _create_step: StepFunction[[str, str], None] = StepFunction(
-    _create, step_options(None, (), None, compensation=_cancel), "draft.create"
+    _create, step_options(None, (), None, compensation=_cancel), "draft_create"
 )
 
 
@@ -225,7 +225,7 @@ class Draft:
                 raise InvalidRequest(f"the draft {self.id} was deleted", code="request.not_found")
             return await _patiently(work(self._stored))
 
-        return await call_closure(f"draft.{name}", call, _OPTIONS, code=code)
+        return await call_closure(f"draft_{name}", call, _OPTIONS, code=code)
 
     async def _row(self, name: str, work: Callable[[StoredDraft], Awaitable[Row]]) -> Row:
         async def summarize(stored: StoredDraft) -> Row:

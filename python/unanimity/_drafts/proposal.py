@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 from .._base.arguments import checked_text
 from .._base.ids import mint
 from .._base.times import sortable_time
-from .._exceptions import DraftOutdated, InvalidRequest, RevertConflict
+from .._exceptions import InvalidRequest, RevertConflict
 from .._views.model import DraftState, Facts, View
 from .._views.viewed import Viewed
 from .changes import KeyChange, diff_of
+from .conflicts import outdated, revert_conflict
 from .content import Keys
 from .recording import DraftTransaction
 from .stored import STATES, Row, StoredDraft, not_possible, state_of, tables_of
@@ -88,7 +89,7 @@ class Proposal(Viewed):
             "approved", by, reason, self.digest if digest is None else digest
         )
         if is_first and self.state == "outdated":
-            raise DraftOutdated.of(f"the draft {self.id}", self.outdated_keys)
+            raise outdated(self.id, self.outdated_keys)
         return is_first
 
     async def reject(self, *, by: str, reason: str | None = None) -> bool:
@@ -115,7 +116,7 @@ class Proposal(Viewed):
             content = await self._stored.content()
             await self._check_applied()
             if keys := await tx.call(content.invert):
-                raise RevertConflict.of(f"the draft {self.id}", keys)
+                raise revert_conflict(f"the draft {self.id}", keys)
 
         try:
             await inverse.add(1, invert)

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from .._audit.facts.change_log import FORMAT, ChangeLog
 from .._drafts.changes import KeyChange, diff_of
+from .._drafts.conflicts import revert_conflict
 from .._engine import values_from_json
-from .._exceptions import InvalidRequest, RevertConflict, StoreError
+from .._exceptions import InvalidRequest, StoreError
 from .._views.model import Facts, View
 from .._views.viewed import Viewed, ViewedList
 from .change_record import embedding_in
@@ -98,7 +99,7 @@ async def revert(joined: JoinedTransaction, change: str) -> None:
         transitions[id] = Transition(new, Edit(old, embedding, saved=saved), expected)
     if conflicts := await apply_transitions(joined, transitions, may_mark_stale=True):
         keys = [(memory._names["rows"], id) for id in sorted(conflicts)]
-        raise RevertConflict.of(f"the change {change}", keys)
+        raise revert_conflict(f"the change {change}", keys)
 
 
 async def _old_embedding(

@@ -37,6 +37,8 @@ TREE = {
     "TransactionAborted": (unanimity.TransactionError,),
     "TransactionFailed": (unanimity.TransactionError,),
     "TransactionInDoubt": (unanimity.TransactionError,),
+    "DraftOutdated": (UnanimityError,),
+    "RevertConflict": (UnanimityError,),
     "InternalError": (UnanimityError,),
 }
 

@@ -14,7 +14,7 @@ from unanimity._config.keys import KEYS
 _PAGE = next(ROOT.glob("docs/**/errors.md"))
 _FAMILIES = (
     "config consensus events eventual journal lock memory operation request saga service step "
-    "store transaction workflow"
+    "store transaction workflow draft revert"
 )
 _CODE = re.compile(rf'"((?:{_FAMILIES.replace(" ", "|")})(?:\.[a-z_]+)+)"')
 # Strings in the source that look like codes: file names, column names and a suffix.
