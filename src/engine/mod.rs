@@ -301,6 +301,9 @@ impl Coordinator {
     /// Adopts the coordinations of dead processes, resolves orphans, and reports the results. The
     /// first report also covers the coordinations whose steps startup did not wait for.
     pub fn recover(&self, reply: Reply<Result<RecoveryReport, EngineError>>) {
+        if let Some(locks) = &self.core.ports.locks {
+            locks.find_orphaned();
+        }
         self.recover_into(Collector::new(Some(reply)));
     }
 

@@ -173,6 +173,9 @@ pub trait LockManager: Send + Sync {
     /// started. Locks of live sessions are not affected.
     fn release_orphaned(&self, _requester: &RequesterId) {}
 
+    /// Looks for orphaned locks in the background, even if no request is waiting for them.
+    fn find_orphaned(&self) {}
+
     /// Whether the locks of coordinations currently outlive their sessions. If not, the engine
     /// releases them when it is closed.
     fn keeps_orphaned(&self) -> bool {

@@ -95,8 +95,10 @@ async fn run_due(
     // An engine may ignore a notification, for example while it still runs the coordination.
     let is_urgent = has_waiting || inner.has_orphaned.load(Ordering::Relaxed);
     if is_full || is_lease_over || is_urgent && is_due(schedule.swept, interval) {
-        sweep(inner, connection, session, is_full).await?;
-        notify_orphaned(inner, connection).await?;
+        // The server may notice an exit later than we do, and keeps the session until then.
+        let has_exited = sweep(inner, connection, session, is_full).await?;
+        let has_orphaned = notify_orphaned(inner, connection).await?;
+        inner.has_orphaned.store(has_exited || has_orphaned, Ordering::Relaxed);
         schedule.swept = Some(Instant::now());
         schedule.swept_fully = if is_full { schedule.swept } else { schedule.swept_fully };
     }
@@ -140,12 +142,13 @@ async fn next_lease(connection: &Connection) -> Result<Option<Duration>, QueryEr
     Ok(left.map(|left| Duration::from_millis(u64::try_from(left).unwrap_or(0))))
 }
 
+/// Ends dead sessions and expired leases. Returns whether the process of a session had exited.
 async fn sweep(
     inner: &Arc<Inner>,
     connection: &Connection,
     session: i64,
     is_full: bool,
-) -> Result<(), QueryError> {
+) -> Result<bool, QueryError> {
     let machine = process::machine();
     let others = connection.query(OTHER_SESSIONS, &[&machine, &session]).await?;
     let has_ended =
@@ -155,15 +158,16 @@ async fn sweep(
         let rows = connection.query(SWEEP, &[&session, &gone, &is_full]).await?;
         inner.apply(&rows, (session, None));
         if rows.iter().all(|row| row.get::<_, &str>(0) != "m") {
-            return Ok(());
+            return Ok(!gone.is_empty());
         }
     }
 }
 
-/// Notifies the engines of the coordinations in their journals that hold orphaned locks.
-async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<(), QueryError> {
+/// Notifies the engines of the coordinations in their journals that hold orphaned locks, and
+/// returns whether there are any.
+async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<bool, QueryError> {
     if !inner.has_functions.load(Ordering::Relaxed) {
-        return Ok(());
+        return Ok(false);
     }
     let rows = connection.query(ORPHANED, &[]).await?;
     let mut has_orphaned = false;
@@ -177,8 +181,7 @@ async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<
             listener.left(&left);
         }
     }
-    inner.has_orphaned.store(has_orphaned, Ordering::Relaxed);
-    Ok(())
+    Ok(has_orphaned)
 }
 
 /// Rejects the request of one victim in each cycle.

@@ -234,6 +234,10 @@ impl LockManager for PostgresLockManager {
 
     fn listen(&self, listener: Arc<dyn LockListener>) {
         lock(&self.inner.listeners).push(listener);
+        if self.inner.session_id().is_some() {
+            // The listener has missed the session's first sweep.
+            self.find_orphaned();
+        }
     }
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
@@ -280,6 +284,12 @@ impl LockManager for PostgresLockManager {
 
     fn release_orphaned(&self, requester: &RequesterId) {
         self.query(QueryKind::ReleaseOrphaned(requester.clone()), None);
+    }
+
+    fn find_orphaned(&self) {
+        self.inner.has_orphaned.store(true, Ordering::Relaxed);
+        self.start();
+        self.inner.is_used.notify_one();
     }
 
     fn keeps_orphaned(&self) -> bool {

@@ -54,7 +54,7 @@ pub(super) struct Inner {
     pub(super) wait_began: Notify,
     /// Whether this release's lock functions are installed in the database.
     pub(super) has_functions: AtomicBool,
-    /// Whether the last sweep found orphaned locks that belong to a listener's journal.
+    /// Whether a listener's journal may have orphaned locks, so that another sweep is needed.
     pub(super) has_orphaned: AtomicBool,
 }
 

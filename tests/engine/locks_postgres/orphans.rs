@@ -33,15 +33,19 @@ impl LockListener for Engine {
     }
 }
 
-#[test]
-fn locks_postgres_an_otherwise_idle_manager_reports_orphaned_locks_until_they_are_released() {
-    let database = TestDatabase::open();
+fn leave_orphan(database: &TestDatabase) {
     let dead = database.manager();
     let orphan = LockRequest { journal: Some(journal()), ..request("r", Exclusive, "dead") };
     dead.acquire(orphan).unwrap();
     // Its session ends as if its heartbeats had stopped.
     database.cluster.run(&database.database, "DELETE FROM lock_sessions");
     drop(dead);
+}
+
+#[test]
+fn locks_postgres_an_otherwise_idle_manager_reports_orphaned_locks_until_they_are_released() {
+    let database = TestDatabase::open();
+    leave_orphan(&database);
 
     let options = PostgresLockOptions {
         session_timeout: PATIENCE * 20,
@@ -60,4 +64,16 @@ fn locks_postgres_an_otherwise_idle_manager_reports_orphaned_locks_until_they_ar
     survivor.manager.release_orphaned(&requester("dead"));
     database.wait_for("orphaned locks", "distributed_locks", 0);
     database.wait_for("sessions", "lock_sessions WHERE session_id <> 0", 0);
+}
+
+#[test]
+fn locks_postgres_a_manager_without_a_session_finds_orphaned_locks_for_a_recovery() {
+    let database = TestDatabase::open();
+    leave_orphan(&database);
+    let survivor = database.manager();
+    let (sender, notifications) = channel();
+    survivor.manager.listen(Arc::new(Engine(sender)));
+
+    survivor.manager.find_orphaned();
+    assert_eq!(answer(&notifications), [requester("dead")]);
 }
