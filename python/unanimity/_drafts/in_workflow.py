@@ -89,7 +89,7 @@ async def _create(id: str, title: str) -> None:
 
 async def _cancel(id: str) -> None:
     if (stored := await _patiently(StoredDraft.find(_service(), id))) is not None:
-        await _patiently(stored.close("cancelled", OPEN_STATES))
+        await _patiently(stored.withdraw("cancelled", OPEN_STATES))
 
 
 _create_step: StepFunction[[str, str], None] = StepFunction(
@@ -167,9 +167,11 @@ class Draft:
                     with suppress(TimeoutError, asyncio.TimeoutError):
                         await self._run.receive(topic_of(self.id), Any, seconds)
                     # The stored state decides a race between a reviewer and the timeout.
-                    row = await self._row("decision", lambda it: it.close("expired", ["pending"]))
+                    row = await self._row(
+                        "decision", lambda it: it.withdraw("expired", ["pending"])
+                    )
             except asyncio.CancelledError:
-                await self._row("cancel", lambda it: it.close("cancelled", OPEN_STATES))
+                await self._row("cancel", lambda it: it.withdraw("cancelled", OPEN_STATES))
                 raise
             at = time_in(row, "decided_at")
             return DraftDecision(row["state"], row["decided_by"], at, row["reason"])

@@ -216,7 +216,7 @@ class StoredDraft:
 
         return await self._transition(work)
 
-    async def close(self, state: str, from_states: Iterable[str]) -> Row:
+    async def withdraw(self, state: str, from_states: Iterable[str]) -> Row:
         """End the draft without a reviewer's decision, if it is in one of `from_states`."""
 
         async def work(tx: Transaction, row: Row) -> Row:

@@ -125,10 +125,11 @@ async def test_a_repeated_transaction_is_logged_once_and_pruning_removes_it():
 
 
 async def test_erase_removes_the_persons_versions_of_a_fact_that_remains(memory):
-    for text, subject in (("first", "bob"), ("secret", "ann"), ("last", "bob")):
+    for text, subject in (("first", "eve"), ("secret", "ann"), ("last", "bob")):
         await memory.put("1", text, subject=subject)
     await memory.erase("ann")
-    assert [version.text for version in await memory.history("1")] == ["first", "last"]
+    await memory.erase("eve")
+    assert [version.text for version in await memory.history("1")] == ["last"]
 
 
 async def test_erase_reports_a_stale_fact_whose_source_was_forgotten_earlier(memory):

@@ -44,6 +44,10 @@ _MAY_END = {
         "self._service.coordinate_transaction(self._request)",
     },
     "_workflows/transactions.py": {"self._begin()"},
+    # A step of a workflow. If the run ends without it, the draft can no longer be approved.
+    "_drafts/in_workflow.py": {
+        "self._row('cancel', lambda it: it.withdraw('cancelled', OPEN_STATES))"
+    },
     "barrier.py": {"self._driver.drive_async(self._leave())"},
 }
 # Modules where several tasks await one operation, which must outlive a cancelled waiter.

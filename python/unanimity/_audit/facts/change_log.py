@@ -141,13 +141,12 @@ class ChangeLog:
                     derived[kind, name].add(row["id"])
         return derived
 
-    async def states_of(self, ids: Sequence[str]) -> dict[str, list[Any]]:
-        """Read the successive states of these facts, as JSON values."""
-        select = f"SELECT id, old_fact, new_fact FROM {self._name} WHERE id IN (...)"
-        states = defaultdict[str, list[Any]](list)
-        for row in await self._table.fetch_among(f"{select} ORDER BY position", ids):
-            states[row["id"]] += json.loads(row["old_fact"]), json.loads(row["new_fact"])
-        return states
+    async def last_states(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the latest logged state of these facts, as JSON values."""
+        last = f"SELECT max(position) FROM {self._name} WHERE id IN (...) GROUP BY id"
+        select = f"SELECT id, new_fact FROM {self._name} WHERE position IN ({last})"
+        rows = await self._table.fetch_among(select, ids)
+        return {row["id"]: json.loads(row["new_fact"]) for row in rows}
 
     def erase(self, ids: Sequence[str]) -> list[Operation]:
         """Return the operations that delete these facts' rows, and mark their changes."""

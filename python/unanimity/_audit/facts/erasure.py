@@ -53,23 +53,11 @@ class FactErasure:
         return derived, operations
 
     async def _old_versions(self, remaining: list[str]) -> list[Operation]:
-        """Delete the versions from the time when these facts had the subject or its sources."""
-        table, states = self._table, await self._log.states_of(remaining)
-        sources = {(FACT, id) for id in self.logged}
-        sources |= {(DOCUMENT, it) for it in map(document_of, self.logged) if it}
+        """Delete the earlier versions of facts that once had the subject or its sources.
 
-        def is_personal(fact: Mapping[str, Any]) -> bool:
-            own = (source[:2] for source in Links.from_rows(fact["links"]).sources)
-            return fact["subject"] == self._subject or not sources.isdisjoint(own)
-
-        personal = {
-            id: [
-                _content(it)
-                for it in facts
-                if it and is_personal(it) and _content(it) != _content(facts[-1])
-            ]
-            for id, facts in states.items()
-        }
+        Only the log knows whose a version is, so a later erasure could not find any that stayed.
+        """
+        table, states = self._table, await self._log.last_states(remaining)
         history = table.quoted(f"{table.bare_name}_history")
         delete = f"DELETE FROM {history} WHERE id = ? AND since = ?"
         return [
@@ -77,7 +65,7 @@ class FactErasure:
             for row in await table.fetch_among(
                 f"SELECT * FROM {history} WHERE id IN (...)", [*states]
             )
-            if (row["text"], json.loads(row["metadata"])) in personal[row["id"]]
+            if (row["text"], json.loads(row["metadata"])) != _content(states[row["id"]])
         ]
 
     async def _affected(self, ids: set[str]) -> dict[str, Links | None]:
