@@ -287,9 +287,8 @@ impl LockManager for PostgresLockManager {
     }
 
     fn find_orphaned(&self) {
-        self.inner.has_orphaned.store(true, Ordering::Relaxed);
         self.start();
-        self.inner.is_used.notify_one();
+        self.inner.request_sweep();
     }
 
     fn keeps_orphaned(&self) -> bool {

@@ -160,6 +160,12 @@ impl Inner {
         connection.filter(|connection| !connection.client.is_closed())
     }
 
+    /// Keeps the manager active until it has looked for orphaned locks.
+    pub(super) fn request_sweep(&self) {
+        self.has_orphaned.store(true, Ordering::Relaxed);
+        self.is_used.notify_one();
+    }
+
     /// Queues a command.
     pub(super) fn send(&self, queue: usize, command: Command) {
         self.queues[queue].push(command);
