@@ -14,7 +14,7 @@ import pytest
 
 from graph_stores import ENGINES, graph_store, run_directly, stored_graph
 from suite import seed
-from unanimity import CoordinationService, FileStore, SqliteStore
+from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
 from unanimity._audit.facts import graph_keys
 from unanimity._memory.adoption import adopt
 from unanimity.memory import Memory
@@ -188,3 +188,21 @@ def test_ladybug_agrees_with_the_rows_after_kills(tmp_path: Path) -> None:
                     writer.kill()
         with graph_store("ladybug", tmp_path) as store:
             asyncio.run(check(store))
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+async def test_a_draft_is_outdated_once_its_cypher_check_fails(engine, tmp_path):
+    def rename(tx):
+        tx.on("graph").check(f"{JOB} RETURN 1")
+        tx.on("graph").execute(f"{JOB} SET f.subject = 'ben'")
+
+    with graph_store(engine, tmp_path) as graph:
+        rows = SqliteStore(tmp_path / "rows.db")
+        async with Memory(rows, graph=graph, journal="memory:") as memory:
+            await memory.remember("job", "Ann works at Acme")
+            draft = memory.service.draft("Rename")
+            await draft.add(rename)
+            await memory.forget("job")
+            with pytest.raises(DraftOutdated) as caught:
+                await draft.apply()
+            assert caught.value.keys == [("graph", f"{JOB} RETURN 1")]
