@@ -183,12 +183,10 @@ class FalkorStore(StagedDuties):
                 raise
 
     def _apply(self, changes: list[Change]) -> None:
-        mark, *statements = changes
         graph = self.graph
-        for change in statements:
+        for marker, change in zip(self._markers_of(changes), changes[1:], strict=True):
             wrapped, parameters = change.value
-            once = {**parameters, "unanimity_id": f"{mark.value}:{change.key}"}
-            graph.query(f"{_ONCE}{wrapped}RETURN 1", once)
+            graph.query(f"{_ONCE}{wrapped}RETURN 1", {**parameters, "unanimity_id": marker})
 
     def _refusal_of(self, error: Exception) -> str | None:
         is_refusal = isinstance(error, self._response_error) and not str(error).startswith(
@@ -196,10 +194,11 @@ class FalkorStore(StagedDuties):
         )
         return str(error) if is_refusal else super()._refusal_of(error)
 
-    def _drop_idempotency_records(self, changes: list[Change]) -> None:
-        ids = [f"{changes[0].value}:{change.key}" for change in changes[1:]]
-        if ids:
-            self.graph.query(f"MATCH (d:{_DONE}) WHERE d.id IN $ids DELETE d", {"ids": ids})
+    def _markers_of(self, changes: list[Change]) -> list[str]:
+        return [f"{changes[0].value}:{change.key}" for change in changes[1:]]
+
+    def _delete_markers(self, ids: list[str]) -> None:
+        self.graph.query(f"MATCH (d:{_DONE}) WHERE d.id IN $ids DELETE d", {"ids": ids})
 
 
 keep_module_name(__name__)

@@ -182,9 +182,13 @@ class LadybugStore(StagedDuties):
             run(f"CREATE {_MARKER}", {"id": mark.value})
             run("COMMIT")
 
-    def _drop_idempotency_records(self, changes: list[Change]) -> None:
+    def _markers_of(self, changes: list[Change]) -> list[str]:
+        return [changes[0].value]
+
+    def _delete_markers(self, ids: list[str]) -> None:
         with self._shared.connect(self) as run:
-            run(f"MATCH {_MARKER} DELETE marker", {"id": changes[0].value})
+            for id in ids:
+                run(f"MATCH {_MARKER} DELETE marker", {"id": id})
 
     def _clean_traces(self, keys: list[str]) -> list[str]:
         """Empty the write-ahead log, and report that the file may retain deleted values."""

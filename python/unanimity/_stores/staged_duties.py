@@ -122,8 +122,16 @@ class StagedDuties(IStorageStore):
     def _discard_begun(self, changes: list[Change]) -> None:
         """Remove what `_changes` has written to the store."""
 
-    def _drop_idempotency_records(self, changes: list[Change]) -> None:
-        """Remove the records that exist only to make `_apply` idempotent."""
+    def _markers_of(self, changes: list[Change]) -> list[str]:
+        """Return the ids of the markers that `_apply` writes to the store to be idempotent."""
+        return []
+
+    def _delete_markers(self, ids: list[str]) -> None:
+        """Delete these markers, if they exist."""
+
+    def _drop_markers(self, ids: list[str]) -> None:
+        if ids:
+            self._delete_markers(ids)
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Stage the operations, lock their keys, and vote."""
@@ -243,9 +251,13 @@ class StagedDuties(IStorageStore):
                 if refused:
                     message = self._hold_back(transaction_id, refused, len(changes), reason)
                     return CommitResult(self.store_name, "FAILED", message)
-                self._staging.end_commit(transaction_id)
-                self._drop_idempotency_records(changes)
+                markers = self._markers_of(changes)
+                self._staging.end_commit(transaction_id, markers=markers)
+                self._drop_markers(markers)
                 state = "committed"
+            elif state == "committed":
+                # The first commit may have crashed before it deleted them.
+                self._drop_markers(self._staging.markers(transaction_id))
         if state == "committed":
             return CommitResult(self.store_name, "SUCCESS")
         message = (
@@ -309,7 +321,7 @@ class StagedDuties(IStorageStore):
                 changes = self._staging.changes(transaction_id)
                 self._discard_begun(changes)
                 if state == "held":
-                    self._drop_idempotency_records(changes)
+                    self._drop_markers(self._markers_of(changes))
             if self._staging.abort(transaction_id):
                 return AbortResult(self.store_name, "SUCCESS")
         return AbortResult(
@@ -331,21 +343,28 @@ class StagedDuties(IStorageStore):
     def _compensate(self, request: OperationRequest) -> OperationResult:
         with self._staging.locked(request.transaction_id):
             step = (request.transaction_id, request.operation_id)
-            if self._staging.is_done(step, "compensate"):
+            if self._settle_if_done(step, "compensate"):
                 return OperationResult(self.store_name, "SUCCESS")
             # A step that was interrupted by a crash is completed first, and then undone.
             intent = self._staging.intent(step, "execute")
             if intent is not None:
                 self._finish(step, "execute", intent)
             undoing = request.operation.get("compensation")
-            if undoing is None or not self._staging.is_done(step, "execute"):
+            if not self._settle_if_done(step, "execute") or undoing is None:
                 self._staging.release(holder_of_step(step, "execute"))
                 self._staging.skip(step, "compensate")
                 return OperationResult(self.store_name, "SUCCESS")
             return self._do(step, "compensate", undoing)
 
+    def _settle_if_done(self, step: tuple[str, str], work: str) -> bool:
+        """Return whether a step is done. If so, delete any markers that a crash has left."""
+        changes = self._staging.applied(step, work)
+        if changes:
+            self._drop_markers(self._markers_of(changes))
+        return changes is not None
+
     def _do(self, step: tuple[str, str], work: str, operation: dict[str, Any]) -> OperationResult:
-        if not self._staging.is_done(step, work):
+        if not self._settle_if_done(step, work):
             intent = self._staging.intent(step, work)
             try:
                 if intent is None:
@@ -383,7 +402,7 @@ class StagedDuties(IStorageStore):
             self._staging.drop_intent(step, work, holder)
             return self._failed(f"the store rejected the change: {reason}", is_final=True)
         self._staging.done(step, work, holder)
-        self._drop_idempotency_records(changes)
+        self._drop_markers(self._markers_of(changes))
         return None
 
     def _failed(self, message: str, is_final: bool) -> OperationResult:

@@ -216,10 +216,19 @@ class Staging(ABC):
             connection.execute(update, (transaction_id,))
         return self.state(transaction_id)
 
-    def end_commit(self, transaction_id: str, state: str = "committed") -> None:
-        """Record that a commit has finished, drop the staged changes, and release the keys."""
+    def end_commit(
+        self, transaction_id: str, state: str = "committed", markers: Sequence[str] = ()
+    ) -> None:
+        """Record that a commit has finished, and release the keys.
+
+        The staged changes are replaced by the ids of the markers that the store has yet to delete.
+        """
         with self._transaction() as connection:
-            self._end(connection, transaction_id, state)
+            self._end(connection, transaction_id, state, markers)
+
+    def markers(self, transaction_id: str) -> list[str]:
+        """Return the markers of a committed transaction."""
+        return [change.key for change in self.changes(transaction_id)]
 
     def hold_back(
         self, transaction_id: str, refused: list[Change], keys: Iterable[str] | None
@@ -257,12 +266,14 @@ class Staging(ABC):
                 connection.execute(ended.format(placeholders), some)
                 connection.execute(steps.format(placeholders), some)
 
-    def _end(self, connection: Any, transaction_id: str, state: str) -> None:
+    def _end(
+        self, connection: Any, transaction_id: str, state: str, markers: Sequence[str] = ()
+    ) -> None:
         connection.execute(
-            "INSERT INTO transactions (id, state, changes) VALUES (?, ?, '[]') "
-            "ON CONFLICT (id) DO UPDATE SET state = excluded.state, changes = '[]', "
+            "INSERT INTO transactions (id, state, changes) VALUES (?, ?, ?) "
+            "ON CONFLICT (id) DO UPDATE SET state = excluded.state, changes = excluded.changes, "
             "changed_at = CURRENT_TIMESTAMP",
-            (transaction_id, state),
+            (transaction_id, state, _text_of([Change(id, None) for id in markers])),
         )
         _release(connection, _holder_of_transaction(transaction_id))
         self._purge(connection)
@@ -327,6 +338,13 @@ class Staging(ABC):
         """Return the intent of a step that is not marked as done, or None if there is none."""
         for is_done, changes, _ in self._step(step, work):
             if not is_done:
+                return _changes_of(changes)
+        return None
+
+    def applied(self, step: tuple[str, str], work: str) -> list[Change] | None:
+        """Return the changes of a step that is marked as done, or None if it is not."""
+        for is_done, changes, _ in self._step(step, work):
+            if is_done:
                 return _changes_of(changes)
         return None
 
