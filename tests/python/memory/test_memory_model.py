@@ -87,7 +87,7 @@ async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -
     first, reached = seed(), Counter[str]()
     # Each step reads all changes and drafts, so several short histories cost less than a long one.
     # With the gate's seed, history 11 alone reaches all situations.
-    for number in range(11, 31):
+    for number in range(11, 200):
         (folder := tmp_path / str(number)).mkdir()
         checker, driver = Checker(f"{first}/{number}"), Driver(Stores(folder))
         async with driver.memory:

@@ -46,7 +46,8 @@ def named(facts: Facts, name: str) -> Facts:
 
 
 def texts(facts: Facts, name: str) -> set[str]:
-    return {item.text for item in named(facts, name).values()}
+    """Return the texts that a derived fact relies on. Those of a stale source do not count."""
+    return {item.text for item in named(facts, name).values() if not item.is_stale}
 
 
 def updated(facts: Facts, items: dict[str, Item | None]) -> Facts:
