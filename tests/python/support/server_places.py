@@ -1,7 +1,7 @@
 """Ports and folders for test servers, including servers that are stopped and restarted.
 
 **Ports** are outside the system's ephemeral range, where another socket could be assigned the port
-of a server that is temporarily down. Test processes that run in parallel use separate ranges.
+of a server that is temporarily down. Each process claims a separate range.
 
 **Folders** are in memory if the tests request it and there is room. A server's data survives a kill
 there too, and no test cuts the power. On a disk, creating and dropping hundreds of databases stalls
@@ -15,18 +15,19 @@ from __future__ import annotations
 
 import itertools
 import os
-import random
 import shutil
 import socket
 import subprocess
 import tempfile
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from suite import ROOT
 
-_FIRST, _LAST = 10_000, 32_000
+_FIRST, _LAST, _PER_PROCESS = 10_000, 32_000, 500
 
 _IN_MEMORY = "UNANIMITY_TEST_SERVERS_IN"
 _MEMORY = Path("/dev/shm")
@@ -34,17 +35,10 @@ _ROOM = 8 * 2**30
 
 _KEPT = ROOT / "target" / "tmp"
 
-_SHARERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_OWN = range(
-    _FIRST + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")), _LAST, _SHARERS
-)
-# Start at a random offset, because a test's subprocesses draw from the same ports.
-_drawn = itertools.islice(itertools.cycle(_OWN), random.randrange(len(_OWN)), None)
-
 
 def free_port() -> int:
     """Return an unused loopback port that will not be handed out again soon."""
-    return next(port for port in _drawn if _is_free(port))
+    return next(port for port in _ports_of(os.getpid()) if _is_free(port))
 
 
 def free_ports(count: int) -> list[int]:
@@ -83,6 +77,17 @@ def make_data(program: str | Path, data: Path, make: Callable[[], object]) -> No
 
 def _copy(old: Path, new: Path) -> None:
     subprocess.run(["cp", "-a", str(old), str(new)], check=True)
+
+
+@cache
+def _ports_of(pid: int) -> Iterator[int]:
+    """Claim a range of TCP ports until this process exits, by binding the first one for UDP."""
+    for first in range(_FIRST, _LAST, _PER_PROCESS):
+        with socket.socket(type=socket.SOCK_DGRAM) as claim, suppress(OSError):
+            claim.bind(("127.0.0.1", first))
+            claim.detach()
+            return itertools.cycle(range(first + 1, first + _PER_PROCESS))
+    raise RuntimeError(f"other test processes have claimed all ports from {_FIRST} to {_LAST}")
 
 
 def _is_free(port: int) -> bool:
