@@ -119,7 +119,7 @@ long-upgrade: released
 	$(BIN)/pytest --part=upgrade
 
 long-servers:
-	$(BIN)/python tests/python/support/server_matrix.py $(TARGET)/servers
+	$(BIN)/python tests/python/support/server_matrix.py --jobs=$(JOBS) $(TARGET)/servers
 
 # Earlier names.
 verify: test

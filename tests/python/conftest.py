@@ -18,7 +18,7 @@ from postgres_cluster import PostgresCluster
 from rabbitmq_server import RabbitMqServer
 from redis_server import RedisServer
 from server_places import keep_folders_in_memory
-from suite import LONG
+from suite import LONG, sized
 from unanimity import CoordinationService
 from zookeeper_server import ZooKeeperServer
 
@@ -26,6 +26,7 @@ pytest_plugins = ["suite_rules"]
 
 # The slowest files start first, so that no worker is still busy with one when the others are done.
 _LONGEST = (
+    *sized(gate=(), long=("test_workflows_random", "test_memory_model", "test_langgraph_random")),
     *("test_crash_matrix", "test_workflows_processes", "test_move", "test_every_journal"),
     *("test_crash_steps", "test_refusals", "test_config_keys", "test_testing_kit"),
 )

@@ -15,8 +15,11 @@ import os
 import re
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from threading import Lock
 
 from suite import ROOT
 
@@ -28,6 +31,9 @@ OUTBOX = (
     "transactions/test_outbox.py"
     "::test_what_was_committed_is_carried_out_and_what_was_rolled_back_is_not"
 )
+
+# All installations share micromamba's package cache.
+_installing = Lock()
 
 
 @dataclass(frozen=True)
@@ -199,24 +205,32 @@ def check(entry: Entry, prefix: Path) -> int:
     return passed
 
 
+def run(name: str, folder: Path) -> bool:
+    """Install and test an entry, and print its line. Returns whether it passed."""
+    entry, prefix, version, began = ENTRIES[name], folder / name, "-", time.monotonic()
+    try:
+        with _installing:
+            version = install(entry, prefix)
+        result, has_passed = f"{check(entry, prefix)} passed", True
+    except (subprocess.CalledProcessError, FileNotFoundError) as error:
+        result, has_passed = f"FAILED: {error}", False
+    print(f"{name:<14}{version:<24}{time.monotonic() - began:4.0f} s  {result}", flush=True)
+    return has_passed
+
+
 def main() -> int:
     """Run the chosen entries, and print a line for each."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", type=Path, help="where the servers are installed")
     parser.add_argument("entries", nargs="*", help=f"default: {' '.join(ENTRIES)}")
+    parser.add_argument("--jobs", type=int, default=1, help="how many entries run concurrently")
     arguments = parser.parse_args()
     if unknown := set(arguments.entries) - set(ENTRIES):
         parser.error(f"unknown entries {sorted(unknown)}; choose from {', '.join(ENTRIES)}")
-    failed = []
-    for name in arguments.entries or ENTRIES:
-        entry, prefix, version = ENTRIES[name], arguments.folder.resolve() / name, "-"
-        try:
-            version = install(entry, prefix)
-            result = f"{check(entry, prefix)} passed"
-        except (subprocess.CalledProcessError, FileNotFoundError) as error:
-            result = f"FAILED: {error}"
-            failed.append(name)
-        print(f"{name:<14}{version:<24}{result}", flush=True)
+    names, folder = arguments.entries or list(ENTRIES), arguments.folder.resolve()
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        runs = {name: pool.submit(run, name, folder) for name in names}
+    failed = [name for name, passed in runs.items() if not passed.result()]
     if failed:
         print(f"failed: {', '.join(failed)}")
     return int(bool(failed))
