@@ -18,6 +18,8 @@ export PYO3_PYTHON := $(BIN)/python
 export VIRTUAL_ENV := $(VENV)
 # Tests and benchmarks start thousands of interpreters: each would compile every module anew.
 unexport PYTHONDONTWRITEBYTECODE
+# Developers rebuild often. A single build, such as that of pip, is faster without this.
+export CARGO_PROFILE_RELEASE_INCREMENTAL := true
 TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 # Clippy sees what maturin sees: else each of them builds pyo3 anew after the other.
 AS_MATURIN = PYTHON_SYS_EXECUTABLE=$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 \
@@ -228,7 +230,7 @@ demo: demo-build
 demo-build:
 	.ci/install build
 	$(MAKE) --no-print-directory $(BIN)/maturin
-	$(BIN)/maturin develop --quiet --profile demo
+	$(BIN)/maturin develop --quiet --profile demo --no-default-features
 
 $(EXAMPLE_VENV)/ready: examples/requirements.txt | demo-build
 	@$(BIN)/python -c 'import sys; sys.exit("the example needs Python 3.11 or later" if sys.version_info < (3, 11) else 0)'

@@ -127,3 +127,13 @@ pub(crate) fn of_store(py: Python<'_>, store: &str, error: &ParticipantError) ->
     let _ = made.value(py).setattr("retryable", true);
     made
 }
+
+/// The error for a server whose driver is not part of this build.
+#[cfg(not(feature = "wheel"))]
+pub(crate) fn not_built(py: Python<'_>, server: &str) -> PyErr {
+    let message = format!(
+        "this build of unanimity is for the demo, and does not support {server}; install the \
+         complete package with `pip install .` or `make python`"
+    );
+    exception(py, "ConfigError", &message, &[])
+}

@@ -10,8 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::participants::last_resource::LastResourceUse;
 use unanimity::participants::{
-    FileStore, MemoryStore, MySqlStore, Participant, ParticipantError, PostgresStore, RedisStore,
-    SqliteStore,
+    FileStore, MemoryStore, Participant, ParticipantError, PostgresStore, RedisStore, SqliteStore,
 };
 
 use crate::settings::settings;
@@ -81,7 +80,10 @@ pub(crate) fn make(
             }
         }
         "postgres" => sql_server!(PostgresStore),
-        "mysql" => sql_server!(MySqlStore),
+        #[cfg(not(feature = "wheel"))]
+        "mysql" => return Err(errors::not_built(py, "MySQL")),
+        #[cfg(feature = "wheel")]
+        "mysql" => sql_server!(unanimity::participants::MySqlStore),
         "redis" => {
             let given: Redis = settings.extract()?;
             let (prefix, waits) = (&given.prefix, given.waits_for_disk);

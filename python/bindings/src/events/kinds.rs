@@ -10,6 +10,7 @@ use pyo3::types::PyDict;
 use unanimity::events::EventBus;
 use unanimity::events::in_process::InProcessEventBus;
 use unanimity::events::journal::JournalEventBus;
+#[cfg(feature = "wheel")]
 use unanimity::events::nats::{NatsEventBus, NatsOptions};
 use unanimity::events::postgres::{PostgresBusOptions, PostgresEventBus};
 
@@ -31,7 +32,10 @@ settings! {
         dsn: String,
         patience_seconds: f64,
     }
+}
 
+#[cfg(feature = "wheel")]
+settings! {
     struct Nats {
         url: String,
         stream: String,
@@ -68,6 +72,9 @@ pub(super) fn make(
             let bus = PostgresEventBus::open(&given.dsn, options, runtime);
             Arc::new(bus.map_err(|error| config_error(py, &error))?)
         }
+        #[cfg(not(feature = "wheel"))]
+        "nats" => return Err(errors::not_built(py, "NATS")),
+        #[cfg(feature = "wheel")]
         "nats" => {
             let given: Nats = settings.extract()?;
             let options = NatsOptions {

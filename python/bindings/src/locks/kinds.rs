@@ -13,6 +13,7 @@ use unanimity::locks::host::HostLockManager;
 use unanimity::locks::local::LocalLockManager;
 use unanimity::locks::postgres::{PostgresLockManager, PostgresLockOptions};
 use unanimity::locks::replicated::ReplicatedLockManager;
+#[cfg(feature = "wheel")]
 use unanimity::locks::zookeeper::{
     ZooKeeperCredentials, ZooKeeperLockManager, ZooKeeperOptions, ZooKeeperTlsFiles,
 };
@@ -56,7 +57,10 @@ settings! {
     struct Raft {
         node: Py<RaftNode>,
     }
+}
 
+#[cfg(feature = "wheel")]
+settings! {
     /// Times are in seconds, as for PostgreSQL.
     struct ZooKeeper {
         connection: String,
@@ -107,6 +111,9 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
             let signal = manager.shutdown_signal();
             (Arc::new(manager), signal)
         }
+        #[cfg(not(feature = "wheel"))]
+        "zookeeper" => return Err(errors::not_built(py, "ZooKeeper")),
+        #[cfg(feature = "wheel")]
         "zookeeper" => {
             let given: ZooKeeper = settings.extract()?;
             let credentials = given.credentials;
