@@ -14,11 +14,12 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from suite import python_path
+from suite import python_path, sized
 
 # An unclosed service causes a warning, like an unclosed file.
 DEVELOPMENT = ("-X", "dev", "-W", "error", "-W", "ignore:a service with")
-PATIENCE = 120.0
+# Detects a hang. The programs of the long suite do up to five times as much work.
+PATIENCE = sized(gate=120.0, long=600.0)
 
 PRELUDE = """
 import asyncio, contextlib, gc, logging, os, signal, sys, threading, time
