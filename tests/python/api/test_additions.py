@@ -49,7 +49,8 @@ def subclasses(kind: type) -> Iterator[type]:
 
 
 def kinds_in(file: str) -> list[str]:
-    found = KIND.findall((BINDINGS / file).read_text())
+    # An optional kind has one match arm for builds with it, and one for builds without it.
+    found = set(KIND.findall((BINDINGS / file).read_text()))
     assert len(found) > 3
     return sorted(found)
 
