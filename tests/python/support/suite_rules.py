@@ -54,7 +54,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 class _InstantFailures:
-    """Prints each failure as it happens, since the summary of a long part may be an hour away."""
+    """Prints each failure as it happens, since the summary may be many minutes away."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
@@ -68,7 +68,7 @@ class _InstantFailures:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("--part") and not hasattr(config, "workerinput"):
+    if not hasattr(config, "workerinput"):
         config.pluginmanager.register(_InstantFailures(config))
     config.addinivalue_line("markers", "long(part='python'): runs only in `make test-long`")
     config.addinivalue_line("markers", "sampled(every): the gate runs one of so many cases")
