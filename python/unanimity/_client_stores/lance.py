@@ -139,7 +139,7 @@ class LanceStore(StagedStore):
 
         def query(table: Any) -> Any:
             self._layout(table)
-            # Read the column at once, because its version may be removed while the caller pauses.
+            # Read the entire column, because its version may be removed while the caller pauses.
             keys = table.search().select([self._columns.key]).limit(None).to_arrow()
             return keys.to_batches(_KEYS_PER_QUERY)
 

@@ -259,7 +259,7 @@ class StoredDraft:
         return status is not None and status.outcome not in (Outcome.COMMITTED, Outcome.ABORTED)
 
     async def apply(self) -> Row:
-        """Apply the draft if it is approved, or if nobody was asked."""
+        """Apply the draft if it is approved, or if no approval was requested."""
 
         async def work(tx: Transaction, row: Row, outdated: Keys) -> Row:
             if row["state"] not in ("collecting", "approved"):

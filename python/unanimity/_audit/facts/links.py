@@ -1,6 +1,6 @@
 """The links of facts: their entities, relations and sources, in a table next to the rows.
 
-Invariants: this table is the source of truth, also if a graph store has a copy; a trigger deletes a
+Invariants: this table is the source of truth, even if a graph store has a copy; a trigger deletes a
 fact's links together with its row, regardless of which program deletes the row.
 """
 
