@@ -18,8 +18,6 @@ export PYO3_PYTHON := $(BIN)/python
 export VIRTUAL_ENV := $(VENV)
 # Tests and benchmarks start thousands of interpreters: each would compile every module anew.
 unexport PYTHONDONTWRITEBYTECODE
-# Developers rebuild often. A single build, such as that of pip, is faster without this.
-export CARGO_PROFILE_RELEASE_INCREMENTAL := true
 TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 # Clippy sees what maturin sees: else each of them builds pyo3 anew after the other.
 AS_MATURIN = PYTHON_SYS_EXECUTABLE=$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 \
