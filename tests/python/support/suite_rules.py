@@ -1,4 +1,4 @@
-"""A pytest plugin that selects the tests of a suite, and turns unexpected skips into failures.
+"""A pytest plugin that selects a suite's tests, and enforces its rules for skips and timeouts.
 
 `make test` runs the tests that are not marked `long`. `make test-long` runs in parts: the part
 `python` has the gate's tests and those marked `long` without an argument, and a test marked
@@ -8,11 +8,14 @@ the gate runs every fifth case, and the part `python` runs all.
 
 from __future__ import annotations
 
+import signal
 from collections import Counter
 from collections.abc import Generator
+from time import monotonic
 from typing import TypeVar
 
 import pytest
+from pytest_timeout import Settings
 
 PARTS = ("python", "faults", "torture", "browsers", "clients", "upgrade")
 
@@ -35,6 +38,7 @@ _LARGE_CLIENTS = (
 EXPECTED = "platform: "
 """The start of the reason of a skip that no installation can prevent, such as for lack of root."""
 
+_DEADLINE = pytest.StashKey[float]()
 _Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 
 
@@ -104,9 +108,25 @@ def _long_part(item: pytest.Item) -> str | None:
     return named[0]
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> Generator[None, bool, bool]:
+    """Repeat the timeout's signal, because its exception may stop only one task of a hung test."""
+    item.stash[_DEADLINE] = monotonic() + settings.timeout
+    is_set = yield
+    if settings.method == "signal" and signal.getitimer(signal.ITIMER_REAL)[0]:
+        signal.setitimer(signal.ITIMER_REAL, settings.timeout, min(settings.timeout, 30))
+    return is_set
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    return _without_unexpected_skip((yield))
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    is_late = monotonic() > item.stash.get(_DEADLINE, float("inf"))
+    if is_late and report.passed and report.when == "call":
+        report.outcome, report.longrepr = "failed", "the test suppressed its timeout"
+    return _without_unexpected_skip(report)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
