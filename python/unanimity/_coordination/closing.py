@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
+from .._base.timeouts import with_timeout
 from .._runtime import bridge
 from .._runtime.threads import NoThread
 from .._stores import PythonStore
@@ -71,7 +72,7 @@ async def _close_store(store: PythonStore) -> None:
     close, is_async = store.methods["close"]
     try:
         ended = close() if is_async else _close_in_thread(close)
-        await asyncio.wait_for(ended, _CLOSE_TIMEOUT_SECONDS)
+        await with_timeout(ended, _CLOSE_TIMEOUT_SECONDS)
     except Exception as error:
         message = "store '%s': close() raised %s: %s"
         extra = {"store": store.name, "coordination_id": None, "code": None}

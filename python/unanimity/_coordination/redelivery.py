@@ -6,10 +6,10 @@ decision.
 
 from __future__ import annotations
 
-import asyncio
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
+from .._base.timeouts import with_timeout
 from .._exceptions import InvalidRequest
 from .._stores.staged_duties import in_thread
 from .._types import TransactionState
@@ -66,5 +66,5 @@ async def _deliver(store: Any, outcome: str, coordination_id: str) -> Any:
         )
     is_async = iscoroutinefunction(method)
     call = method(coordination_id) if is_async else in_thread(method, coordination_id)
-    answer = await asyncio.wait_for(call, _RESPONSE_TIMEOUT_SECONDS)
+    answer = await with_timeout(call, _RESPONSE_TIMEOUT_SECONDS)
     return await answer if isawaitable(answer) else answer

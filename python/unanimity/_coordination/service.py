@@ -25,6 +25,7 @@ from .._base.contexts import asynccontextmanager
 from .._base.ids import mint
 from .._base.journal_address import checked_journal, shown_journal
 from .._base.shell import command
+from .._base.timeouts import with_timeout
 from .._base.workflow_names import workflows_in
 from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
@@ -674,7 +675,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         `retry`, the result is that of the last attempt.
         """
         checked_text(coordination_id, "coordination_id")
-        return await asyncio.wait_for(end_for_caller(self, coordination_id), timeout)
+        return await with_timeout(end_for_caller(self, coordination_id), timeout)
 
     async def _end_of(self, coordination_id: str) -> CoordinationResult:
         """Wait for exactly this coordination to finish, ignoring later attempts."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._base.log import logger
+from .._base.timeouts import with_timeout
 from .calls import SubscriberGone
 
 __all__ = ["Offer", "Relay"]
@@ -119,7 +120,7 @@ class Relay:
 
     async def _is_stopped_within(self, seconds: float) -> bool:
         try:
-            await asyncio.wait_for(self._stopping.wait(), seconds)
+            await with_timeout(self._stopping.wait(), seconds)
         except asyncio.TimeoutError:
             return False
         return True

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from .._base.timeouts import with_timeout
 from .._exceptions import ServiceClosed
 from .native_threads import Mailbox, mailbox, native, start_thread
 from .threads import waiting_in_thread
@@ -259,7 +260,7 @@ class LoopThread:
         loop = self._loop
         if loop is None or pid != os.getpid():
             return
-        closing = asyncio.wait_for(self._close(), _EXIT_SECONDS)
+        closing = with_timeout(self._close(), _EXIT_SECONDS)
         with contextlib.suppress(Exception):
             # After the timeout, whatever is still open is abandoned, as in a crash.
             asyncio.run_coroutine_threadsafe(closing, loop).result(2 * _EXIT_SECONDS)

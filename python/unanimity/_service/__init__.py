@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from .._audit.service import AuditedService
 from .._base.arguments import checked_text
+from .._base.timeouts import with_timeout
 from .._base.workflow_names import call_in
 from .._config import CoordinationConfig, config_of
 from .._consensus import IConsensusService
@@ -354,7 +355,7 @@ class CoordinationService(AuditedService, ICoordinationService):
             return await super().wait_for(coordination_id, timeout)
         from .._workflows.step_records import wait_for_step
 
-        return await asyncio.wait_for(wait_for_step(self, step), timeout)
+        return await with_timeout(wait_for_step(self, step), timeout)
 
     @_documented_like(AuditedService.resolve)
     async def resolve(self, coordination_id: str, outcome: str, reason: str) -> CoordinationResult:

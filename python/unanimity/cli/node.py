@@ -17,6 +17,7 @@ from argparse import Namespace
 
 from .. import _engine
 from .._base.formatting import plain
+from .._base.timeouts import with_timeout
 from .._config import CoordinationConfig
 from .._consensus.raft import RaftConsensusService
 from .._console.site import ConsoleSite
@@ -82,7 +83,7 @@ async def _wait_until_stopped(node: RaftConsensusService, stopped: asyncio.Event
     """Wait for the signal, checking periodically whether the node has failed."""
     while not stopped.is_set():
         with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(stopped.wait(), _CHECK_SECONDS)
+            await with_timeout(stopped.wait(), _CHECK_SECONDS)
         if node.state == "shutdown" and not stopped.is_set():
             error = (await node.status())["trouble"]
             warn(f"the node stopped: {error}")

@@ -8,6 +8,7 @@ import asyncio
 from typing import Any
 
 from .._base.journal_address import shown_journal
+from .._base.timeouts import with_timeout
 from .._exceptions import StoreError
 
 __all__ = ["query"]
@@ -26,7 +27,7 @@ async def _query(dsn: str, statement: str) -> list[dict[str, Any]]:
     store = PostgresStore(dsn, name="doctor", min_connections=1, max_connections=2)
     store._native.skip_set_up()
     try:
-        return await asyncio.wait_for(store.fetch(statement), _TIMEOUT_SECONDS)
+        return await with_timeout(store.fetch(statement), _TIMEOUT_SECONDS)
     except asyncio.TimeoutError:
         message = f"{shown_journal(dsn)} did not respond within {_TIMEOUT_SECONDS:g} s"
         raise StoreError(message) from None

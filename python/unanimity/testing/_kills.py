@@ -15,6 +15,7 @@ import tempfile
 from dataclasses import dataclass
 from typing import Any
 
+from .._base.timeouts import with_timeout
 from .._engine import values_from_json, values_to_json
 from .._stores import OperationRequest
 from ._duties import Broken, Duty, DutyFixture, Unsupported, expect
@@ -83,7 +84,7 @@ async def _run(order: bytes, lines: int | None) -> list[dict[str, Any]]:
         reader, writer = await asyncio.open_connection(sock=parent_end, limit=1 << 24)
         try:
             writer.write(order)
-            lines_read = await asyncio.wait_for(_read_lines(child, reader, lines), _CHILD_SECONDS)
+            lines_read = await with_timeout(_read_lines(child, reader, lines), _CHILD_SECONDS)
         except asyncio.TimeoutError:
             raise Broken(f"the child process did not finish within {_CHILD_SECONDS:g} s") from None
         finally:

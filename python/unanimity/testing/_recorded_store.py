@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from .._base.timeouts import with_timeout
 from .._engine import values_to_json
 from .._exceptions import Permanent
 from .._stores import AbortResult, OperationRequest, PrepareRequest, is_async, own_method
@@ -124,7 +125,7 @@ class RecordedStore:
         try:
             value = reader(self.wrapped, key)
             if inspect.isawaitable(value):
-                value = await asyncio.wait_for(_awaited(value), self.seconds)
+                value = await with_timeout(_awaited(value), self.seconds)
         except Exception as error:
             value = f"<{type(error).__name__}: {error}>"
         return None if value is None else str(value)
@@ -162,13 +163,13 @@ class RecordedStore:
             return _NoResponse(None)
         try:
             if is_async(found):
-                answer = await asyncio.wait_for(found(*arguments), self.seconds)
+                answer = await with_timeout(found(*arguments), self.seconds)
             else:
                 # A service also runs sync methods in threads.
                 started = asyncio.to_thread(found, *arguments)
-                answer = await asyncio.wait_for(started, self.seconds)
+                answer = await with_timeout(started, self.seconds)
             if inspect.isawaitable(answer):
-                answer = await asyncio.wait_for(_awaited(answer), self.seconds)
+                answer = await with_timeout(_awaited(answer), self.seconds)
         except asyncio.TimeoutError:
             self._record(about, call, f"no response within {self.seconds:g} s")
             return _NoResponse(None)

@@ -28,6 +28,8 @@ _ELSEWHERE = {
     "_events/__init__.py": {"end()"},
     "_locks/native.py": {"self._release_held(held)"},
     "_coordination/service.py": {"close_stores(self)"},
+    # `gather` passes a cancellation on to its task, and still waits for it.
+    "_base/timeouts.py": {"asyncio.gather(task, return_exceptions=True)"},
     "_runtime/cleanup.py": {"_wait_uncancellable(task)"},
     "_coordination/transaction.py": {
         "self._coordinate(self._enlisted)",

@@ -16,6 +16,7 @@ from typing import Any
 
 from ... import _engine
 from ..._base.log import logger
+from ..._base.timeouts import with_timeout
 from ..async_handler import stream_of
 from ..relay import Offer, Relay
 from .log import Log
@@ -236,7 +237,7 @@ class Partition:
             mark = Message(b"null", self._queue, headers={"mark": self._mark})
             await link.publish(mark, REQUEST_TIMEOUT_SECONDS)
             try:
-                await asyncio.wait_for(self.is_attached.wait(), _MARK_PAUSE_SECONDS)
+                await with_timeout(self.is_attached.wait(), _MARK_PAUSE_SECONDS)
             except asyncio.TimeoutError:
                 continue
 

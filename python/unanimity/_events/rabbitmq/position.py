@@ -13,6 +13,7 @@ import json
 import uuid
 from typing import Any
 
+from ..._base.timeouts import with_timeout
 from .server import REQUEST_TIMEOUT_SECONDS, Disconnected, Link, Message, await_response
 
 __all__ = ["Position"]
@@ -84,7 +85,7 @@ class Position:
         await self._put(position, mark)
         while True:
             try:
-                message = await asyncio.wait_for(self._inbox.get(), REQUEST_TIMEOUT_SECONDS)
+                message = await with_timeout(self._inbox.get(), REQUEST_TIMEOUT_SECONDS)
             except asyncio.TimeoutError as error:
                 raise Disconnected(
                     "timed out reading the consumer group's position from RabbitMQ"

@@ -18,6 +18,7 @@ from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from ..._base.contexts import asynccontextmanager
 from ..._base.extras import needed
+from ..._base.timeouts import with_timeout
 from ..._exceptions import ConfigError, EventBusError
 from .names import Names
 
@@ -367,7 +368,7 @@ class Server:
         is_sent = False
         while True:
             try:
-                link = await asyncio.wait_for(self.link(), max(until - loop.time(), 0.001))
+                link = await with_timeout(self.link(), max(until - loop.time(), 0.001))
                 is_sent = True
                 return await link.publish(message, max(until - loop.time(), 0.001))
             except Refusal as refusal:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..._base.log import logger
+from ..._base.timeouts import with_timeout
 from ..._exceptions import EventBusError
 from ..calls import HandlerCalls, SubscriberGone
 from ..relay import Offer, Relay
@@ -101,7 +102,7 @@ class Member:
                 await partition.is_attached.wait()
 
         try:
-            await asyncio.wait_for(attach(), _ATTACH_SECONDS)
+            await with_timeout(attach(), _ATTACH_SECONDS)
         except asyncio.TimeoutError as error:
             raise self._server.unavailable("the server is not delivering events") from error
 
@@ -139,7 +140,7 @@ class Member:
                         exc_info=trace,
                     )
                 with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self._stopping.wait(), _RECONNECT_PAUSE_SECONDS)
+                    await with_timeout(self._stopping.wait(), _RECONNECT_PAUSE_SECONDS)
 
     async def _handle_events(self, link: Link) -> None:
         if self._selection.group is not None:
@@ -241,7 +242,7 @@ class Member:
         await await_response(channel.basic_consume(queue, lambda _: None, no_ack=True))
         while not self._stopping.is_set():
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), _SHARE_PAUSE_SECONDS)
+                await with_timeout(self._stopping.wait(), _SHARE_PAUSE_SECONDS)
             members = (await await_response(channel.queue_declare(queue, **declare))).consumer_count
             share = -(-names.partitions // max(members, 1))
             for partition in list(self._handled.values())[share:]:

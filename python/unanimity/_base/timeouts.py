@@ -1,0 +1,31 @@
+"""Timeouts that never lose a cancellation.
+
+Before Python 3.12, `asyncio.wait_for` ignores a cancellation that arrives just as the work
+finishes. A cancelled task that calls it in a loop then runs forever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable
+from typing import TypeVar
+
+__all__ = ["with_timeout"]
+
+_Result = TypeVar("_Result")
+
+
+async def with_timeout(work: Awaitable[_Result], seconds: float | None) -> _Result:
+    """Like `asyncio.wait_for`, but always raise CancelledError if the caller is cancelled."""
+    if sys.version_info >= (3, 12) or seconds is None or seconds <= 0:
+        return await asyncio.wait_for(work, seconds)
+    task = asyncio.ensure_future(work)
+    try:
+        await asyncio.wait((task,), timeout=seconds)
+    except asyncio.CancelledError:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        raise
+    # Returns the result, or cancels the work and raises TimeoutError.
+    return await asyncio.wait_for(task, 0)
