@@ -312,11 +312,13 @@ def test_a_revision_is_retried_if_other_writers_bypass_the_journal(
             await memory.revise("1", metadata=count)
             assert await memory.get("1") == Fact("1", "text", {"count": 31})
             interruptions = 1 << 30
-            monkeypatch.setattr("unanimity.memory.monotonic", itertools.count(step=30).__next__)
+            clock = itertools.count(step=30)
+            monkeypatch.setattr("unanimity._memory.editor.monotonic", clock.__next__)
             with pytest.raises(
                 TransactionAborted, match="'1' was not changed: for 70 seconds, every"
             ):
                 await memory.revise("1", metadata=count)
+            assert next(clock) > 70, "the retries used the real clock"
 
     asyncio.run(main())
 
