@@ -11,8 +11,11 @@ import sys
 from collections.abc import Awaitable
 from typing import TypeVar
 
+from .log import logger
+
 __all__ = ["with_timeout"]
 
+_LOG = logger("unanimity")
 _Result = TypeVar("_Result")
 
 
@@ -26,6 +29,8 @@ async def with_timeout(work: Awaitable[_Result], seconds: float | None) -> _Resu
     except asyncio.CancelledError:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _LOG.warning("a cancelled operation failed: %s", error, exc_info=error)
         raise
     # Returns the result, or cancels the work and raises TimeoutError.
     return await asyncio.wait_for(task, 0)

@@ -33,8 +33,26 @@ async def test_late_work_is_cancelled(seconds):
     assert work.cancelled()
 
 
+async def test_an_error_during_a_cancellation_is_raised_or_logged(caplog):
+    started = asyncio.Event()
+
+    async def work():
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise OSError("the disk is full")
+
+    caller = asyncio.ensure_future(with_timeout(work(), 30))
+    await started.wait()
+    caller.cancel()
+    # Python 3.12 and later raise the error.
+    with pytest.raises((asyncio.CancelledError, OSError)) as raised:
+        await caller
+    assert "the disk is full" in f"{raised.value} {caplog.text}"
+
+
 def test_only_workflows_use_the_timeout_of_asyncio():
-    # Workflows record a message or a step's result that arrives together with a cancellation.
     sources = (ROOT / "python" / "unanimity").rglob("*.py")
     users = {path.name for path in sources if "asyncio.wait_for(" in path.read_text()}
     assert users == {"timeouts.py", "mailbox.py", "steps.py"}
