@@ -59,6 +59,7 @@ class Mailbox:
         found.receivers.append(future)
         self.awaited.add(topic)
         try:
+            # Only an idle run receives a message, so none can coincide with a cancellation.
             return await asyncio.wait_for(future, timeout_seconds)
         finally:
             if all(one.done() for one in found.receivers):

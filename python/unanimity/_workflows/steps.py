@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 __all__ = ["attempt_step"]
 
+# An event loop with a coarse clock can fire a timer this much too early.
+_TIMER_RESOLUTION_SECONDS = 0.02
+
 
 async def attempt_step(worker: Worker, task: Task) -> None:
     """Call the function of a task once, and respond."""
@@ -107,10 +110,16 @@ async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[s
         if not isawaitable(work):
             return work
     seconds = step.options.timeout_seconds
+    if seconds is None:
+        return await work
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + seconds - _TIMER_RESOLUTION_SECONDS
     try:
+        # Unlike `with_timeout`, this keeps a result that arrives together with a cancellation.
         return await asyncio.wait_for(work, seconds)
     except asyncio.TimeoutError as error:
-        if type(error) is not asyncio.TimeoutError or error.args:
+        # The step may have raised this error itself.
+        if type(error) is not asyncio.TimeoutError or error.args or clock() < deadline:
             raise
         raise TimeoutError(f"{step.name}() took more than {seconds} s") from None
 

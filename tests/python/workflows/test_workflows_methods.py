@@ -88,6 +88,21 @@ async def test_a_replay_supplies_the_function_of_an_open_call(tmp_path):
     assert log == ["first", "second", "second"]
 
 
+@pytest.mark.parametrize("seconds", [None, 3600])
+async def test_a_timeout_inside_a_step_is_not_reported_as_the_timeout_of_the_step(seconds):
+    def ask():
+        return asyncio.wait_for(asyncio.Event().wait(), 0.01)
+
+    @durable.workflow
+    async def impatient():
+        await durable.call("ask", ask, timeout_seconds=seconds, max_retries=0)
+
+    async with CoordinationService({}, journal="memory:", workflows=[impatient]) as service:
+        with pytest.raises(asyncio.TimeoutError) as raised:
+            await (await service.start_workflow(impatient)).result()
+    assert raised.value.args == ()
+
+
 async def test_the_timeout_applies_to_a_coroutine_from_a_lambda():
     @durable.workflow
     async def slow():
