@@ -129,7 +129,7 @@ class StagedDuties(IStorageStore):
     def _delete_markers(self, ids: list[str]) -> None:
         """Delete these markers, if they exist."""
 
-    def _drop_markers(self, ids: list[str]) -> None:
+    def _delete_markers_if_any(self, ids: list[str]) -> None:
         if ids:
             self._delete_markers(ids)
 
@@ -253,11 +253,11 @@ class StagedDuties(IStorageStore):
                     return CommitResult(self.store_name, "FAILED", message)
                 markers = self._markers_of(changes)
                 self._staging.end_commit(transaction_id, markers=markers)
-                self._drop_markers(markers)
+                self._delete_markers_if_any(markers)
                 state = "committed"
             elif state == "committed":
                 # The first commit may have crashed before it deleted them.
-                self._drop_markers(self._staging.markers(transaction_id))
+                self._delete_markers_if_any(self._staging.markers(transaction_id))
         if state == "committed":
             return CommitResult(self.store_name, "SUCCESS")
         message = (
@@ -321,7 +321,7 @@ class StagedDuties(IStorageStore):
                 changes = self._staging.changes(transaction_id)
                 self._discard_begun(changes)
                 if state == "held":
-                    self._drop_markers(self._markers_of(changes))
+                    self._delete_markers_if_any(self._markers_of(changes))
             if self._staging.abort(transaction_id):
                 return AbortResult(self.store_name, "SUCCESS")
         return AbortResult(
@@ -360,7 +360,7 @@ class StagedDuties(IStorageStore):
         """Return whether a step is done. If so, delete any markers that a crash has left."""
         changes = self._staging.applied(step, work)
         if changes:
-            self._drop_markers(self._markers_of(changes))
+            self._delete_markers_if_any(self._markers_of(changes))
         return changes is not None
 
     def _do(self, step: tuple[str, str], work: str, operation: dict[str, Any]) -> OperationResult:
@@ -402,7 +402,7 @@ class StagedDuties(IStorageStore):
             self._staging.drop_intent(step, work, holder)
             return self._failed(f"the store rejected the change: {reason}", is_final=True)
         self._staging.done(step, work, holder)
-        self._drop_markers(self._markers_of(changes))
+        self._delete_markers_if_any(self._markers_of(changes))
         return None
 
     def _failed(self, message: str, is_final: bool) -> OperationResult:
