@@ -165,15 +165,14 @@ fn a_primary_that_is_demoted_under_us_takes_nothing_until_it_is_one_again() {
 }
 
 #[test]
-#[ignore = "on a busy machine the Sentinel promotes nobody within a minute"]
 fn a_failover_is_found_by_sentinels_and_nothing_is_written_to_the_old_primary() {
     let old = RedisServer::start(&[]);
     let [host, port] = old.address();
     let new = RedisServer::start(&["--replicaof", &host, &port]);
+    // Sentinel looks for replicas when it starts, and then every ten seconds. With a shorter
+    // period, it would consider the replica stale on a busy machine, and abort the failover.
+    copied(&old, &new);
     let sentinel = old.start_sentinel();
-    // By default, Sentinel only polls for replicas occasionally.
-    let faster = ["SENTINEL", "DEBUG", "INFO-PERIOD", "50", "PING-PERIOD", "50"];
-    sentinel.ask(&faster);
     let [host, port] = sentinel.address();
     let url = format!("redis+sentinel://{host}:{port}/orders/3");
     let unknown = std::panic::catch_unwind(|| open(&url.replace("orders", "other")));

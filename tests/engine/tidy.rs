@@ -356,6 +356,20 @@ fn code_and_comments_are_ascii_and_leave_nothing_for_later() {
 }
 
 #[test]
+fn only_measurements_and_child_processes_are_ignored() {
+    let mut offences = Vec::new();
+    for source in sources() {
+        for (index, line) in source.text.lines().enumerate() {
+            let is_allowed = line.contains("a measurement") || line.contains("the child of");
+            if line.trim_start().starts_with("#[ignore") && !is_allowed {
+                offences.push(format!("{}:{}: no suite runs this test", source.path, index + 1));
+            }
+        }
+    }
+    fail_on(&offences);
+}
+
+#[test]
 fn no_folder_has_a_name_that_says_nothing() {
     let nothing = ["utils", "util", "common", "helpers", "core", "manager", "misc"];
     let mut offences = Vec::new();
