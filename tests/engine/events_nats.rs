@@ -118,7 +118,7 @@ fn collect(seen: &Seen, count: usize) -> Vec<(String, String, u32)> {
 
 #[test]
 fn nats_keeps_streams_in_order_and_parks_what_fails() {
-    let Some(server) = NatsServer::start() else { return };
+    let server = NatsServer::start();
     let runtime = runtime();
     // The test counts deliveries, so a pause must not cause a redelivery.
     let patient = || NatsOptions { redelivery: Duration::from_secs(5), ..options(&server.url()) };
@@ -195,7 +195,7 @@ fn lose_first_batch(url: &str) -> (String, Receiver<()>) {
 
 #[test]
 fn nats_lists_parked_events_although_a_batch_gets_no_response() {
-    let Some(server) = NatsServer::start() else { return };
+    let server = NatsServer::start();
     let runtime = runtime();
     let direct = bus(&server, &runtime);
     let _seen = subscribe(&direct, Some("group"), Some("s0-0000"));
@@ -211,7 +211,7 @@ fn nats_lists_parked_events_although_a_batch_gets_no_response() {
 
 #[test]
 fn nats_killed_and_started_again_loses_nothing_that_was_acknowledged() {
-    let Some(mut server) = NatsServer::start() else { return };
+    let mut server = NatsServer::start();
     let runtime = runtime();
     let bus = Arc::new(bus(&server, &runtime));
     let (id, of_group) = subscribe(&bus, Some("group"), None);

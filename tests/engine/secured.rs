@@ -104,8 +104,8 @@ fn nats_is_reached_with_tls_by_those_whom_it_and_who_trust_it() {
         ["localhost.pem", "localhost.key", "ca.pem"].map(|name| ours.path(name));
     let settings =
         ["--tlsverify", "--tlscert", &certificate, "--tlskey", &key, "--tlscacert", &authority];
-    let Some(server) = NatsServer::start_with(&settings) else { return };
-    let plain = NatsServer::start().expect("it was there before");
+    let server = NatsServer::start_with(&settings);
+    let plain = NatsServer::start();
     let port = |server: &NatsServer| server.url().rsplit(':').next().unwrap().to_owned();
     let (port, plain) = (port(&server), port(&plain));
     let login = format!("&tls_cert={}&tls_key={}", ours.path("app.pem"), ours.path("app.key"));
@@ -218,7 +218,7 @@ fn zookeeper_is_reached_with_tls_by_those_whom_it_and_who_trust_it() {
 
 #[test]
 fn nats_refuses_what_its_stream_has_no_room_for() {
-    let Some(server) = NatsServer::start() else { return };
+    let server = NatsServer::start();
     let runtime = runtime();
     let bus = NatsEventBus::new(options(&server.url()), runtime.handle().clone()).unwrap();
     answer(|reply| bus.publish(event(1, 1), reply)).unwrap();

@@ -4,7 +4,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::process::Command;
+use std::thread;
 
 use tempfile::TempDir;
 
@@ -135,7 +138,12 @@ fn a_damaged_row_is_in_doubt_and_names_its_file() {
 #[test]
 fn a_folder_that_cannot_be_written_is_found_before_anything_is_decided() {
     if rustix::process::geteuid().is_root() {
-        return; // Root may write everywhere.
+        // Root may write everywhere, so run this test as `nobody`, who may lack access to its path.
+        let mut child = Command::new("/proc/self/exe");
+        child.uid(65534).env_remove("TMPDIR").arg("--exact").arg(thread::current().name().unwrap());
+        let output = child.output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        return;
     }
     let root = TestFolder::new();
     fs::create_dir(root.root().join("d")).unwrap();

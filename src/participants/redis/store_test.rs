@@ -351,8 +351,9 @@ fn an_answer_waits_for_the_disk_where_the_server_knows_how() {
     assert_eq!(hasty.durability(), Some(Durability::EverySecond));
     let store = store_at(&server.url(0));
     attach(&store);
-    if store.durability() == Some(Durability::EverySecond) {
-        println!("skipped: the server is older than 7.2; UNANIMITY_TEST_REDIS_SERVER names one");
+    // WAITAOF needs Redis 7.2. The server matrix runs this test with a server that has it.
+    if server.ask(&["COMMAND", "INFO", "WAITAOF"]) == "nil" {
+        assert_eq!(store.durability(), Some(Durability::EverySecond));
         return;
     }
     assert_eq!(store.durability(), Some(Durability::Waited));

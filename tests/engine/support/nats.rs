@@ -30,20 +30,19 @@ pub(crate) struct NatsServer {
 }
 
 impl NatsServer {
-    /// Starts a server and waits until it is ready. Returns `None` if NATS is not installed.
-    pub(crate) fn start() -> Option<Self> {
+    /// Starts a server and waits until it is ready.
+    pub(crate) fn start() -> Self {
         Self::start_with(&[])
     }
 
     /// Like `start`, with extra command-line options.
-    pub(crate) fn start_with(settings: &[&str]) -> Option<Self> {
-        program()?;
+    pub(crate) fn start_with(settings: &[&str]) -> Self {
         let folder = super::empty_data::folder("nats");
         let port = super::port::reserve();
         let settings = settings.iter().map(|word| (*word).to_owned()).collect();
         let mut server = Self { folder, port, settings, watch: None };
         server.resume();
-        Some(server)
+        server
     }
 
     /// The server's URL.
@@ -55,7 +54,7 @@ impl NatsServer {
     pub(crate) fn resume(&mut self) {
         let mut watch = Command::new("sh");
         watch.args(["-c", WATCH, "watch"]).arg(&self.folder);
-        watch.arg(program().expect("it was there")).args(["-js", "-a", "127.0.0.1", "-sd"]);
+        watch.arg(program()).args(["-js", "-a", "127.0.0.1", "-sd"]);
         watch.arg(self.folder.join("data")).args(["-p", &self.port.to_string()]);
         watch.args(&self.settings);
         watch.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null());
@@ -102,9 +101,10 @@ impl Drop for NatsServer {
 }
 
 /// Debian installs it outside most users' `PATH`.
-fn program() -> Option<&'static Path> {
+fn program() -> &'static Path {
     ["/usr/sbin/nats-server", "/usr/local/bin/nats-server", "/usr/bin/nats-server"]
         .into_iter()
         .map(Path::new)
         .find(|path| path.exists())
+        .expect("nats-server is not installed; install Debian's package nats-server")
 }

@@ -120,6 +120,7 @@ ENTRIES = {
         (f"{DUTIES}[redis]", "stores/test_redis.py", "stores/test_logins.py"),
         {"UNANIMITY_TEST_REDIS_SERVER": "bin/valkey-server"},
         "redis",
+        engine="test(/^(participants::redis|redis_restart)::/)",
     ),
     "rabbitmq-4": Entry(
         ("rabbitmq-server=4",),
@@ -185,7 +186,7 @@ def check(entry: Entry, prefix: Path) -> int:
     commands = [[*pytest, *(f"tests/python/{test}" for test in entry.tests)]]
     if entry.engine:
         nextest = ["cargo", "nextest", "run", "-p", "unanimity", "--all-features"]
-        commands.append([*nextest, "--test", "engine", "-E", entry.engine])
+        commands.append([*nextest, "-E", entry.engine])
     passed = 0
     for command in commands:
         done = subprocess.run(
