@@ -196,7 +196,8 @@ def _server_of(_pid: int, _second: bool) -> ForkServer:
 
 def _can_fork() -> bool:
     """Whether forking is safe here, and a child's exit can be polled for."""
-    if sys.platform != "linux":
+    # Builds of Python for old kernels, such as those of conda, lack `pidfd_open`.
+    if sys.platform != "linux" or not hasattr(os, "pidfd_open"):
         return False
     try:
         os.close(os.pidfd_open(os.getpid()))
