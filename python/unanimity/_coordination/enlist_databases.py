@@ -207,6 +207,7 @@ class _Sqlite:
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
     ) -> tuple[object, bool]:
         await connection.resolve()
+        await connection.check_can_commit()
         was_open = bool(connection.is_in_transaction())
         await self._check_file(connection, store)
         await self._make_durable(connection, was_open)

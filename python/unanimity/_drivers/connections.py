@@ -19,7 +19,7 @@ from .._exceptions import InvalidUse
 from .._runtime import bridge
 from .._runtime.cleanup import run_to_completion
 from .._runtime.loop_thread import waiting_thread
-from .quirks import begins_with_write, class_names, text_for_driver, tuple_cursor
+from .quirks import begins_with_write, class_names, ignores_commit, text_for_driver, tuple_cursor
 
 _SUPPORTED = (
     "pass an asyncpg, psycopg, psycopg2, sqlite3 or aiosqlite connection, or a SQLAlchemy "
@@ -84,6 +84,9 @@ class OpenConnection:
         """Raise if the user's own code will end the transaction, or if autocommit is on."""
         raise NotImplementedError
 
+    async def check_can_commit(self) -> None:
+        """Raise if `commit` would have no effect. Call `resolve` first."""
+
     async def resolve(self) -> None:
         """Find the current connection of a session."""
 
@@ -125,9 +128,17 @@ class OpenConnection:
         if self.is_in_transaction() is not False:
             return True
         if self.dialect == "sqlite":
-            return begins_with_write(self.driver())
+            return await self._inspect_sqlite(begins_with_write)
         await self.row("SELECT 1")
         return self.is_in_transaction() is not False
+
+    async def _inspect_sqlite(self, predicate: Callable[[Any], bool]) -> bool:
+        """Call a function with the sqlite3 connection, in the thread that may use it."""
+        driver = self.driver()
+        if self.is_async:
+            # aiosqlite has no public access to its connection or its thread.
+            return bool(await driver._execute(predicate, driver._conn))
+        return bool(await self._do(predicate, driver))
 
     async def _has_savepoints(self) -> bool:
         """Whether MySQL is in a transaction or will begin one. If not, savepoints do not last."""
@@ -288,18 +299,16 @@ class _Sqlite3(OpenConnection):
             return next(iter(cursor.fetchall()), None)
 
     async def commit(self) -> None:
-        # With autocommit=True (Python 3.12 and later), commit() does nothing.
-        await self._do(self._row, "COMMIT", ()) if self._is_autocommit() else await super().commit()
+        if await self._inspect_sqlite(ignores_commit):
+            await self.row("COMMIT")
+        else:
+            await super().commit()
 
     async def roll_back(self) -> None:
-        if self._is_autocommit():
-            if self._connection.in_transaction:
-                await self._do(self._row, "ROLLBACK", ())
-        else:
+        if not await self._inspect_sqlite(ignores_commit):
             await super().roll_back()
-
-    def _is_autocommit(self) -> bool:
-        return getattr(self._connection, "autocommit", None) is True
+        elif self._connection.in_transaction:
+            await self.row("ROLLBACK")
 
     async def _do(self, method: Callable[..., Any], *arguments: Any) -> Any:
         if waiting_thread() is not None:
@@ -399,6 +408,10 @@ class _SqlAlchemy(OpenConnection):
                 "open on this connection; enlist the connection instead"
             )
         self.was_open = bool(self._connection.in_transaction())
+
+    async def check_can_commit(self) -> None:
+        if self.dialect == "sqlite" and await self._inspect_sqlite(ignores_commit):
+            raise InvalidUse(_autocommit("autocommit=True"))
 
     async def resolve(self) -> None:
         await self._run_with_sync(self._resolve)

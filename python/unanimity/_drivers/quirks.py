@@ -17,11 +17,17 @@ def text_for_driver(text: str, paramstyle: str) -> str:
     return text.replace("?", "%s")
 
 
+def ignores_commit(driver: Any) -> bool:
+    """Whether `commit()` and `rollback()` do nothing on a sqlite3 connection.
+
+    Only the connection's thread may read `autocommit`, which was added in Python 3.12.
+    """
+    return getattr(driver, "autocommit", None) is True
+
+
 def begins_with_write(driver: Any) -> bool:
-    """Whether a sqlite3 or aiosqlite connection begins a transaction on the next INSERT."""
-    driver = getattr(driver, "_conn", driver)
-    # `autocommit` was added in Python 3.12. If it is True, no transaction begins implicitly.
-    return getattr(driver, "autocommit", None) is not True and driver.isolation_level is not None
+    """Whether a sqlite3 connection begins a transaction on the next INSERT."""
+    return not ignores_commit(driver) and driver.isolation_level is not None
 
 
 def class_names(connection: Any, package: str) -> set[str]:
