@@ -42,10 +42,10 @@ def connection(postgres: PostgresCluster) -> Iterator[psycopg.Connection[Any]]:
 
 
 @pytest.mark.long
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="platform: redis-py needs Python 3.11")
 def test_tasks_follow_their_orders_despite_broker_and_worker_failures(
     connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:
-    pytest.importorskip("redis", reason="platform: it needs Python 3.11")
     redis = RedisServer()
     place = {"ORDERS": str(tmp_path), "DATABASE": connection.info.dsn, "BROKER": redis.url()}
     environment = {**os.environ, **place}

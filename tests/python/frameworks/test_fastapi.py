@@ -15,7 +15,8 @@ import pytest
 
 from suite import ROOT
 
-pytest.importorskip("fastapi", reason="platform: it needs Python 3.11")
+if sys.version_info < (3, 11):
+    pytest.skip("platform: FastAPI needs Python 3.11", allow_module_level=True)
 
 from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse

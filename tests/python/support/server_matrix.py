@@ -87,9 +87,19 @@ def python(version: str) -> Entry:
     tests += (
         "workflows/test_workflows.py",
         f"{SQL[0]}::test_a_store_does_what_the_driver_does[sqlite]",
+        # These have cases that depend on the version of Python.
+        "runtime/test_context.py",
+        "runtime/test_with_timeout.py",
+        "transactions/test_enlist_cancel.py::test_cancellation_is_atomic_on_other_loops",
+        "transactions/test_enlist_sqlite.py",
+        "transactions/test_sqlite_modes.py",
+        "transactions/test_store_life.py::test_coordinations_work_with_eager_tasks",
+        "values/test_recorded_calls.py",
+        "workflows/test_workflows_methods.py",
     )
     clients = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis")
-    clients += ("numpy", "psycopg[binary]", "PyMySQL")
+    clients += ("numpy", "psycopg[binary]", "PyMySQL", "asyncpg", "aiosqlite")
+    clients += ("anyio", "pydantic", "sqlalchemy[asyncio]", "uvloop")
     return Entry((f"python={version}",), tests, clients=clients)
 
 
