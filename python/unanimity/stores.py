@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from weakref import WeakValueDictionary
 
 from . import _engine
+from ._base.weak import live_members
 from ._exceptions import ConfigError, StoreError
 from ._runtime.bridge import call_engine
 from ._runtime.cleanup import run_to_completion
@@ -138,7 +139,7 @@ _parent_stores: list[_engine.NativeStore] = []
 
 def _detach_after_fork() -> None:
     """In a forked child, detach the parent's stores without closing them."""
-    for store in list(_instances.values()):
+    for store in live_members(_instances):
         if "_native" in vars(store):
             _parent_stores.append(vars(store).pop("_native"))
 

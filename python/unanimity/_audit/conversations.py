@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from .._base.batches import batches
 from .._base.formatting import count_of
+from .._base.weak import live_members
 from ..stores import PostgresStore, SqliteStore, SqlStore
 from .records import records_of
 from .tables import Table
@@ -133,7 +134,7 @@ class Conversations:
                 (f"DELETE FROM {ERASURES} WHERE erased_at < ?", [now - _MARK_SECONDS]),
                 (insert, [digest, uuid4().hex, now]),
             )
-        for buffer in list(_buffers):
+        for buffer in live_members(_buffers):
             if buffer.rows is self._store:
                 buffer.discard_subject(self._subject)
 
@@ -141,7 +142,7 @@ class Conversations:
         """Delete the subject's conversations. Returns their count, and notes on what may remain."""
         if not await self._has(_TABLES[0]):
             return 0, []
-        owners = [one for one in list(_checkpointers) if one.rows is self._store]
+        owners = [one for one in live_members(_checkpointers) if one.rows is self._store]
         running = {thread for one in owners for thread in one.running()}
         select = " UNION ".join(f"SELECT DISTINCT thread FROM {table}" for table in _TABLES)
         stored = {row["thread"] for row in await self._store.fetch(select)}

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from .._base.contexts import contextmanager
 from .._base.journal_address import is_postgres_journal
 from .._base.log import logger
+from .._base.weak import live_members
 from .._coordination.internals import Internals
 from .._exceptions import ConfigError
 from .._runtime.native_threads import is_replaced
@@ -126,7 +127,7 @@ _open: weakref.WeakSet[LocalSocket] = weakref.WeakSet()
 
 
 def _close_in_child() -> None:
-    for local in list(_open):
+    for local in live_members(_open):
         local.close_copy()
 
 

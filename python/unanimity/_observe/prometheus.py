@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from .. import _engine
 from .._base.log import logger
 from .._base.module_names import keep_module_name
+from .._base.weak import live_members
 from .metric_families import (
     Buckets,
     Family,
@@ -316,7 +317,7 @@ _all: weakref.WeakSet[PrometheusMetrics] = weakref.WeakSet()
 
 
 def _reset_locks_after_fork() -> None:
-    for metrics in list(_all):
+    for metrics in live_members(_all):
         metrics._lock = threading.Lock()
 
 

@@ -13,6 +13,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, ClassVar
 from weakref import WeakSet
 
+from .._base.weak import live_members
 from .._exceptions import ServiceElsewhere
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class LoopBound:
 
 
 def _disable_fast_checks() -> None:
-    for known in _KNOWN:
+    for known in live_members(_KNOWN):
         known._disable_fast_check()
 
 

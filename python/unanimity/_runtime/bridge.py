@@ -24,6 +24,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from .. import _engine
 from .._base.log import logger
+from .._base.weak import live_members
 from .exits import is_for_program
 from .portions import PORTION_SECONDS
 from .steps import may_cancel, waiting_for_thread
@@ -70,8 +71,8 @@ def bridge_for_running_loop(threads: int | None = None) -> _engine.Bridge:
 
 def _close_runners_of_closed_loops() -> None:
     """Close the runners of closed loops that are still referenced."""
-    for loop, known in list(_runners_of.items()):
-        runners = known()
+    for loop in live_members(_runners_of):
+        runners = _runners_of[loop]()
         if runners is not None and loop.is_closed():
             runners.close()
             runners.end_threads()

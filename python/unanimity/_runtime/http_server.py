@@ -24,6 +24,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from .._base.log import logger
+from .._base.weak import live_members
 
 _logger = logger("unanimity.control")
 
@@ -362,7 +363,7 @@ _open: weakref.WeakSet[HttpServer] = weakref.WeakSet()
 
 
 def _close_in_child() -> None:
-    for server in list(_open):
+    for server in live_members(_open):
         server._close_inherited()
 
 

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from .._base.timeouts import with_timeout
+from .._base.weak import live_members
 from .._exceptions import ServiceClosed
 from .native_threads import Mailbox, mailbox, native, start_thread
 from .threads import waiting_in_thread
@@ -271,7 +272,7 @@ class LoopThread:
 
     async def _close(self) -> None:
         """Close in reverse order of first use, because a service depends on older objects."""
-        for part in reversed(list(self._open.values())):
+        for part in reversed(live_members(self._open)):
             with contextlib.suppress(Exception):
                 await part.close()
 

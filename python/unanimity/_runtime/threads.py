@@ -22,6 +22,7 @@ from concurrent.futures import Executor, Future
 from typing import Any
 
 from .._base.contexts import contextmanager
+from .._base.weak import live_members
 from .native_threads import native, start_thread
 
 __all__ = ["NoThread", "Threads", "waiting_in_thread"]
@@ -180,5 +181,5 @@ _instances: weakref.WeakSet[Threads] = weakref.WeakSet()
 @atexit.register
 def _wait_at_exit() -> None:
     until = time.monotonic() + _EXIT_SECONDS
-    for threads in list(_instances):
+    for threads in live_members(_instances):
         threads.wait_until_idle(until)

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakSet
 
+from .._base.weak import live_members
+
 if TYPE_CHECKING:
     from .operations import FieldCheck
 
@@ -37,4 +39,4 @@ def unregister(service: StoreUser) -> None:
 
 def live_services() -> list[StoreUser]:
     """Return the services in this process that have been started and not closed."""
-    return [service for service in _services if service._is_live()]
+    return [service for service in live_members(_services) if service._is_live()]

@@ -102,7 +102,8 @@ def test_two_loops_in_two_threads_each_have_a_service(
         thread.start()
     for thread in threads:
         thread.join(120)
-    assert not troubles
+    if troubles:
+        raise troubles[0]
 
 
 class Slow(Ledger):

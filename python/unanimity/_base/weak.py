@@ -1,0 +1,30 @@
+"""Reads weak collections that other threads may be changing.
+
+They iterate in Python code, so even `list(weak_set)` raises RuntimeError if another thread adds a
+member meanwhile. A lock would not be safe in finalizers and forked children.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+
+__all__ = ["live_members"]
+
+_Member = TypeVar("_Member")
+
+
+def live_members(
+    collection: WeakSet[_Member]
+    | WeakKeyDictionary[_Member, Any]
+    | WeakValueDictionary[Any, _Member],
+) -> list[_Member]:
+    """Return the weakly referenced objects that are still alive."""
+    # Each branch copies a built-in collection, which is atomic.
+    if isinstance(collection, WeakSet):
+        references = list(cast("Any", collection).data)
+    elif isinstance(collection, WeakKeyDictionary):
+        references = collection.keyrefs()
+    else:
+        references = collection.valuerefs()
+    return [member for reference in references if (member := reference()) is not None]
