@@ -167,6 +167,7 @@ $(BIN)/maturin: | $(BIN)/python
 
 # uv takes a tenth of pip's time, but does not know pip's settings, such as an index of one's own.
 $(VENV)/ready: requirements-dev.txt | $(BIN)/python
+	@$(BIN)/python -c 'import sys; sys.exit("the development tools need Python 3.11 or later; delete target/venv and set PYTHON" if sys.version_info < (3, 11) else 0)'
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile "$$(grep '^uv==' $<)"
 	$(BIN)/uv pip install --quiet --python $(BIN)/python -r $< || \
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -r $<
