@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import errno
 import pickle
 import sqlite3
@@ -112,7 +113,7 @@ def test_a_compensation_gets_the_operations_own_result_in_its_context() -> None:
     assert compensate(payments, asked).status == "SUCCESS"
     assert undone == [5]
     assert payments.compensable_operations == ["charge"]
-    assert asyncio.iscoroutinefunction(refund)
+    assert inspect.iscoroutinefunction(refund)
 
 
 def test_an_operation_can_specify_its_compensation_or_none() -> None:
