@@ -569,8 +569,10 @@ pub(super) fn release_grants(manager: &dyn LockManager, requester: &RequesterId,
     for grant in grants.iter().rev() {
         let reply = Reply::new(|released: Result<bool, LockError>| {
             failpoint::hit("after_release", "locks");
-            if let Err(error) = released {
-                tracing::warn!(%error, "could not release a lock");
+            match released {
+                // Closing a manager gives up its locks, including those with a pending release.
+                Ok(_) | Err(LockError::Closed) => {}
+                Err(error) => tracing::warn!(%error, "could not release a lock"),
             }
         });
         manager.release(&grant.lock_id, requester, reply);
