@@ -183,6 +183,7 @@ def _raw_connection(connection: OpenConnection) -> Any:
 
 
 _SAVEPOINT = "unanimity_enlisted"
+_EMPTY_WRITE = "DELETE FROM unanimity_decisions WHERE 0"
 _SQLITE_ROW = (
     "INSERT INTO unanimity_decisions (cluster_id, coordination_id, decision, store_name, "
     "read_only, decided_at) VALUES (?, ?, 'COMMIT', ?, ?, ?)"
@@ -211,15 +212,16 @@ class _Sqlite:
         was_open = bool(connection.is_in_transaction())
         await self._check_file(connection, store)
         await self._make_durable(connection, was_open)
-        if not was_open:
-            await self._lock(connection)
+        await self._lock(connection, _EMPTY_WRITE if was_open else "BEGIN IMMEDIATE")
         # The savepoint disappears if the caller ends the transaction, which `write` detects.
         await connection.row(f"SAVEPOINT {_SAVEPOINT}")
         return f"sqlite/{id(connection.driver())}", was_open
 
     async def _check_file(self, connection: OpenConnection, store: Any) -> None:
-        found = await connection.row("SELECT file FROM pragma_database_list WHERE name = 'main'")
-        file = found[0] if found else ""
+        # The first row is `main`. A SELECT would start a snapshot, which another writer's commit
+        # would make unusable for writes.
+        found = await connection.row("PRAGMA database_list")
+        file = found[2] if found else ""
         if not file or not os.path.samefile(file, store._path):  # noqa: PTH121
             raise ConfigError(
                 f"the connection uses {file or 'an in-memory database'}, but the store "
@@ -239,8 +241,8 @@ class _Sqlite:
         self._original_levels[connection] = level
         await connection.row(f"PRAGMA synchronous = {_FULL}")
 
-    async def _lock(self, connection: OpenConnection) -> None:
-        """Begin a write transaction, waiting for the write lock if necessary.
+    async def _lock(self, connection: OpenConnection, statement: str) -> None:
+        """Run a statement that takes the write lock, waiting for the lock if necessary.
 
         This polls instead of using SQLite's busy timeout, which would block the event loop. The
         lock holder may need that loop to make progress.
@@ -251,10 +253,12 @@ class _Sqlite:
         try:
             while True:
                 try:
-                    await connection.row("BEGIN IMMEDIATE")
+                    await connection.row(statement)
                     return
                 except Exception as error:
-                    if "locked" not in str(error) or time.monotonic() > until:
+                    code = getattr(getattr(error, "orig", error), "sqlite_errorname", None)
+                    is_stale = code == "SQLITE_BUSY_SNAPSHOT"
+                    if is_stale or "locked" not in str(error) or time.monotonic() > until:
                         raise
                 await asyncio.sleep(0.005)
         finally:

@@ -139,3 +139,28 @@ def test_the_blocking_api_uses_a_connection_only_in_its_thread(tmp_path, path, m
             tx.enlist(connection)
             connection.execute("INSERT INTO t VALUES (1)")
         assert rows.fetch("SELECT n FROM t") == [{"n": 1}]
+
+
+async def test_an_open_transaction_waits_for_another_writer(make_service, path, mode):
+    rows = SqliteStore(path, last_resource="auto")
+    async with (
+        make_service({"rows": rows}) as service,
+        connected(path, "sqlite3", mode) as connection,
+        connected(path, "sqlite3", "legacy") as other,
+    ):
+        statements = []
+
+        def commit_the_other_at_a_retry(statement):
+            if statement in statements:
+                other.commit()
+            statements.append(statement)
+
+        if not connection.in_transaction:
+            connection.execute("BEGIN")
+        other.execute("INSERT INTO t VALUES (1)")
+        connection.execute("PRAGMA busy_timeout = 30000")
+        connection.set_trace_callback(commit_the_other_at_a_retry)
+        async with service.transaction() as tx:
+            await tx.enlist(connection)
+            connection.execute("INSERT INTO t VALUES (2)")
+        assert await rows.fetch("SELECT n FROM t") == [{"n": 1}, {"n": 2}]
