@@ -1,7 +1,7 @@
 """Reads weak collections that other threads may be changing.
 
 They iterate in Python code, so even `list(weak_set)` raises RuntimeError if another thread adds a
-member meanwhile. A lock would not be safe in finalizers and forked children.
+member concurrently. A lock would not be safe in finalizers and forked children.
 """
 
 from __future__ import annotations

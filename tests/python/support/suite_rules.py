@@ -139,5 +139,5 @@ def _without_unexpected_skip(report: _Report) -> _Report:
         path, line, reason = report.longrepr
         if not reason.removeprefix("Skipped: ").startswith(EXPECTED):
             report.outcome = "failed"
-            report.longrepr = f"{path}:{line}: unexpected skip ({reason})"
+            report.longrepr = f"{path}:{line}: unexpected skip ({reason}) without {EXPECTED!r}"
     return report

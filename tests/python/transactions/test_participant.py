@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import errno
+import inspect
 import pickle
 import sqlite3
 import threading
