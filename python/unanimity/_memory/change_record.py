@@ -86,7 +86,7 @@ class ChangeRecord:
         if tx is None or log is None or TransactionInternals(tx).has_generated_id:
             return {}
         if self._first_attempt is None:
-            changes = await log.latest(None, tx.coordination_id, None, 1)
+            changes = await log.latest(None, tx.coordination_id, None, 1, with_empty=True)
             status_of = self._memory.service.get_coordination_status
             # An id is free again once the journal has removed its transaction.
             is_repeat = bool(changes) and await status_of(tx.coordination_id) is not None

@@ -86,6 +86,8 @@ async def revert(joined: JoinedTransaction, change: str) -> None:
     rows = await log.read([change], with_saved=True)
     if not rows or any(row["is_erased"] for row in rows):
         raise _unknown(change)
+    # A fact that the change both created and deleted may since have been created again.
+    rows = [row for row in rows if any(_states_in(row))]
     await joined.read([row["id"] for row in rows])
     # Stores alter embeddings, so what the change stored is known only from the next one.
     later = {id: values_from_json(it) for id, it in (await log.saved_later(change)).items()}

@@ -53,6 +53,20 @@ async def test_reverts_in_reverse_order_restore_every_earlier_state(memory):
     assert (await memory.compare()).is_same
 
 
+async def test_a_fact_that_one_transaction_creates_and_deletes_is_no_change(memory):
+    for kept in (["kept"], []):
+        async with memory.service.transaction() as tx:
+            for id in ["brief", *kept]:
+                await memory.remember(id, "tea", tx=tx)
+            await memory.forget("brief", tx=tx)
+    change = await latest(memory)
+    assert [one.key for one in change.changes] == ["kept"]
+    assert await memory.changes("brief") == []
+    await memory.remember("brief", "sea")
+    await memory.revert(change)
+    assert [fact.id for fact in await memory.recall("tea")] == ["brief"]
+
+
 async def test_a_revert_reports_each_kind_of_later_change(memory):
     await memory.remember("1", "tea")
     created = await latest(memory)

@@ -25,6 +25,8 @@ _COLUMNS = (
 )
 _INTEGERS = ("format", "is_erased", "has_embedding")
 _ROWS_PER_PAGE = 10_000
+# False for a fact that one transaction both created and deleted.
+_HAS_EFFECT = "(old_fact <> 'null' OR new_fact <> 'null')"
 
 
 class ChangeLog:
@@ -78,12 +80,24 @@ class ChangeLog:
         return position
 
     async def latest(
-        self, name: str | None, transaction: str | None, before: int | None, limit: int
+        self,
+        name: str | None,
+        transaction: str | None,
+        before: int | None,
+        limit: int,
+        *,
+        with_empty: bool = False,
     ) -> list[str]:
         """Return the ids of the latest changes, newest first. `name` is a fact or a document."""
-        last = f"SELECT max(position) FROM {self._name} AS other WHERE other.change = own.change"
-        conditions, parameters = [f"position = ({last})", "is_erased = 0"], list[Any]()
-        touching = f"change IN (SELECT change FROM {self._name} WHERE id = ? OR document = ?)"
+        same_change = f"FROM {self._name} AS other WHERE other.change = own.change"
+        conditions = [f"position = (SELECT max(position) {same_change})", "is_erased = 0"]
+        if not with_empty:
+            conditions.append(f"EXISTS (SELECT 1 {same_change} AND {_HAS_EFFECT})")
+        parameters: list[Any] = []
+        touching = (
+            f"change IN (SELECT change FROM {self._name} "
+            f"WHERE (id = ? OR document = ?) AND {_HAS_EFFECT})"
+        )
         for condition, values in (
             (touching, [name, name]),
             ("transaction_id = ?", [transaction]),
