@@ -68,7 +68,8 @@ class _InstantFailures:
         terminal = self._config.pluginmanager.get_plugin("terminalreporter")
         if report.failed and terminal is not None:
             errors = [line for line in report.longreprtext.splitlines() if line.startswith("E ")]
-            terminal.write_line("\n".join([f"\nfailed: {report.nodeid}", *errors[:10]]))
+            seeds = [line for line in report.capstdout.splitlines() if line.startswith("SEED=")]
+            terminal.write_line("\n".join([f"\nfailed: {report.nodeid}", *seeds, *errors[:10]]))
 
 
 def pytest_configure(config: pytest.Config) -> None:
