@@ -61,7 +61,7 @@ async def test_a_fact_that_one_transaction_creates_and_deletes_is_no_change(memo
             await memory.forget("brief", tx=tx)
     change = await latest(memory)
     assert [one.key for one in change.changes] == ["kept"]
-    assert await memory.changes("brief") == []
+    assert await memory.changes("brief") == await memory.changes(before=change.id) == []
     await memory.remember("brief", "sea")
     await memory.revert(change)
     assert [fact.id for fact in await memory.recall("tea")] == ["brief"]

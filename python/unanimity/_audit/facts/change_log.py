@@ -74,8 +74,9 @@ class ChangeLog:
         return await self._table.fetch_among(f"{select} ORDER BY position", changes)
 
     async def position_of(self, change: str) -> int | None:
-        """Return the position of a change's last row, or None if it has none."""
+        """Return the position of a change's last row with an effect, or None if it has none."""
         select = f"SELECT max(position) AS last FROM {self._name} WHERE change = ?"
+        select += f" AND {_HAS_EFFECT}"
         position: int | None = (await self._table.fetch(select, change))[0]["last"]
         return position
 
@@ -89,11 +90,10 @@ class ChangeLog:
         with_empty: bool = False,
     ) -> list[str]:
         """Return the ids of the latest changes, newest first. `name` is a fact or a document."""
-        same_change = f"FROM {self._name} AS other WHERE other.change = own.change"
-        conditions = [f"position = (SELECT max(position) {same_change})", "is_erased = 0"]
+        last = f"SELECT max(position) FROM {self._name} AS other WHERE other.change = own.change"
         if not with_empty:
-            conditions.append(f"EXISTS (SELECT 1 {same_change} AND {_HAS_EFFECT})")
-        parameters: list[Any] = []
+            last += f" AND {_HAS_EFFECT}"
+        conditions, parameters = [f"position = ({last})", "is_erased = 0"], list[Any]()
         touching = (
             f"change IN (SELECT change FROM {self._name} "
             f"WHERE (id = ? OR document = ?) AND {_HAS_EFFECT})"
