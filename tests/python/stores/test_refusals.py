@@ -38,8 +38,6 @@ KINDS: tuple[type[Place], ...] = (
 )
 SUBJECTS = [subject for kind in KINDS for subject in kind.subjects]
 TRIED = sized(gate=("missing column",), long=tuple(WAYS))
-EXPECTED: dict[tuple[str, str], str] = {}
-"""Known failures by refusal and subject, with the reason."""
 PAGE = ROOT / "docs" / "internals" / "refusal-matrix.md"
 
 
@@ -215,9 +213,7 @@ def _rows() -> Iterator[Any]:
     for way in TRIED:
         for subject in SUBJECTS:
             if able(way, subject):
-                reason = EXPECTED.get((way, subject))
-                marks = [pytest.mark.xfail(reason=reason, strict=True)] if reason else []
-                yield pytest.param(way, subject, marks=marks)
+                yield way, subject
 
 
 @pytest.mark.parametrize(("way", "subject"), list(_rows()))

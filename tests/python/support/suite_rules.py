@@ -96,6 +96,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and "deselected" in terminalreporter.stats:
+        terminalreporter.write_line("To include the tests of the long suite, add --part=all.")
+
+
 def _long_part(item: pytest.Item) -> str | None:
     """The part of the long suite that has this test; None for a test of the gate."""
     marks = list(item.iter_markers("long"))
@@ -136,7 +141,11 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 
 
 def _without_unexpected_skip(report: _Report) -> _Report:
-    if report.skipped and isinstance(report.longrepr, tuple):
+    if hasattr(report, "wasxfail"):
+        # pytest's exit code ignores a failed report that has this attribute.
+        del report.wasxfail
+        report.outcome, report.longrepr = "failed", "xfail is not allowed; fix the test or the bug"
+    elif report.skipped and isinstance(report.longrepr, tuple):
         path, line, reason = report.longrepr
         if not reason.removeprefix("Skipped: ").startswith(EXPECTED):
             report.outcome = "failed"
