@@ -18,6 +18,7 @@ from .._base.arguments import checked_text
 from .._engine import RESULT_KEY
 from .._exceptions import (
     InvalidRequest,
+    InvalidUse,
     LockError,
     TransactionAborted,
     TransactionInDoubt,
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from .service_locks import ServiceLock
     from .transaction import Transaction
 
-__all__ = ["ANSWER_KEY", "COMMITTED_BEFORE", "Attempts", "IdLock", "attempt_id"]
+__all__ = ["ANSWER_KEY", "COMMITTED_BEFORE", "Attempts", "IdLock", "attempt_id", "is_misuse"]
 
 ANSWER_KEY = RESULT_KEY
 # A store remembers a commit that a restored journal lacks. A new id would repeat the work.
@@ -43,6 +44,12 @@ _RETRIED_ERRORS = (TransactionAborted, TransactionInDoubt, LockError)
 def attempt_id(coordination_id: str, number: int) -> str:
     """Return the id of the nth attempt, counting from 1."""
     return coordination_id if number == 1 else f"{coordination_id}~{number}"
+
+
+def is_misuse(error: BaseException) -> bool:
+    """Whether a programming error, such as committing an enlisted connection, caused an abort."""
+    is_final = isinstance(error, TransactionAborted) and not error.retryable
+    return is_final and isinstance(error.__cause__, InvalidUse)
 
 
 class Attempts:
@@ -121,7 +128,7 @@ class Attempts:
     async def has_committed_after(self, error: UnanimityError) -> bool:
         """Whether an attempt committed despite `error`. Re-raises if no retry is allowed."""
         is_conflict = error.code == "request.conflict"
-        if not (is_conflict or isinstance(error, _RETRIED_ERRORS)):
+        if is_misuse(error) or not (is_conflict or isinstance(error, _RETRIED_ERRORS)):
             raise error
         result = await self._service._status_of(self._next_id())
         if result is not None:

@@ -268,6 +268,8 @@ class _Sqlite:
         try:
             await connection.row(f"RELEASE {_SAVEPOINT}")
         except Exception as error:
+            if "no such savepoint" not in str(error):
+                raise
             raise InvalidUse(_ENDED) from error
         now = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
         await connection.row(_SQLITE_ROW, *row, now)

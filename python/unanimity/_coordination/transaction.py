@@ -291,6 +291,9 @@ class Transaction:
         try:
             result.raise_for_state()
         except TransactionError as failure:
+            if isinstance(enlisted.error, InvalidUse):
+                failure.retryable = False
+                failure.hint = "a retry would repeat any writes that were committed in the block"
             # The cause may be, for example, an IntegrityError from the session's final flush.
             raise failure from enlisted.error
         if enlisted.had_written and not enlisted.commit_requested:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from traceback import walk_tb
 
-from .._coordination.attempts import COMMITTED_BEFORE
+from .._coordination.attempts import COMMITTED_BEFORE, is_misuse
 from .._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
 from .outages import is_outage
 
@@ -53,7 +53,7 @@ def is_mistake(error: BaseException) -> bool:
     inner = getattr(error, "exceptions", None)
     if isinstance(inner, tuple):
         return any(is_mistake(one) for one in inner)
-    return isinstance(error, MISTAKES)
+    return isinstance(error, MISTAKES) or is_misuse(error)
 
 
 def uses_foreign_loop(error: BaseException) -> bool:
