@@ -6,7 +6,7 @@ Invariant: no step is started, and nothing is written.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import WORKFLOW_KEY, waiting_words
@@ -17,7 +17,7 @@ from .legacy import history_of
 from .listing import OPEN_STATES, read_runs, run_filter
 from .loop import NeverIdle
 from .mismatch import NEVER_IDLE, ReplayMismatch
-from .replay import replay
+from .replay import ReplayAgain, replay
 from .run import Run
 
 if TYPE_CHECKING:
@@ -60,21 +60,28 @@ async def _problem_of(
     # An earlier release has recorded an abort only as the decision.
     if record is None or history.is_aborted or record.decision == "ABORT":
         return None
-    run = Run(workflow, run_id, int(record.metadata[WORKFLOW_KEY]), stores)
-    run.options = record.metadata.get(OPTIONS_KEY)
-    arguments = record.operations[0]["arguments"]
-    # Use a thread, because Python 3.14 does not allow a task to run inside another task.
-    return await asyncio.to_thread(_problem_in_replay, run, arguments, history, row["topics"])
+    arguments, first = record.operations[0]["arguments"], None
+    while True:
+        run = Run(workflow, run_id, int(record.metadata[WORKFLOW_KEY]), stores)
+        run.options = record.metadata.get(OPTIONS_KEY)
+        steps = replay(run, arguments, history, first)
+        try:
+            # Use a thread, because Python 3.14 does not allow a task to run inside another task.
+            return await asyncio.to_thread(_problem_in_replay, run, steps, history, row["topics"])
+        except ReplayAgain as again:
+            first = again
 
 
 def _problem_in_replay(
-    run: Run, arguments: dict[str, Any], history: RunHistory, topics: list[str]
+    run: Run, steps: Iterator[None], history: RunHistory, topics: list[str]
 ) -> str | None:
     try:
-        for _ in replay(run, arguments, history):
+        for _ in steps:
             run.work()
         _deliver_remaining(run, history)
         problem = _next_problem(run, topics)
+    except ReplayAgain:
+        raise
     except ReplayMismatch as mismatch:
         return str(mismatch)
     except NeverIdle:

@@ -23,7 +23,7 @@ from .errors import WorkflowCancelled
 from .loop import NeverIdle
 from .mailbox import Message
 from .mismatch import NEVER_IDLE, ReplayMismatch
-from .replay import has_raised, replay
+from .replay import ReplayAgain, has_raised, replay
 from .run import SHARED_PRIMITIVE, CallWork, Run
 from .values import record_of_error
 
@@ -106,18 +106,21 @@ class Driver:
 
     def evict(self) -> None:
         """Drop the function. No step runs as a result, and a later activation replays it."""
-        activation, run = self._activation, self.run
-        self._activation = self.run = self._replaying = None
+        activation, self._activation = self._activation, None
         self._jobs.clear()
         self._commands = []
+        self._drop_run()
+        if activation is not None:
+            activation.interrupted()
+
+    def _drop_run(self) -> None:
+        run, self.run, self._replaying = self.run, None, None
         if run is not None and run.task is not None and not run.pending_tasks():
             run.forgotten()
             run.close()
         elif run is not None:
             run.is_leaving = True
             self._workflows.loop.call_soon(run.leave, context=Context())
-        if activation is not None:
-            activation.interrupted()
 
     # ---- turns ---------------------------------------------------------------------------------
 
@@ -144,6 +147,8 @@ class Driver:
                 run = self._begin(activation, self._jobs.popleft())
             run.is_in_turn = True
             self._work(activation, run)
+        except ReplayAgain as again:
+            self._replay_again(again)
         except ReplayMismatch as mismatch:
             self._park(activation, mismatch)
         except NeverIdle:
@@ -156,6 +161,11 @@ class Driver:
         finally:
             if run is not None:
                 run.is_in_turn = False
+
+    def _replay_again(self, again: ReplayAgain) -> None:
+        self._drop_run()
+        self._jobs.appendleft(("replay", again.history, again))
+        self._schedule()
 
     def _begin(self, activation: Activation, job: tuple[Any, ...]) -> Run:
         arguments, began_at = activation.input()
@@ -170,7 +180,7 @@ class Driver:
             run.begin(arguments)
         else:
             self.targets.clear()
-            self._replaying = replay(run, arguments, job[1])
+            self._replaying = replay(run, arguments, *job[1:])
         self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
         return run
 

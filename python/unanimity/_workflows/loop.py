@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from .._exceptions import InvalidUse
 from .as_completed import given_to_as_completed
+from .wait_for import CREATES_TASK, VirtualTask, calling_wait_for
 
 if TYPE_CHECKING:
     from .run import Run
@@ -44,7 +45,7 @@ class RunTask(asyncio.Task[Any]):
     derived from the run id and the task's sequence number.
     """
 
-    __slots__ = ("_hash", "calls", "children", "is_eager", "path")
+    __slots__ = ("_hash", "calls", "children", "is_eager", "path", "scopes")
 
     _hash: int
     path: str
@@ -52,19 +53,26 @@ class RunTask(asyncio.Task[Any]):
     calls: int
     is_eager: bool
     """Whether the task started synchronously, inside the task that created it."""
+    scopes: tuple[RunTask | VirtualTask, ...]
+    """The tasks that would run this code in another version of Python, innermost last."""
 
-    def __init__(self, coro: Any, *, loop: RunLoop, **options: Any) -> None:
-        """Take the next path below the task that creates this one."""
+    def __init__(
+        self, coro: Any, *, loop: RunLoop, is_inline: bool = False, **options: Any
+    ) -> None:
+        """Take the next path below the creating task, or share its path if `is_inline`."""
         parent = loop.current_task()
         run = loop.run_of_workflow
-        run.last_hash += 1
+        self.scopes = ()
+        if not is_inline:
+            run.last_hash += 1
         self._hash = run.last_hash
         if parent is None:
             run.roots += 1
             self.path = str(run.roots)
+        elif is_inline:
+            self.path, self.scopes = parent.path, (parent.scope(),)
         else:
-            parent.children += 1
-            self.path = f"{parent.path}.{parent.children}"
+            self.path = parent.next_child_path()
         self.children = self.calls = 0
         self.is_eager = bool(options.get("eager_start"))
         super().__init__(coro, loop=loop, **options)
@@ -72,6 +80,21 @@ class RunTask(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._hash
+
+    def scope(self) -> RunTask | VirtualTask:
+        """Return the task whose path and counters apply to the code that this task is running."""
+        while self.scopes:
+            scope = self.scopes[-1]
+            if isinstance(scope, RunTask) or scope.is_running():
+                return scope
+            self.scopes = self.scopes[:-1]
+        return self
+
+    def next_child_path(self) -> str:
+        """Allocate the path of a task that this task creates."""
+        scope = self.scope()
+        scope.children += 1
+        return f"{scope.path}.{scope.children}"
 
 
 if TYPE_CHECKING:
@@ -83,6 +106,10 @@ else:
 
 class RunLoop(_Base):  # type: ignore[misc]
     """The event loop that `asyncio` uses inside a workflow."""
+
+    has_used_wait_for = False
+    has_other_numbering = False
+    """Whether calls get the paths that they would have with the other kind of `wait_for`."""
 
     def __init__(self, run: Run) -> None:
         """Create an idle loop."""
@@ -126,6 +153,12 @@ class RunLoop(_Base):  # type: ignore[misc]
         context: Context | None = None,
     ) -> events.TimerHandle:
         """Schedule a callback at a time of the run's clock, which survives restarts."""
+        if not CREATES_TASK and (frame := calling_wait_for()):
+            self.has_used_wait_for = True
+            if self.has_other_numbering and (task := self.current_task()):
+                self.run_of_workflow.last_hash += 1
+                virtual = VirtualTask(frame, task.next_child_path())
+                task.scopes += (virtual,)
         handle = events.TimerHandle(when, callback, args, self, context)
         self.run_of_workflow.timers.add(handle)
         return handle
@@ -157,6 +190,9 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Create a task with its own path."""
         if sys.version_info < (3, 11):
             options.pop("context", None)
+        if CREATES_TASK and calling_wait_for():
+            self.has_used_wait_for = True
+            return RunTask(coro, loop=self, is_inline=self.has_other_numbering, **options)
         if id(coro) not in self._made_ahead:
             given = given_to_as_completed()
             if not any(it is coro for it in given):

@@ -23,14 +23,40 @@ from .values import is_same
 if TYPE_CHECKING:
     from .._engine import RecordedCall, RunHistory
 
-__all__ = ["has_raised", "replay"]
+__all__ = ["ReplayAgain", "has_raised", "replay"]
 
 
-def replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterator[None]:
+class ReplayAgain(Exception):
+    """The history may come from another version of Python (see `wait_for`)."""
+
+    def __init__(self, mismatch: ReplayMismatch, history: RunHistory, left: int) -> None:
+        """Keep the mismatch, and the number of events that were not replayed."""
+        super().__init__(str(mismatch))
+        self.history, self.left = history, left
+
+
+def replay(
+    run: Run, arguments: dict[str, Any], history: RunHistory, first: ReplayAgain | None = None
+) -> Iterator[None]:
     """Let the function make all recorded calls. Raises `ReplayMismatch` if it makes different ones.
 
-    After each step of the iterator, the caller must run the function until it is idle.
+    After each step of the iterator, the caller must run the function until it is idle. After
+    `ReplayAgain`, it must replay a new `Run`, and pass that error as `first`.
     """
+    if first is not None:
+        run.loop.has_other_numbering = True
+    try:
+        yield from _replay(run, arguments, history)
+    except ReplayMismatch as mismatch:
+        if first is None and run.loop.has_used_wait_for:
+            raise ReplayAgain(mismatch, history, run.left) from None
+        # The replay that got further describes the change of the code.
+        if first is not None and first.left <= run.left:
+            raise ReplayMismatch(str(first)) from None
+        raise
+
+
+def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterator[None]:
     recorded, events = history.calls(), history.events()
     calls = {it.path: it for it in recorded if not it.is_compensation}
     run.patches = dict.fromkeys(history.patches(), True)

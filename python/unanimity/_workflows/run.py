@@ -439,8 +439,9 @@ class Run:
             self._calls_outside += 1
             call_path = f"0/{self._calls_outside}"
         else:
-            task.calls += 1
-            call_path = f"{task.path}/{task.calls}"
+            scope = task.scope() if task.scopes else task
+            scope.calls += 1
+            call_path = f"{scope.path}/{scope.calls}"
         future: asyncio.Future[Any] = asyncio.Future(loop=loop)
         call = self.calls[call_path] = Call(
             call_path, name, arguments, options, future, work, blocks

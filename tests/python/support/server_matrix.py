@@ -88,6 +88,7 @@ def python(version: str) -> Entry:
         "workflows/test_workflows.py",
         f"{SQL[0]}::test_a_store_does_what_the_driver_does[sqlite]",
         # These have cases that depend on the version of Python.
+        "journals/test_stored_runs.py::test_runs_continue_in_a_file",
         "runtime/test_context.py",
         "runtime/test_with_timeout.py",
         "transactions/test_enlist_cancel.py::test_cancellation_is_atomic_on_other_loops",
