@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.batches import batches
 from .._base.contexts import contextmanager
 from .._base.formatting import count_of
+from .._base.paths import exists
 from .._coordination.internals import Internals
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
 from .._locks.held import acquire_locks
@@ -581,7 +582,7 @@ def _replaced_journals(service: ServiceCore) -> list[str]:
 
 def _overwrite_free_space(file: str) -> str | None:
     """Rewrite a file to purge deleted values. Returns what remains to be done, if anything."""
-    if not Path(file).exists():
+    if not exists(file):
         return None
     if Path(file).stat().st_size > _VACUUM_BYTES_MAX:
         return (

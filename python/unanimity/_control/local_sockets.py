@@ -20,6 +20,7 @@ from pathlib import Path
 
 from .. import _engine
 from .._base.contexts import contextmanager
+from .._base.paths import is_dir
 
 SUFFIX = ".sock"
 # Stands in for the instance id of a node that runs without a service.
@@ -191,11 +192,11 @@ def folders_of(location: str, journal_id: str | None) -> list[Path]:
     if journal_id is not None:
         users = [os.getuid()] if os.getuid() else _users_with(journal_id)
         candidates = [folder_for_database(journal_id, user) for user in users]
-    elif Path(location).is_dir():
+    elif is_dir(location):
         candidates = [folder_in_node(location)]
     else:
         folder = folder_for_file(location)
-        others = folder.parent.glob(f"{escape(folder.name)}-*") if folder.parent.is_dir() else ()
+        others = folder.parent.glob(f"{escape(folder.name)}-*") if is_dir(folder.parent) else ()
         candidates = [folder, *sorted(others)]
     return [folder for folder in candidates if _is_trusted(folder, location)]
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .._base.formatting import plain
+from .._base.paths import is_dir
 from .._engine import make_private_folder
 from .._exceptions import ConfigError
 from .._service import CoordinationService
@@ -46,7 +47,7 @@ def find_documents(
     folder: Path, limit: int, skipped: dict[str, str] | None = None
 ) -> list[Document]:
     """List the folder's documents, sorted. Other files go into `skipped`, with the reason."""
-    if not folder.is_dir():
+    if not is_dir(folder):
         raise ConfigError(f"{folder} is not a folder; specify a folder that contains documents")
     documents: list[Document] = []
     reasons = {} if skipped is None else skipped

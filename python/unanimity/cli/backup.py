@@ -17,6 +17,7 @@ from pathlib import Path
 
 from .. import _engine
 from .._base.journal_address import is_postgres_journal, shown_journal
+from .._base.paths import exists, is_dir
 from .._base.workflow_names import without_dispatchers
 from .._exceptions import ConfigError
 from .._runtime.system import sync_folder
@@ -41,10 +42,10 @@ class Summary:
 def backup_verb(arguments: Namespace) -> int:
     """Write the backup and print its summary."""
     target = Path(arguments.file)
-    if target.is_dir():
+    if is_dir(target):
         raise ConfigError(f"{target} is a folder; specify the name of a new file")
     for existing in (target, Path(f"{target}{BUS}")):
-        if existing.exists():
+        if exists(existing):
             raise ConfigError(
                 f"{existing} already exists and will not be overwritten; choose another name"
             )
@@ -55,7 +56,7 @@ def backup_verb(arguments: Namespace) -> int:
     bus_draft.unlink(missing_ok=True)
     try:
         source, summary = _write(arguments, draft)
-        if bus_draft.exists():
+        if exists(bus_draft):
             bus_draft.rename(f"{target}{BUS}")
         draft.rename(target)
     finally:
@@ -95,7 +96,7 @@ def refuse_node_folder(journal: str) -> None:
 
 
 def _copy_bus(bus: Path, to: Path) -> None:
-    if bus.exists():
+    if exists(bus):
         copy_database(bus, to)
 
 

@@ -15,6 +15,7 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
+from .._base.paths import is_dir
 from .._exceptions import ConfigError, TransactionError
 from .._service import CoordinationService
 from ..stores import FileStore, MemoryStore, SqliteStore
@@ -28,7 +29,7 @@ _INSERT = "INSERT INTO items VALUES (?, ?)"
 def bench_verb(arguments: Namespace) -> int:
     """Run the benchmark and print the results. Returns 1 if any coordination failed to commit."""
     parent = Path(arguments.into) if arguments.into is not None else Path(tempfile.gettempdir())
-    if not parent.is_dir():
+    if not is_dir(parent):
         raise ConfigError(
             f"{parent} is not a folder; specify a folder on the disk that you want to measure"
         )

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from .._base.paths import is_dir
 from .._base.shell import command
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of
@@ -84,7 +85,7 @@ def _secret(file: Path) -> Iterator[Finding]:
 
 
 def _node_folder(folder: Path) -> Iterator[Finding]:
-    if not folder.is_dir():
+    if not is_dir(folder):
         yield note(
             "node", f"the folder {folder} does not exist yet", "the node creates it on startup"
         )

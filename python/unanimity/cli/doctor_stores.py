@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
 from .._base.formatting import count_of
+from .._base.paths import is_dir, is_file
 from .._base.shell import command
 from .._engine import files_prepared
 from .._exceptions import StoreError, UnanimityError
@@ -69,14 +70,14 @@ def _prepared_at(kind: str, where: str, name: str, cluster: str) -> list[str]:
     if kind == "files":
         return _staged_files(Path(where), name, cluster)
     if kind == "sqlite":
-        if not Path(where).is_file():
+        if not is_file(where):
             raise StoreError(f"the file {where} does not exist; check the store's path")
         return asyncio.run(_staged_rows(where, name, cluster))
     return _gids(where, name, cluster)
 
 
 def _staged_files(root: Path, name: str, cluster: str) -> list[str]:
-    if not root.is_dir():
+    if not is_dir(root):
         raise StoreError(f"the folder {root} does not exist; check the store's path")
     return files_prepared(str(root), cluster, name)
 

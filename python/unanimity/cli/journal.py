@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.contexts import contextmanager
 from .._base.formatting import count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
+from .._base.paths import is_file
 from .._base.shell import command
 from .._base.workflow_names import call_in
 from .._control.client import ServiceClient
@@ -87,14 +88,14 @@ def existing_journal(path: str) -> str:
             f"the journal {path} is in memory and has no file to read; specify --journal PATH"
         )
     try:
-        is_file = Path(path).is_file()
-        size = Path(path).stat().st_size if is_file else 0
+        is_found = is_file(path)
+        size = Path(path).stat().st_size if is_found else 0
     except PermissionError as error:
         raise JournalError(
             f"cannot access the journal {path}: {error.strerror}; this user needs permission to "
             "enter its folder and to read and write the file"
         ) from error
-    if not is_file:
+    if not is_found:
         raise JournalError(f"there is no journal at {path}; specify the file with --journal PATH")
     if size == 0:
         raise JournalError(

@@ -12,10 +12,10 @@ import sys
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Callable, Collection
 from importlib import import_module
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of, plain
+from .._base.paths import exists
 from .._base.shell import command
 from .._config import CoordinationConfig
 from .._control.stuck import future_of, open_coordinations
@@ -132,7 +132,7 @@ def check_paths(stores: dict[str, Any], used: Collection[str]) -> None:
     """Reject a path that does not exist: the store would create it and find nothing prepared."""
     for name in used:
         path: str | None = getattr(stores.get(name), "_path", None)
-        if path is not None and not Path(path).exists():
+        if path is not None and not exists(path):
             raise ConfigError(
                 f"the path {path} of the store '{name}' does not exist; check the path. Nothing "
                 "was changed"

@@ -14,6 +14,7 @@ from pathlib import Path
 from .. import _engine
 from .._base.formatting import plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
+from .._base.paths import exists, is_dir
 from .._config import CoordinationConfig
 from .._config.node import data_dir_of, known_node_id
 from .._exceptions import ConfigError, JournalError
@@ -100,25 +101,25 @@ def _restore_file(backup: Path, target: Path) -> tuple[Summary, Path | None]:
         raise ConfigError(f"{backup} is the journal itself; specify a different --journal PATH")
     for journal in (backup.resolve(), target):
         _check_not_in_use(journal)
-    if not target.parent.is_dir():
+    if not is_dir(target.parent):
         raise ConfigError(f"the folder {target.parent} does not exist; create it first")
     with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as folder:
         complete, bus = Path(folder, "whole.db"), Path(f"{backup}{BUS}")
         summary = _write_complete_journal(backup, Path(folder, "copy.db"), complete)
         new_bus = Path(folder, "bus.db")
-        if bus.exists():
+        if exists(bus):
             copy_database(bus, new_bus)
-        model = target if target.exists() else target.parent
-        if target.exists():
+        model = target if exists(target) else target.parent
+        if exists(target):
             complete.chmod(target.stat().st_mode & 0o777)
         give_to_owner_of(model, Path(folder))
         companions = [Path(f"{target}{ending}") for ending in _COMPANIONS]
-        if not any(path.exists() for path in (target, *companions)):
+        if not any(exists(path) for path in (target, *companions)):
             replaced = None
         else:
             replaced = make_aside(Path(f"{target}-replaced"))
             move_all(companions, replaced)
-        if new_bus.exists():
+        if exists(new_bus):
             new_bus.rename(f"{target}{BUS}")
         replace(target, complete, replaced or target.parent)
         sync_folder(target.parent)
@@ -127,7 +128,7 @@ def _restore_file(backup: Path, target: Path) -> tuple[Summary, Path | None]:
 
 def _check_not_in_use(journal: Path) -> None:
     instances = Path(f"{journal}-instances")
-    if instances.is_dir() and any(map(is_locked, instances.iterdir())):
+    if is_dir(instances) and any(map(is_locked, instances.iterdir())):
         raise JournalError(
             f"a running process is using the journal {journal}; stop it first, or make a copy "
             "with `unanimity backup`"
@@ -137,7 +138,7 @@ def _check_not_in_use(journal: Path) -> None:
 def _write_complete_journal(backup: Path, copied: Path, complete: Path) -> Summary:
     """Write a complete journal to one file. Opens a copy, to leave the backup unchanged."""
     for ending in ("", "-log", "-wal"):
-        if Path(f"{backup}{ending}").exists():
+        if exists(f"{backup}{ending}"):
             copy(Path(f"{backup}{ending}"), Path(f"{copied}{ending}"))
     reader = _engine.JournalReader(str(copied))
     try:
@@ -186,7 +187,7 @@ def begin_node(
         _engine.begin_cluster_with(parts, members, str(backup))
         give_to_owner_of(data_dir, Path(folder))
         replaced = None
-        if any((data_dir / name).exists() for name in _NODE_FILES):
+        if any(exists(data_dir / name) for name in _NODE_FILES):
             replaced = make_aside(data_dir / "replaced")
             move_all((data_dir / name for name in _NODE_FILES), replaced)
         move_all((new_node / name for name in reversed(_NODE_FILES)), data_dir)

@@ -294,7 +294,11 @@ def test_a_journal_that_may_not_be_read_is_told_in_one_line(
     journal: Path,
     tmp_path_factory: pytest.TempPathFactory,
     capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # As on Python 3.14, these return False for any error.
+    for name, test in (("exists", os.path.exists), ("is_file", os.path.isfile)):
+        monkeypatch.setattr(Path, name, lambda path, test=test: test(path))
     place = copied(story, tmp_path_factory.mktemp("closed") / "inner")
     place.parent.chmod(0)
     try:
