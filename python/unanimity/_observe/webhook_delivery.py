@@ -75,7 +75,9 @@ class Receiver:
             headers["X-Unanimity-Signature"] = signed
         request = urllib.request.Request(self.url, body, headers, method="POST")
         try:
-            with _OPENER.open(request, timeout=self.timeout_seconds):
+            # Since Python 3.12, an opener keeps the CA certificates that it was created with.
+            opener = urllib.request.build_opener(_NoRedirects)
+            with opener.open(request, timeout=self.timeout_seconds):
                 return
         except urllib.error.HTTPError as error:
             with error:
@@ -107,9 +109,6 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
         newurl: str,
     ) -> None:
         return None
-
-
-_OPENER = urllib.request.build_opener(_NoRedirects)
 
 
 def signature(secrets: Iterable[bytes], seconds: int, body: bytes) -> str:
