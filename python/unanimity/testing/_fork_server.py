@@ -87,8 +87,7 @@ class ForkServer:
             begin = f"from {__name__} import main; main()"
             self._process = subprocess.Popen(
                 [sys.executable, "-c", begin, str(number), *preloaded],
-                # Give the server the same module search path as this process.
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                env=_with_search_path(os.environ),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[number],
@@ -126,7 +125,7 @@ class ForkServer:
         """Run `python ARGUMENTS`. The arguments start with -m and a module, or with a file."""
         environment = os.environ if environment is None else environment
         if self._requests is None:
-            command = [sys.executable, *arguments]
+            command, environment = [sys.executable, *arguments], _with_search_path(environment)
             return subprocess.Popen(
                 command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment, cwd=folder
             )
@@ -192,6 +191,12 @@ def _server_of(_pid: int, _second: bool) -> ForkServer:
     server = ForkServer()
     atexit.register(server.close)
     return server
+
+
+def _with_search_path(environment: Mapping[str, str]) -> dict[str, str]:
+    """Let a new interpreter import the same modules as this process."""
+    paths = [*sys.path, environment.get("PYTHONPATH")]
+    return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
 def _can_fork() -> bool:

@@ -66,5 +66,7 @@ def test_a_killed_process_keeps_its_exit_code(server, tmp_path):
 def test_programs_run_on_a_python_without_pidfd_open(monkeypatch, tmp_path):
     monkeypatch.delattr("os.pidfd_open", raising=False)
     (tmp_path / "program.py").write_text("raise SystemExit(7)")
+    monkeypatch.syspath_prepend(tmp_path)
     with ForkServer() as server:
-        assert server.run([str(tmp_path / "program.py")], timeout=60).returncode == 7
+        for arguments in ([str(tmp_path / "program.py")], ["-m", "program"]):
+            assert server.run(arguments, timeout=60).returncode == 7
