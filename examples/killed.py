@@ -93,6 +93,7 @@ def make_table(folder: Path) -> None:
     """Create the table of notes."""
     with sqlite3.connect(folder / "notes.db") as database:
         database.execute("CREATE TABLE notes (id TEXT PRIMARY KEY, body TEXT)")
+    database.close()
 
 
 def show(when: str, folder: Path) -> None:

@@ -138,7 +138,8 @@ class Barrier:
         >>> import sqlite3
         >>> from unanimity.barrier import Barrier, barrier
         >>> request = OperationRequest("order-1", "charge", {"type": "charge"}, 1, {}, 30)
-        >>> isinstance(barrier(sqlite3.connect(":memory:"), request), Barrier)
+        >>> connection = sqlite3.connect(":memory:")
+        >>> isinstance(barrier(connection, request), Barrier)
         True
     """
 

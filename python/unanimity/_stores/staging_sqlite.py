@@ -8,7 +8,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from typing import Any
 
 from .._base.contexts import contextmanager
@@ -146,7 +146,14 @@ class TextStaging(_SqliteStaging):
         self._save("\n".join(self._opened().iterdump()))
 
 
+class _Connection(sqlite3.Connection):
+    """Closes without Python 3.13's warning, because a store need not be closed, and reopens."""
+
+    def __del__(self) -> None:
+        # Raised if the connection could not be opened.
+        with suppress(sqlite3.ProgrammingError):
+            self.close()
+
+
 def _connect(path: str) -> sqlite3.Connection:
-    return sqlite3.connect(
-        path, timeout=_BUSY_SECONDS, check_same_thread=False, isolation_level=None
-    )
+    return _Connection(path, timeout=_BUSY_SECONDS, check_same_thread=False, isolation_level=None)

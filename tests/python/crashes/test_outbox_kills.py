@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -74,11 +74,12 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> OutboxDatabase:
 
 
 @pytest.fixture
-def effects(tmp_path: Path) -> sqlite3.Connection:
+def effects(tmp_path: Path) -> Iterator[sqlite3.Connection]:
     connection = sqlite3.connect(tmp_path / "effects.db", isolation_level=None)
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute("CREATE TABLE effect (n INTEGER PRIMARY KEY, number INTEGER, key TEXT)")
-    return connection
+    yield connection
+    connection.close()
 
 
 def has_done(effects: sqlite3.Connection, count: int) -> Callable[[], bool]:

@@ -133,6 +133,8 @@ def test_copies_without_the_log_say_what_they_lack_and_can_be_restored(tmp_path:
             assert await asyncio.to_thread(ids, journal) == {"one", "two"}
             with sqlite3.connect(journal) as source, sqlite3.connect(by_sqlite) as target:
                 source.backup(target)
+            source.close()
+            target.close()
             shutil.copy(journal, by_cp)
 
     async def open_copy(copy: Path) -> None:

@@ -223,6 +223,8 @@ def test_qdrant_refuses_before_the_vote_what_it_could_not_write(tmp_path: Path) 
         ]
         for value, words in bad:
             assert words in await refusal(store, value)
+        # Qdrant's local mode leaves the database of a deleted collection open.
+        store.client._client.collections["texts"].close()
         store.client.delete_collection("texts")
         assert "the collection 'texts' does not exist" in await refusal(store, {"vector": [1, 2]})
         await store.close()

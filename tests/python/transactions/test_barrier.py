@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +36,7 @@ class Account:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        with self.connect() as connection:
+        with closing(self.connect()) as connection, connection:
             connection.execute("CREATE TABLE account (balance INT)")
             connection.execute("INSERT INTO account VALUES (100)")
 
@@ -198,7 +198,7 @@ def test_two_services_with_the_same_ids_are_kept_apart_by_a_scope(account: Accou
 def test_rows_older_than_ten_years_are_purged_periodically(account: Account) -> None:
     for name, days in (("old", 3651), ("young", 400)):
         account.add(1, transaction_id=name)
-        with account.connect() as connection:
+        with closing(account.connect()) as connection, connection:
             connection.execute(
                 "UPDATE unanimity_barrier SET recorded_at = "
                 "strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now', ?) WHERE coordination_id = ?",

@@ -526,4 +526,5 @@ def test_sqlite_stores_them_as_pythons_own_module_does(make_service: Make, tmp_p
     asyncio.run(scenario())
     with sqlite3.connect(tmp_path / "rows.db") as connection:
         found = connection.execute("SELECT a FROM t ORDER BY rowid").fetchall()
+    connection.close()
     assert found == [(stored,) for _, stored in pairs]

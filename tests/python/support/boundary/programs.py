@@ -22,7 +22,7 @@ DEVELOPMENT = ("-X", "dev", "-W", "error", "-W", "ignore:a service with")
 PATIENCE = sized(gate=120.0, long=600.0)
 
 PRELUDE = """
-import asyncio, contextlib, gc, logging, os, signal, sys, threading, time
+import asyncio, contextlib, gc, logging, os, signal, sys, threading, time, warnings
 from boundary.stores import Gated, Plain, Stubborn
 from ledger import Ledger, request
 from unanimity import CoordinationService, Outcome, ServiceElsewhere, UnanimityError
@@ -38,6 +38,8 @@ def put(coordination_id, *stores):
         operation["value"] = "1"
     return found
 
+# Python 3.12 warns about any fork of a process with threads, which some programs test.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 # Debug mode reports slow callbacks, which depend on the load of the machine.
 logging.getLogger("asyncio").addFilter(lambda record: not str(record.msg).startswith("Executing "))
 """
