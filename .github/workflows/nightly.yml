@@ -1,4 +1,4 @@
-# `make test-long`, one job for each part.
+# `make test-long`, one job for each part, and the gate on the newest Python.
 name: nightly
 on:
   schedule:
@@ -22,6 +22,21 @@ jobs:
           persist-credentials: false
           # Earlier releases are built from the history.
           fetch-depth: 0
+      # Some clients do not exist for the runner's Python.
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
       - if: matrix.part == 'servers'
         uses: mamba-org/setup-micromamba@v2
       - run: make test-long
+  newest-python:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.14"
+      - run: make test PYTHON=python3.14
