@@ -21,8 +21,8 @@ from ..stores import PostgresStore, SqliteStore
 __all__ = ["Database", "database_of"]
 
 _ENDED = (
-    "the enlisted transaction has already been committed or rolled back; let the "
-    "service.transaction() block end the transaction when the block exits"
+    "the enlisted transaction has already been committed or rolled back; remove the commit(), "
+    "rollback() or `with connection:` from your code, because the service ends the transaction"
 )
 
 
