@@ -45,9 +45,11 @@ class RunTask(asyncio.Task[Any]):
     derived from the run id and the task's sequence number.
     """
 
-    __slots__ = ("_hash", "calls", "children", "is_eager", "path", "scopes")
+    __slots__ = ("_hash", "branch", "calls", "children", "is_eager", "path", "scopes")
 
     _hash: int
+    branch: str
+    """The path, or the parent's branch if `asyncio.wait_for` has created this task."""
     path: str
     children: int
     calls: int
@@ -57,12 +59,13 @@ class RunTask(asyncio.Task[Any]):
     """The tasks that would run this code in another version of Python, innermost last."""
 
     def __init__(
-        self, coro: Any, *, loop: RunLoop, is_inline: bool = False, **options: Any
+        self, coro: Any, *, loop: RunLoop, by_wait_for: bool = False, **options: Any
     ) -> None:
-        """Take the next path below the creating task, or share its path if `is_inline`."""
+        """Take the next path below the task that creates this one."""
         parent = loop.current_task()
         run = loop.run_of_workflow
         self.scopes = ()
+        is_inline = by_wait_for and loop.has_other_numbering
         if not is_inline:
             run.last_hash += 1
         self._hash = run.last_hash
@@ -73,6 +76,7 @@ class RunTask(asyncio.Task[Any]):
             self.path, self.scopes = parent.path, (parent.scope(),)
         else:
             self.path = parent.next_child_path()
+        self.branch = parent.branch if by_wait_for and parent is not None else self.path
         self.children = self.calls = 0
         self.is_eager = bool(options.get("eager_start"))
         super().__init__(coro, loop=loop, **options)
@@ -192,7 +196,7 @@ class RunLoop(_Base):  # type: ignore[misc]
             options.pop("context", None)
         if CREATES_TASK and calling_wait_for():
             self.has_used_wait_for = True
-            return RunTask(coro, loop=self, is_inline=self.has_other_numbering, **options)
+            return RunTask(coro, loop=self, by_wait_for=True, **options)
         if id(coro) not in self._made_ahead:
             given = given_to_as_completed()
             if not any(it is coro for it in given):

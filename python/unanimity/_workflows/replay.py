@@ -19,6 +19,7 @@ from .mailbox import Message
 from .mismatch import ReplayMismatch
 from .run import Call, Run
 from .values import is_same
+from .wait_for import OTHER_PIN, PINNED
 
 if TYPE_CHECKING:
     from .._engine import RecordedCall, RunHistory
@@ -60,6 +61,8 @@ def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterato
     recorded, events = history.calls(), history.events()
     calls = {it.path: it for it in recorded if not it.is_compensation}
     run.patches = dict.fromkeys(history.patches(), True)
+    if OTHER_PIN in run.patches:
+        raise ReplayMismatch(PINNED)
     # A history includes everything that the function did after its last event.
     run.is_replaying = bool(recorded or events)
     run.left = len(events)

@@ -36,6 +36,7 @@ from .mismatch import ReplayMismatch
 from .timers import Timers
 from .turns import BLOCKS, TURNS, run_in_turns
 from .values import error_from_record, record_of_error, unchecked_message
+from .wait_for import OWN_PIN, PINNED
 
 if TYPE_CHECKING:
     from .definitions import StepOptions, WorkflowFunction
@@ -185,9 +186,18 @@ class Run:
         self.task: asyncio.Task[Any] | None = None
 
     @cached_property
+    def _random(self) -> random.Random:
+        return random.Random(f"{self.id} {self._began_at + self.generation}")
+
+    @property
     def random(self) -> random.Random:
         """A random number generator that yields the same sequence in every replay."""
-        return random.Random(f"{self.id} {self._began_at + self.generation}")
+        self._pin_if_raced(None)
+        return self._random
+
+    @cached_property
+    def _last_uses(self) -> dict[str | None, tuple[float, str]]:
+        return {}
 
     @cached_property
     def mailbox(self) -> Mailbox:
@@ -472,6 +482,7 @@ class Run:
         """Return the next message of a topic that can be converted to this type."""
         until = None if timeout_seconds is None else self.now + timeout_seconds
         kind = Any if kind is None else kind
+        self._pin_if_raced(topic)
         while True:
             try:
                 value = await self.mailbox.take(topic, None if until is None else until - self.now)
@@ -556,6 +567,21 @@ class Run:
             if self.patches[name]:
                 self.new_patches.append(name)
         return self.patches[name]
+
+    def _pin_if_raced(self, topic: str | None) -> None:
+        """Note that a task uses a topic, or the random generator (see `wait_for`)."""
+        if self.is_leaving or not self.loop.has_used_wait_for or OWN_PIN in self.patches:
+            return
+        task = self.loop.current_task()
+        use = (self.now, "" if task is None else task.branch)
+        last, self._last_uses[topic] = self._last_uses.get(topic, use), use
+        if last == use or last[0] != self.now:
+            return
+        if not self.is_replaying:
+            self.patched(OWN_PIN)
+        elif self.loop.has_other_numbering:
+            # Earlier releases did not pin runs.
+            self.trouble = PINNED
 
     def touched_by_thread(self) -> None:
         """Park the run, because a replay cannot reproduce a wake-up by another thread."""

@@ -130,3 +130,46 @@ async def test_changed_code_still_parks_the_run(tmp_path, recorded_with):
         found = await stop_of(service.get_workflow("run"), 1)
     assert "recorded: note(); the code calls: renamed()" in found.message
     assert calls == {"run": [1]}
+
+
+@pytest.mark.parametrize("shared", ["random", "topic"])
+@pytest.mark.parametrize("recorded_by", ["this Python", "other Python", "earlier release"])
+async def test_tasks_that_raced_never_swap_their_values(tmp_path, monkeypatch, shared, recorded_by):
+    seen = []
+
+    @durable.step
+    async def work() -> None: ...
+
+    async def branch():
+        value = str(durable.uuid4()) if shared == "random" else await durable.receive("value")
+        await work()
+        return value
+
+    @durable.workflow
+    async def race() -> None:
+        values = await asyncio.gather(wait_for(branch(), DAY), branch())
+        for phase in range(2):
+            seen.append(values)
+            await durable.receive(f"after {phase}")
+
+    wait_for = other_wait_for if recorded_by == "earlier release" else asyncio.wait_for
+    with monkeypatch.context() as patch:
+        if recorded_by == "other Python":
+            kind = "task" if sys.version_info >= (3, 12) else "inline"
+            patch.setattr("unanimity._workflows.run.OWN_PIN", f"unanimity.wait_for {kind}")
+        async with CoordinationService({}, journal=tmp_path / "j", workflows=[race]) as service:
+            run = await service.start_workflow(race, id="run")
+            for value in (1, 2):
+                await service.send("run", "value", value)
+            await stop_of(run, 0)
+    wait_for = asyncio.wait_for
+    async with CoordinationService({}, journal=tmp_path / "j", workflows=[race]) as service:
+        await service.send("run", "after 0", None)
+        found = await stop_of(service.get_workflow("run"), 1)
+    if recorded_by == "this Python":
+        assert found.state != "parked" and seen[-1] == seen[0]
+    else:
+        assert found.state == "parked"
+        # Swapped messages make an unpinned replay fail at a step instead.
+        is_vague = (shared, recorded_by) == ("topic", "earlier release")
+        assert is_vague or "must finish on Python" in found.message
