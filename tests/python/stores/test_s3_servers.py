@@ -6,6 +6,10 @@ These tests use moto. `server_matrix` runs them on MinIO.
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
+import subprocess
+import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +19,7 @@ import pytest
 
 from client_stores import s3_client, s3_server
 from minio_server import MinioServer, find_minio
+from suite import python_path
 from unanimity import PrepareRequest
 from unanimity.stores import S3Store
 from waiting import until
@@ -111,6 +116,50 @@ def test_a_prepared_put_survives_the_expiry_of_minio(tmp_path: Path) -> None:
 
     with MinioServer() as server:
         asyncio.run(scenario(server))
+
+
+KILLED_AFTER_CREATE = """
+import asyncio, signal, sys
+from client_stores import s3_client
+from unanimity import PrepareRequest
+from unanimity.stores import S3Store
+
+client = s3_client(sys.argv[1])
+kill = lambda **_: signal.raise_signal(signal.SIGKILL)
+client.meta.events.register("after-call.s3.CreateMultipartUpload", kill)
+store = S3Store(sys.argv[2], staging="staging.db", client=client)
+put = {"type": "put", "key": "small", "value": "x"}
+asyncio.run(store.prepare_transaction(PrepareRequest("t", [put], 60)))
+"""
+
+
+@pytest.mark.parametrize("may_list", [True, False])
+async def test_an_abort_removes_an_upload_that_was_never_recorded(s3, tmp_path, may_list):
+    bucket = Bucket(s3, tmp_path)
+    client = bucket.client
+
+    def start_upload(key):
+        address = {"Bucket": bucket.name, "Key": key}
+        return {**address, "UploadId": client.create_multipart_upload(**address)["UploadId"]}
+
+    def deny(**_):
+        response = {"Error": {"Code": "AccessDenied"}, "ResponseMetadata": {"HTTPStatusCode": 403}}
+        raise client.exceptions.ClientError(response, "ListMultipartUploads")
+
+    start_upload("smaller")
+    client.upload_part(**start_upload("small"), PartNumber=1, Body=b"of another client")
+    others = {one["UploadId"] for one in bucket.uploads()}
+    command = [sys.executable, "-c", KILLED_AFTER_CREATE, s3, bucket.name]
+    environment = {**os.environ, "PYTHONPATH": python_path()}
+    killed = subprocess.run(command, cwd=tmp_path, env=environment, timeout=120)
+    assert (killed.returncode, len(bucket.uploads())) == (-signal.SIGKILL, len(others) + 1)
+    if not may_list:
+        client.meta.events.register("provide-client-params.s3.ListMultipartUploads", deny)
+    assert (await bucket.store.abort_transaction("t")).status == "SUCCESS"
+    assert await bucket.store.list_prepared_transactions() == []
+    if may_list:
+        assert {one["UploadId"] for one in bucket.uploads()} == others
+    await bucket.store.close()
 
 
 def reject_as_minio(client: Any) -> None:
