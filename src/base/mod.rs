@@ -1,5 +1,5 @@
 //! Utilities for all layers above the model: replies, the wall clock, mutexes, failpoints,
-//! histograms, and platform abstractions.
+//! histograms, tasks, and platform abstractions.
 //!
 //! Each module is self-contained, and does not depend on protocols, stores or databases.
 
@@ -21,3 +21,4 @@ pub(crate) mod simulated;
 pub mod stamps;
 pub mod sync;
 pub mod system;
+pub mod tasks;

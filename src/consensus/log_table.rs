@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::base::reply::Reply;
+use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::consensus::{Consensus, DecisionStatus, Proposal};
 use crate::db::postgres::Server;
@@ -38,7 +39,7 @@ pub fn with_consensus_log(
     let Ok(server) = Server::parse(dsn, "consensus_log") else { return consensus };
     let (rows, queue) = unbounded_channel();
     let writer = Writer { table: Table::new(server, proposer), cluster };
-    runtime.spawn(writer.run(queue));
+    runtime.spawn_boxed(writer.run(queue));
     Arc::new(Logged { consensus, rows })
 }
 

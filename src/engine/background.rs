@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::base::tasks::SpawnBoxed;
 use crate::model::time::Timestamp;
 
 use super::core::{Core, Message};
@@ -19,10 +20,10 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 const SWEEP_EVERY: u32 = 5;
 
 pub(super) fn start(core: &Arc<Core>) {
-    core.ports.runtime.spawn(run_timer(Arc::downgrade(core)));
-    core.ports.runtime.spawn(run_maintenance(Arc::downgrade(core)));
+    core.ports.runtime.spawn_boxed(run_timer(Arc::downgrade(core)));
+    core.ports.runtime.spawn_boxed(run_maintenance(Arc::downgrade(core)));
     if let Some(age) = core.ports.options.retention {
-        core.ports.runtime.spawn(remove_old_coordinations(Arc::downgrade(core), age));
+        core.ports.runtime.spawn_boxed(remove_old_coordinations(Arc::downgrade(core), age));
     }
 }
 

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::{Answer, AnswerSink, Append, JournalError};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, LockError, LockId, RequesterId};
@@ -316,7 +317,7 @@ impl Core {
                 // Spawn a task, because this may be an event loop's thread, which has other work to
                 // do.
                 let this = self.this.clone();
-                self.ports.runtime.spawn(async move {
+                self.ports.runtime.spawn_boxed(async move {
                     if let Some(core) = this.upgrade() {
                         core.post(Message::StartNextKeyBatch);
                     }

@@ -25,6 +25,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::{HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::time::Timestamp;
@@ -164,7 +165,7 @@ impl Coordinator {
         reply: Reply<Result<(), EngineError>>,
     ) {
         let (history, until) = (History::of(&self.core), Clock::start().now() - age);
-        self.core.ports.runtime.spawn(async move {
+        self.core.ports.runtime.spawn_boxed(async move {
             let removal = removes.then_some(Removal { longer: Duration::ZERO, is_on_demand: true });
             reply.send(history.clear_stores(until, removal).await);
         });
@@ -173,7 +174,7 @@ impl Coordinator {
     /// Clears these coordinations from the stores, skipping any that have not finished.
     pub fn clear_stores_of(&self, ids: Vec<CoordinationId>, reply: Reply<Result<(), EngineError>>) {
         let (history, until) = (History::of(&self.core), Clock::start().now());
-        self.core.ports.runtime.spawn(async move {
+        self.core.ports.runtime.spawn_boxed(async move {
             reply.send(history.clear_stores_of(&ids, until).await);
         });
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::StoreName;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::request::{CoordinationRequest, CoordinationType};
@@ -88,7 +89,7 @@ impl Core {
         }
         submission.has_refreshed_usage = true;
         let core = self.this.clone();
-        self.ports.runtime.spawn(async move {
+        self.ports.runtime.spawn_boxed(async move {
             for last in stores.iter().filter_map(|store| store.last_resource()) {
                 let answer: Result<(), ParticipantError> =
                     answer_of(|reply| last.refresh_usage(reply)).await;

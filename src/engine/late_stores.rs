@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::StoreName;
 
 use super::core::Core;
@@ -57,7 +58,7 @@ pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
 pub(super) fn serve(core: &Arc<Core>) {
     for (index, (name, store, _)) in core.ports.stores.iter().enumerate() {
         if core.late_stores.has(name) {
-            core.ports.runtime.spawn(attach_later(Arc::downgrade(core), index));
+            core.ports.runtime.spawn_boxed(attach_later(Arc::downgrade(core), index));
         } else {
             outbox::open(core, &**store);
         }

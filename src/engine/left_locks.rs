@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::locks::{Grant, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
@@ -133,7 +134,7 @@ impl Core {
 
     fn restore_locks_later(&self) {
         let this = self.this.clone();
-        self.ports.runtime.spawn(async move {
+        self.ports.runtime.spawn_boxed(async move {
             tokio::time::sleep(RETRY_WAIT).await;
             if let Some(core) = Self::running(&this) {
                 core.post(Message::LockTableLost);

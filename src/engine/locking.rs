@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use crate::base::failpoint;
 use crate::base::reply::{Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::locks::{
     Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest, WaitId,
 };
@@ -494,7 +495,7 @@ impl Core {
     pub(super) fn open_admission_later(&self) {
         let (this, wait) = (self.this.clone(), self.ports.options.recovery_wait);
         if self.ports.locks.is_some() {
-            self.ports.runtime.spawn(async move {
+            self.ports.runtime.spawn_boxed(async move {
                 tokio::time::sleep(wait).await;
                 if let Some(core) = this.upgrade() {
                     core.post(Message::OpenAdmission);
@@ -521,7 +522,7 @@ impl Core {
         began_at: Timestamp,
     ) {
         let Some(core) = self.this.upgrade().filter(|_| !callers.is_empty()) else { return };
-        self.ports.runtime.spawn(async move {
+        self.ports.runtime.spawn_boxed(async move {
             let follow = |follower| core.post(Message::Follow { id: request.id.clone(), follower });
             let found = answer_of(|reply| core.find_stored(&request.id, reply));
             match tokio::time::timeout(LOOKUP_MAX, found).await {

@@ -99,6 +99,7 @@ pub use runs::RunsAtRest;
 use std::sync::Arc;
 
 use crate::base::reply::Reply;
+use crate::base::tasks::SpawnBoxed;
 use crate::consensus::Consensus;
 use crate::events::{EventBus, EventSink};
 use crate::journal::{Journal, StoredCoordination};
@@ -311,7 +312,7 @@ impl Coordinator {
         self.core.recover(report.clone());
         self.core.sweep();
         let wait = self.core.ports.options.recovery_wait;
-        self.core.ports.runtime.spawn(async move {
+        self.core.ports.runtime.spawn_boxed(async move {
             tokio::time::sleep(wait).await;
             report.send_if_complete(true);
         });

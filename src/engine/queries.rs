@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::{HistoryFilter, JournalError, JournalStatus, Removable, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
@@ -293,7 +294,7 @@ impl EngineState {
         }
         self.flush(core);
         let journal = Arc::clone(&core.ports.journal);
-        core.ports.runtime.spawn(async move {
+        core.ports.runtime.spawn_boxed(async move {
             let found = answer_of(|reply| journal.find_all(in_doubt, reply));
             if let Ok(Ok(found)) = tokio::time::timeout(LIST_WAIT, found).await {
                 let others = found.iter().filter(|it| !is_driven_by(it, journal.instance()));

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::StoredCoordination;
 use crate::model::outcome::{Acknowledgement, Decision, TransactionState};
 use crate::model::request::CoordinationRequest;
@@ -28,7 +29,7 @@ impl Core {
     /// Delivers the decision of a two-phase commit that another process now drives.
     pub(super) fn deliver_for_successor(&self, request: Arc<CoordinationRequest>) {
         if !Bug::KeepsPrepared.is_planted() {
-            self.ports.runtime.spawn(deliver_until_ended(self.this.clone(), request));
+            self.ports.runtime.spawn_boxed(deliver_until_ended(self.this.clone(), request));
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::log_store::payload_bytes;
 use super::types::{LogId, Number, Types};
+use crate::base::tasks::spawn_boxed;
 
 /// The size of the proposals from which an append counts as large.
 const LARGE_BYTES: u32 = 32 << 10;
@@ -92,7 +93,7 @@ impl<E: Send + 'static> LargeAppends<E> {
         if extra.is_zero() {
             return send(request, timeout).await;
         }
-        let sending = Some(tokio::spawn(send(request, timeout + extra)));
+        let sending = Some(spawn_boxed(send(request, timeout + extra)));
         match self.0.insert(LargeAppend { last, sending }).response().await {
             Some(response) => {
                 self.0 = None;

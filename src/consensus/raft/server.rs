@@ -22,6 +22,7 @@ use super::state_machine::{needs_archive, run_blocking};
 use super::transport::Handler;
 use super::types::number;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::protocol::replica::Rules;
 
 /// The maximum number of concurrent client requests.
@@ -65,7 +66,7 @@ impl Handler for Server {
                 .boxed();
         }
         let (inner, (reply, answered)) = (Arc::clone(&self.inner), oneshot::channel());
-        work.spawn(async move {
+        work.spawn_boxed(async move {
             let _ = reply.send(client::answer(&inner, &request).await);
         });
         async { answered.await.unwrap_or_else(|_| client::refused("the node has stopped")) }.boxed()

@@ -18,6 +18,7 @@ use tokio_postgres::{AsyncMessage, Client, Notification, Row, Statement, ToState
 use super::own_session::check_own_session;
 use super::server::{ConnectionDriver, Server, describe, is_refusal};
 use crate::base::sync::lock;
+use crate::base::tasks::spawn_boxed;
 
 const CONNECT_ADVICE: &str = "check that the server is running and accepting connections, and \
     check the dsn's user, password and database";
@@ -169,7 +170,7 @@ impl<E: From<ServerError>> Connection<E> {
         let connected = timeout(answer_timeout, server.connect_to_cancel()).await;
         let connected = connected.unwrap_or_else(|_| Err(ServerError::no_response()));
         let (client, driver, canceller) = connected.map_err(ServerError::while_connecting)?;
-        let driver = tokio::spawn(drive_and_notify(driver, notified));
+        let driver = spawn_boxed(drive_and_notify(driver, notified));
         let (prepared, error) = (Mutex::default(), PhantomData);
         let connection = Self { client, driver, answer_timeout, prepared, error };
         let checked = check_own_session(server, &connection.client, &canceller);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 use super::{Server, describe, drive};
+use crate::base::tasks::spawn_boxed;
 
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -64,7 +65,7 @@ impl Table {
             None => {
                 let opened = self.server.connect().await;
                 let (client, driver) = opened.map_err(|error| error.to_string())?;
-                tokio::spawn(drive(driver));
+                spawn_boxed(drive(driver));
                 client.batch_execute(SETTINGS).await.map_err(failed)?;
                 client
             }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::events::{
     BusEvent, Delivery, EventBus, EventBusError, EventHandler, Handled, SubscribeRequest,
     SubscriptionId,
@@ -98,7 +99,7 @@ impl EventHandler for EndHandler {
 pub(super) fn subscribe_to_sagas(core: &Arc<Core>) {
     let Some(bus) = core.ports.event_bus.as_ref().filter(|bus| bus.is_durable()) else { return };
     if bus.is_on_demand() {
-        core.ports.runtime.spawn(subscribe_on_demand(Arc::downgrade(core)));
+        core.ports.runtime.spawn_boxed(subscribe_on_demand(Arc::downgrade(core)));
     } else {
         subscribe_to_hops(core, bus);
     }
@@ -145,7 +146,7 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
         };
     let ended = subscription(ENDED.to_owned(), None, Arc::new(EndHandler(Weak::clone(&weak))));
     let (core_of_ends, bus_of_ends) = (Weak::clone(&weak), Arc::clone(bus));
-    core.ports.runtime.spawn(async move {
+    core.ports.runtime.spawn_boxed(async move {
         let is_subscribed =
             subscribe(Weak::clone(&core_of_ends), Arc::clone(&bus_of_ends), ended).await;
         if let Some(core) = core_of_ends.upgrade().filter(|_| is_subscribed) {
@@ -161,7 +162,7 @@ fn subscribe_to_hops(core: &Arc<Core>, bus: &Arc<dyn EventBus>) {
         let of_hops =
             subscription(kind.clone(), Some(kind), Arc::new(HopHandler(Weak::clone(&weak))));
         let subscribing = subscribe(Weak::clone(&weak), Arc::clone(bus), of_hops);
-        core.ports.runtime.spawn(async move {
+        core.ports.runtime.spawn_boxed(async move {
             let _ = subscribing.await;
         });
     }
@@ -243,7 +244,7 @@ impl Core {
         let ready = if slips.receives_ends { std::mem::take(&mut slips.unsent) } else { return };
         drop(slips);
         for event in ready {
-            self.ports.runtime.spawn(send(Weak::clone(&self.this), Arc::clone(bus), event));
+            self.ports.runtime.spawn_boxed(send(Weak::clone(&self.this), Arc::clone(bus), event));
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::{Lost, Reply, answer_of};
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::journal::JournalReply;
 use crate::journal::streams::{Projection, Streams};
@@ -102,7 +103,7 @@ impl Coordinator {
         reply: EngineReply<Vec<StreamEvent>>,
     ) {
         let core = Arc::clone(&self.core);
-        self.core.ports.runtime.spawn(async move {
+        self.core.ports.runtime.spawn_boxed(async move {
             let until = tokio::time::Instant::now() + max_wait;
             let signals = Arc::clone(&core.signals);
             loop {
@@ -133,7 +134,7 @@ impl Coordinator {
     /// store has reached it.
     pub fn rebuild_projection(&self, store: StoreName, reply: EngineReply<u64>) {
         let core = Arc::clone(&self.core);
-        self.core.ports.runtime.spawn(async move { reply.send(core.rebuild(store).await) });
+        self.core.ports.runtime.spawn_boxed(async move { reply.send(core.rebuild(store).await) });
     }
 
     fn query_streams<T: 'static>(

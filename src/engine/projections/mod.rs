@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::journal::streams::{Projection, Streams};
 use crate::model::ids::StoreName;
@@ -175,7 +176,7 @@ impl EngineState {
             Ok(through) => Core::post_event(&this, ProjectionEvent::LastPosition(Some(through))),
             Err(JournalError::Closed) => {}
             Err(_) => {
-                runtime.spawn(async move {
+                runtime.spawn_boxed(async move {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                     Core::post_event(&this, ProjectionEvent::LastPosition(None));
                 });
@@ -247,11 +248,11 @@ pub(super) fn start(core: &Arc<Core>) {
     for (store, participant, _) in &core.ports.stores {
         if participant.missing_for(CoordinationType::EventSourcing).is_none() {
             let task = run::Projector::new(core, store.clone(), Arc::clone(participant));
-            core.ports.runtime.spawn(task.run());
+            core.ports.runtime.spawn_boxed(task.run());
             if !core.signals.is_watched.swap(true, Ordering::Relaxed) {
                 let (signals, journal) =
                     (Arc::clone(&core.signals), Arc::clone(&core.ports.journal));
-                core.ports.runtime.spawn(watch::run(Arc::downgrade(core), signals, journal));
+                core.ports.runtime.spawn_boxed(watch::run(Arc::downgrade(core), signals, journal));
             }
         }
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::journal::streams::Projection;
 use crate::journal::{Journal, JournalError};
 use crate::model::step::Work;
@@ -105,7 +106,7 @@ impl Coordinator {
             return self.core.post(command(operation_id, reply));
         }
         let core = Arc::clone(&self.core);
-        self.core.ports.runtime.spawn(async move {
+        self.core.ports.runtime.spawn_boxed(async move {
             match core.redrive_projection(&operation_id).await {
                 // An ordinary operation may also have such an id.
                 Ok(false) => core.post(command(operation_id, reply)),

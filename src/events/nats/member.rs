@@ -27,6 +27,7 @@ use super::progress::{Position, Progress, SAVE_INTERVAL};
 use super::server::{RESPONSE_TIMEOUT, Server};
 use super::{SharedBus, consumer};
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -139,7 +140,7 @@ impl Member {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        lock(&self.tasks).push(self.inner.runtime.spawn(task));
+        lock(&self.tasks).push(self.inner.runtime.spawn_boxed(task));
     }
 
     pub(super) fn room(&self) -> usize {

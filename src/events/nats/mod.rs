@@ -43,6 +43,7 @@ use super::{
 use crate::base::clock;
 use crate::base::reply::Lost;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 
 use member::{Member, Subscriber};
 use names::Names;
@@ -141,7 +142,7 @@ impl NatsEventBus {
             ids: AtomicU64::new(0),
             progress: AllProgress::default(),
         });
-        let publisher = runtime.spawn(publish::run(Arc::clone(&inner), queue));
+        let publisher = runtime.spawn_boxed(publish::run(Arc::clone(&inner), queue));
         Ok(Self {
             inner,
             publications: Mutex::new(Some(sender)),
@@ -159,7 +160,7 @@ impl NatsEventBus {
         if lock(&self.inner.members).is_none() {
             return reply.send(Err(EventBusError::Closed));
         }
-        self.inner.runtime.spawn(async move { reply.send(work.await) });
+        self.inner.runtime.spawn_boxed(async move { reply.send(work.await) });
     }
 }
 
@@ -247,7 +248,7 @@ impl SharedBus {
             let subject =
                 (!subscriber.is_own).then(|| self.names.progress(&subscriber.group, &name));
             let progress = self.progress.of(&name, subject);
-            opening.spawn(consumer::open(Arc::clone(server), source, config, progress));
+            opening.spawn_boxed(consumer::open(Arc::clone(server), source, config, progress));
         }
         let mut sources = Vec::new();
         while let Some(opened) = opening.join_next().await {
@@ -363,11 +364,11 @@ impl EventBus for NatsEventBus {
         let publisher = lock(&self.publisher).take();
         let inner = Arc::clone(&self.inner);
         let (sender, closed) = blocking::channel::<()>();
-        self.inner.runtime.spawn(async move {
+        self.inner.runtime.spawn_boxed(async move {
             let mut ending = JoinSet::new();
             for member in members.into_values() {
                 let inner = Arc::clone(&inner);
-                ending.spawn(async move { inner.end(&member).await });
+                ending.spawn_boxed(async move { inner.end(&member).await });
             }
             while ending.join_next().await.is_some() {}
             if let Some(publisher) = publisher {

@@ -20,6 +20,7 @@ use super::super::{BusEvent, BusReply, EventBusError};
 use super::SharedBus;
 use super::names::{encode, message_id};
 use super::server::Server;
+use crate::base::tasks::SpawnBoxed;
 
 pub(super) const QUEUE_MAX: usize = 65_536;
 /// The space reserved for a message's headers.
@@ -53,7 +54,9 @@ pub(super) async fn run(inner: Arc<SharedBus>, mut queue: mpsc::Receiver<Publica
         // Send here to preserve the order. The acknowledgement is awaited separately.
         let sent = message.send(&server).await;
         let until = queued_at + inner.options.publish_timeout;
-        waiting.spawn(async move { reply.send(message.acknowledged(&server, sent, until).await) });
+        waiting.spawn_boxed(
+            async move { reply.send(message.acknowledged(&server, sent, until).await) },
+        );
     }
     while waiting.join_next().await.is_some() {}
 }

@@ -35,6 +35,7 @@ use super::{
 };
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::db::postgres::Server;
 
 const COMPONENT: &str = "the PostgreSQL event bus";
@@ -82,8 +83,8 @@ impl PostgresEventBus {
         })?;
         let inner = Arc::new(SharedBus::new(server, options, runtime.clone()));
         let running = vec![
-            runtime.spawn(publisher::run(inner.clone())),
-            runtime.spawn(session::run(inner.clone())),
+            runtime.spawn_boxed(publisher::run(inner.clone())),
+            runtime.spawn_boxed(session::run(inner.clone())),
         ];
         Ok(Self { inner, running: Mutex::new(running) })
     }
@@ -120,7 +121,7 @@ impl PostgresEventBus {
         let (sender, tasks_ended) = mpsc::channel();
         for task in running {
             let sender = sender.clone();
-            inner.runtime.spawn(async move {
+            inner.runtime.spawn_boxed(async move {
                 let _ = task.await;
                 let _ = sender.send(());
             });

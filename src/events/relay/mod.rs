@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use super::{BusEvent, EventHandler, Handled, SubscribeRequest};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::protocol::retry::Backoff;
 
 pub use consumers::{Consumer, ConsumerId};
@@ -178,7 +179,7 @@ impl<T: Send + 'static> Relay<T> {
         };
         let changed = Arc::new(Notify::new());
         let shared = Arc::new(SharedRelay { state: Mutex::new(state), settle, changed });
-        runtime.spawn(run_timer(Arc::downgrade(&shared), Arc::clone(&shared.changed)));
+        runtime.spawn_boxed(run_timer(Arc::downgrade(&shared), Arc::clone(&shared.changed)));
         Self { shared }
     }
 

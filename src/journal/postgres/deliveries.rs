@@ -13,6 +13,7 @@ use super::error::{Connection, Result, StorageError};
 use super::queue::Request;
 use super::shared::Inner;
 use super::table::{COLUMNS, StoredRow, first, get};
+use crate::base::tasks::spawn_boxed;
 use crate::journal::{JournalError, JournalReply, WatchedRead};
 use crate::model::ids::StoreName;
 use crate::protocol::whole_reads::{Conflict, ReadSet, changed, is_listed};
@@ -124,7 +125,7 @@ pub(super) fn create_index(inner: Arc<Inner>) {
     if inner.has_tried_index.swap(true, Ordering::Relaxed) {
         return;
     }
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let made = async {
             let connection = inner.connect().await?;
             let is_there = format!("SELECT to_regclass('{INDEX}') IS NOT NULL");

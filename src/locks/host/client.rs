@@ -22,6 +22,7 @@ use super::server::{LockServer, PendingRequests, Responder, ServerListener};
 use super::{is_set, messages};
 use crate::base::sync::lock;
 use crate::base::system::LocalStream;
+use crate::base::tasks::SpawnBoxed;
 use crate::db::lock_file::{self, LockFile};
 use crate::locks::{Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest};
 use crate::model::lock::RequesterId;
@@ -239,7 +240,11 @@ impl SharedClient {
             Some(lock) => self.become_server(state, directory, lock),
             None => {
                 state.role = Role::Client(None);
-                self.handle.spawn(run(self.itself.clone(), directory, self.closing.subscribe()));
+                self.handle.spawn_boxed(run(
+                    self.itself.clone(),
+                    directory,
+                    self.closing.subscribe(),
+                ));
             }
         }
         Ok(())

@@ -25,6 +25,7 @@ use super::{is_set, messages};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::system::{LocalListener, LocalStream};
+use crate::base::tasks::spawn_boxed;
 use crate::db::lock_file::{self, LockFile};
 use crate::locks::local::LocalLockManager;
 use crate::locks::{
@@ -148,7 +149,7 @@ impl LockServer {
         });
         server.write_record(false);
         match server.directory.listen() {
-            Ok(listener) => drop(tokio::spawn(listen(Arc::downgrade(&server), listener))),
+            Ok(listener) => drop(spawn_boxed(listen(Arc::downgrade(&server), listener))),
             Err(error) => tracing::warn!(
                 %error,
                 "cannot share locks with the other processes that use this journal, so their \
@@ -157,14 +158,14 @@ impl LockServer {
         }
         if others > 0 {
             let weak = Arc::downgrade(&server);
-            tokio::spawn(async move {
+            spawn_boxed(async move {
                 sleep(RECONNECT_GRACE).await;
                 if let Some(server) = weak.upgrade() {
                     server.open_if(|opening| opening.missing = 0);
                 }
             });
         }
-        tokio::spawn(remind_of_orphaned(Arc::downgrade(&server)));
+        spawn_boxed(remind_of_orphaned(Arc::downgrade(&server)));
         server
     }
 
@@ -595,7 +596,7 @@ async fn listen(server: Weak<LockServer>, listener: LocalListener) {
             accepted = listener.accept() => {
                 last += 1;
                 match accepted {
-                    Ok((stream, _)) => drop(tokio::spawn(serve(server.clone(), stream, last))),
+                    Ok((stream, _)) => drop(spawn_boxed(serve(server.clone(), stream, last))),
                     // This usually means that file descriptors are exhausted. Wait for some to be
                     // closed.
                     Err(_) => sleep(Duration::from_millis(50)).await,

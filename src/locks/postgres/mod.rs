@@ -44,6 +44,7 @@ use super::{
     LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::db::postgres::Server;
 
 /// The manager's name in error messages.
@@ -115,7 +116,7 @@ impl PostgresLockManager {
     fn start(&self) {
         let mut running = lock(&self.running);
         if running.is_none() && !self.inner.is_closing() {
-            *running = Some(self.handle.spawn(run(self.inner.clone())));
+            *running = Some(self.handle.spawn_boxed(run(self.inner.clone())));
         }
     }
 
@@ -134,7 +135,7 @@ impl PostgresLockManager {
         inner.apply_effects(out);
         inner.is_closing.send_replace(true);
         let running = lock(&self.running).take();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             if let Some(running) = running {
                 let _ = running.await;
             }
@@ -157,7 +158,7 @@ impl PostgresLockManager {
 /// connections.
 async fn run(inner: Arc<Inner>) {
     let mut timer = JoinSet::new();
-    timer.spawn(run_timer(inner.clone()));
+    timer.spawn_boxed(run_timer(inner.clone()));
     while !inner.is_closing() {
         inner.used().await;
         if !inner.is_closing() {
@@ -173,10 +174,10 @@ async fn run_session(inner: &Arc<Inner>) {
     let heartbeats = Heartbeats::start(&Handle::current());
     tasks.spawn_on(heartbeat::run(inner.clone()), &heartbeats.handle);
     for index in 0..inner.queues.len() {
-        tasks.spawn(worker::run(inner.clone(), index));
+        tasks.spawn_boxed(worker::run(inner.clone(), index));
     }
-    tasks.spawn(maintenance::run(inner.clone()));
-    tasks.spawn(stop_when_idle(inner.clone()));
+    tasks.spawn_boxed(maintenance::run(inner.clone()));
+    tasks.spawn_boxed(stop_when_idle(inner.clone()));
     let connection = session::run(inner).await;
     // An in-flight request must not be granted after the session ends.
     let _ =

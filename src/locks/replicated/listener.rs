@@ -6,6 +6,7 @@
 use std::sync::Weak;
 
 use super::shared::{SESSION_ENDED, Shared};
+use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicaListener;
 use crate::locks::{LockError, LockId, WaitId};
 use crate::protocol::replica::{Effect, Replica};
@@ -94,7 +95,7 @@ impl Shared {
         drop(state);
         // Defer this: the caller holds the replica's lock, which proposals and notifications need.
         let itself = self.itself.clone();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             let Some(shared) = itself.upgrade() else { return };
             shared.notify(shared.lock());
             for (wait, grants) in granted_late {

@@ -31,6 +31,7 @@ use super::{
     LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
 use crate::base::reply::Lost;
+use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::model::lock::LockMode;
 use crate::protocol::replica::{Answer, Command, Replica};
@@ -53,7 +54,7 @@ impl ReplicatedLockManager {
         let shared = Shared::new(log, handle);
         shared.log.listen(Arc::new(listener::Listener(Arc::downgrade(&shared))));
         session_clock::start(&shared);
-        shared.handle.spawn(remind_of_orphaned(Arc::downgrade(&shared)));
+        shared.handle.spawn_boxed(remind_of_orphaned(Arc::downgrade(&shared)));
         Self { shared, shutdown: Shutdown::new() }
     }
 

@@ -14,6 +14,7 @@ use super::super::{LockError, WaitId};
 use super::shared::Shared;
 use super::state::{Notification, PendingCommand, State};
 use crate::base::clock::monotonic;
+use crate::base::tasks::SpawnBoxed;
 
 /// The delay before a failed proposal is retried.
 pub(super) const PAUSE: Duration = Duration::from_millis(100);
@@ -24,7 +25,7 @@ const PAUSE_FACTOR: u32 = 20;
 /// Starts the clock, which runs until the manager is dropped.
 pub(super) fn start(shared: &Arc<Shared>) {
     let (weak, wake) = (Arc::downgrade(shared), Arc::clone(&shared.clock_wake));
-    shared.handle.spawn(async move {
+    shared.handle.spawn_boxed(async move {
         loop {
             let began = monotonic();
             let next = tick(&weak);

@@ -13,6 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::base::clock;
+use crate::base::tasks::SpawnBoxed;
 use crate::locks::{LockRequest, WaitId};
 use crate::model::lock::{Grant, LockError, LockId};
 
@@ -202,7 +203,7 @@ impl Acquisition {
     /// Deletes the node, if it may exist.
     async fn delete_node(&self, node: LockNode, session: Arc<Session>) {
         let shared = self.shared.clone();
-        let deleting = shared.handle.clone().spawn(async move {
+        let deleting = shared.handle.clone().spawn_boxed(async move {
             let tag = node.tag.clone();
             tokio::select! {
                 () = node.delete(&session) => {}

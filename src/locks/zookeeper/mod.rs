@@ -37,6 +37,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
+use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::model::lock::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId,
 };
@@ -98,7 +99,7 @@ impl ZooKeeperLockManager {
             return self.shared.close_session(guard);
         }
         let shared = self.shared.clone();
-        self.shared.handle.spawn(async move {
+        self.shared.handle.spawn_boxed(async move {
             // Closing the session deletes only the ephemeral nodes, so wait for the persistent
             // ones.
             let releasing = async {
@@ -120,7 +121,7 @@ impl ZooKeeperLockManager {
         reply: LockReply<T>,
     ) {
         let shared = self.shared.clone();
-        self.shared.handle.spawn(async move {
+        self.shared.handle.spawn_boxed(async move {
             let reading = shared.read_queues(resource.as_ref(), only_waits);
             let snapshots = timeout(QUERY_TIMEOUT, reading).await;
             let snapshots = snapshots.unwrap_or_else(|_| {
@@ -136,7 +137,7 @@ impl SharedManager {
     fn close_session(&self, guard: ShutdownGuard) {
         let Some(session) = self.sessions.close() else { return };
         let sessions = self.sessions.clone();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             // Keep the session manager alive: the driver needs its thread and tunnel to close the
             // session.
             let _sessions = sessions;
@@ -158,7 +159,7 @@ impl SharedManager {
         let _runtime = self.handle.enter();
         let mut acquisition = Box::pin(acquisition);
         if acquisition.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            self.handle.spawn(acquisition);
+            self.handle.spawn_boxed(acquisition);
         }
     }
 
@@ -217,7 +218,7 @@ impl SingleLocks for SingleLockClient {
         };
         let (shared, lock_id) = (self.0.clone(), lock_id.clone());
         let release = self.0.begin_release(&held);
-        self.0.handle.spawn(async move {
+        self.0.handle.spawn_boxed(async move {
             let deleted = shared.delete_node(&held).await;
             drop(release);
             reply.send(match deleted {
@@ -267,13 +268,13 @@ impl LockManager for ZooKeeperLockManager {
         let held = self.shared.table.take_all_of(requester, &LockError::Cancelled);
         self.shared.release_orphaned(requester);
         let shared = self.shared.clone();
-        self.shared.handle.spawn(async move {
+        self.shared.handle.spawn_boxed(async move {
             let count = held.len();
             let releases: Vec<_> = held
                 .into_iter()
                 .map(|(_, held)| {
                     let (shared, release) = (shared.clone(), shared.begin_release(&held));
-                    tokio::spawn(async move {
+                    spawn_boxed(async move {
                         let deleted = shared.delete_node(&held).await;
                         drop(release);
                         deleted
@@ -306,7 +307,7 @@ impl LockManager for ZooKeeperLockManager {
         self.shared.schedule_leases();
         details.token = LockId::parse(lock_id.as_str()).map(|(_, _, token)| token);
         let (shared, lock_id) = (self.shared.clone(), lock_id.clone());
-        self.shared.handle.spawn(async move {
+        self.shared.handle.spawn_boxed(async move {
             let data = details.to_bytes();
             let written = tokio::select! {
                 written = session.write(&path, &data) => written,
@@ -354,7 +355,7 @@ impl LockManager for ZooKeeperLockManager {
     /// Opens a session if there is none.
     fn reach(&self, within: Duration, reply: LockReply<()>) {
         let shared = self.shared.clone();
-        self.shared.handle.spawn(async move {
+        self.shared.handle.spawn_boxed(async move {
             reply.send(shared.sessions.session(Instant::now() + within).await.map(|_| ()));
         });
     }

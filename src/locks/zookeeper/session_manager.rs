@@ -22,6 +22,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use zookeeper_client::{Client, Error, SessionState};
 
+use crate::base::tasks::SpawnBoxed;
 use crate::locks::heartbeat::{Heartbeats, describe_pause};
 use crate::model::lock::LockError;
 
@@ -175,7 +176,7 @@ impl<O: SessionListener> SessionManager<O> {
         if begins {
             let manager = self.clone();
             // The driver spawns its task on the runtime that opens the connection.
-            self.heartbeats().handle.spawn(async move { manager.connect().await });
+            self.heartbeats().handle.spawn_boxed(async move { manager.connect().await });
         }
     }
 
@@ -269,11 +270,11 @@ impl<O: SessionListener> SessionManager<O> {
         });
         if is_wanted {
             let (manager, watched) = (Arc::downgrade(&self), session.clone());
-            self.handle.spawn(async move { watch_session(&manager, &watched).await });
+            self.handle.spawn_boxed(async move { watch_session(&manager, &watched).await });
             let kept_alive = session.clone();
-            self.heartbeats().handle.spawn(async move { send_heartbeats(&kept_alive).await });
+            self.heartbeats().handle.spawn_boxed(async move { send_heartbeats(&kept_alive).await });
             let listener = self.listener.clone();
-            self.handle.spawn(async move { audit(&listener, &session).await });
+            self.handle.spawn_boxed(async move { audit(&listener, &session).await });
         }
     }
 

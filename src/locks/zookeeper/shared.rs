@@ -16,6 +16,7 @@ use zookeeper_client::EventType;
 
 use super::path::ChildName;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::locks::{LockListener, WaitId};
 use crate::model::ids::ClusterId;
 use crate::model::lock::{Deadlock, LockError, LockId, RequesterId};
@@ -103,7 +104,7 @@ impl SharedManager {
         let options = &self.sessions.server.options;
         if options.detects && !self.has_detector.swap(true, Ordering::AcqRel) {
             let interval = options.detection_interval;
-            self.handle.spawn(detector::run(Arc::downgrade(self), interval));
+            self.handle.spawn_boxed(detector::run(Arc::downgrade(self), interval));
         }
         if self.table.note_waiting(wait, tag) {
             self.wait_began.notify_one();
@@ -163,7 +164,7 @@ impl SharedManager {
         let Some(paths) = lock(&self.left).remove(requester) else { return };
         let sessions = Arc::clone(&self.sessions);
         let until = Instant::now() + sessions.server.options.session_timeout;
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             // Anything that fails here is found again by the next audit in a waiting process.
             let Ok(session) = sessions.session(until).await else { return };
             for path in paths {
@@ -207,7 +208,7 @@ impl SharedManager {
         watch: Watch,
     ) {
         let shared = Arc::downgrade(self);
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             tokio::select! {
                 event = watch => if event.event_type == EventType::Session {
                     return;
@@ -226,7 +227,8 @@ impl SharedManager {
     /// Ensures that a new or renewed lease expires on time.
     pub(super) fn schedule_leases(self: &Arc<Self>) {
         if !self.has_lease_task.swap(true, Ordering::AcqRel) {
-            self.handle.spawn(expire_leases(Arc::downgrade(self), self.leases_changed.clone()));
+            self.handle
+                .spawn_boxed(expire_leases(Arc::downgrade(self), self.leases_changed.clone()));
         }
         self.leases_changed.notify_one();
     }
@@ -239,7 +241,7 @@ impl SharedManager {
                 listener.lost(&id, &held.details.requester, "its lease expired");
             });
             let shared = self.clone();
-            self.handle.spawn(async move {
+            self.handle.spawn_boxed(async move {
                 if let Err(error) = shared.delete_node(&held).await {
                     tracing::warn!(
                         %error,

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::db::tls::{self, ClientTls, Mismatch};
 
 /// The authentication scheme that the driver uses to send the secret.
@@ -91,7 +92,7 @@ impl Tunnel {
         let forwarder = Arc::new(Forwarder { servers, next, secret, response_timeout, failures });
         let address = listener.local_addr()?;
         let mut accepting = JoinSet::new();
-        accepting.spawn(accept(listener, forwarder.clone()));
+        accepting.spawn_boxed(accept(listener, forwarder.clone()));
         Ok(Self { address, forwarder, _accepting: accepting })
     }
 
@@ -122,7 +123,7 @@ async fn accept(listener: TcpListener, forwarder: Arc<Forwarder>) {
     loop {
         match listener.accept().await {
             // The task ends when the driver or the server closes the connection.
-            Ok((driver, _)) => drop(tokio::spawn(forwarder.clone().serve(driver))),
+            Ok((driver, _)) => drop(spawn_boxed(forwarder.clone().serve(driver))),
             Err(error) => {
                 tracing::warn!(%error, "the TLS tunnel to ZooKeeper could not accept a connection");
                 sleep(PAUSE).await;

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
 use crate::protocol::key_order::OrderingKey;
@@ -62,7 +63,7 @@ impl Outbox {
     ) -> Self {
         let (stop, stopped) = watch::channel(false);
         let worker = OutboxWorker { database, sink, stopped };
-        Self { stop, task: handle.spawn(worker.serve()) }
+        Self { stop, task: handle.spawn_boxed(worker.serve()) }
     }
 
     /// Stops the task after the current batch, and waits for it to exit.

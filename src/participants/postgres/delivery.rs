@@ -9,6 +9,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, SimpleQueryMessage};
 
 use crate::base::failpoint;
+use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{Server, describe, drive};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
@@ -264,7 +265,7 @@ async fn end_as_owner(lease: &mut Lease, server: &Server, command: &str, gid: &s
     let as_owner = async {
         let connected = server.connect_as(owner).await;
         let (client, connection) = connected.map_err(|error| error.message)?;
-        let driver = tokio::spawn(drive(connection));
+        let driver = spawn_boxed(drive(connection));
         let ended = client.batch_execute(&format!("{command} {gid}")).await;
         drop(client);
         driver.abort();

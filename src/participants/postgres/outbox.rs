@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Client, Error, Row, Statement};
 
+use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{
     self, ConnectionDriver, ServerError, check_own_session, describe, one_sync,
 };
@@ -113,7 +114,7 @@ impl OutboxDatabase for PostgresOutbox {
         let unreachable = |error: ServerError| server.unreachable(&self.name, &error);
         let connected = server.connect_to_cancel().await;
         let (client, connection, canceller) = connected.map_err(unreachable)?;
-        let driver = tokio::spawn(listen(connection, Arc::clone(woken)));
+        let driver = spawn_boxed(listen(connection, Arc::clone(woken)));
         // Wrap it now, so that the connection is closed even if the setup below fails.
         let driver = Driver(driver);
         check_own_session(server, &client, &canceller).await.map_err(unreachable)?;

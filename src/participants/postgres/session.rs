@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row};
 
+use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{Canceller, Server, describe, drive};
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
@@ -61,7 +62,7 @@ impl Connector for PostgresConnector {
         match self.server.connect_to_cancel().await {
             Ok((client, connection, canceller)) => {
                 // The task exits when the client is dropped or the server disconnects.
-                tokio::spawn(drive(connection));
+                spawn_boxed(drive(connection));
                 let opened = Session::new(client, canceller).await;
                 let (session, capacity) = opened.map_err(|error| {
                     format!("{} cannot use {}: {}", self.store, self.server.label, describe(&error))

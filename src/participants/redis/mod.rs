@@ -37,6 +37,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Vote};
@@ -213,27 +214,27 @@ impl Participant for RedisStore {
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move { reply.send(prepare::vote(&inner, &call).await) });
+        self.handle.spawn_boxed(async move { reply.send(prepare::vote(&inner, &call).await) });
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move { reply.send(delivery::commit(&inner, &call).await) });
+        self.handle.spawn_boxed(async move { reply.send(delivery::commit(&inner, &call).await) });
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move { reply.send(delivery::abort(&inner, &call).await) });
+        self.handle.spawn_boxed(async move { reply.send(delivery::abort(&inner, &call).await) });
     }
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move { reply.send(step::step(&inner, &call).await) });
+        self.handle.spawn_boxed(async move { reply.send(step::step(&inner, &call).await) });
     }
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             let ids = inner.list().await;
             reply.send(
                 ids.map_err(|reason| inner.error("list the prepared transactions in", &reason)),
@@ -244,12 +245,12 @@ impl Participant for RedisStore {
     fn forget(&self, ids: Vec<CoordinationId>) {
         let inner = self.inner.clone();
         let Some(scope) = inner.scope() else { return };
-        self.handle.spawn(async move { delivery::forget(&inner, &scope, &ids).await });
+        self.handle.spawn_boxed(async move { delivery::forget(&inner, &scope, &ids).await });
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             let cleared = match inner.scope() {
                 Some(scope) => delivery::clear(&inner, &scope, &ended).await,
                 None => Err("the store is not open; start a service that uses it".to_owned()),
@@ -261,7 +262,7 @@ impl Participant for RedisStore {
     /// The key is relative to the store's prefix.
     fn get(&self, key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             let value = inner.get(&key).await;
             reply.send(value.map_err(|error| {
                 let is_away = matches!(error, CallError::Unreachable(_) | CallError::Lost(_));
@@ -279,7 +280,7 @@ impl Participant for RedisStore {
         reply: Reply<Result<KeyPage, ParticipantError>>,
     ) {
         let inner = self.inner.clone();
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             let page = keys::page(&inner, &prefix, cursor.as_deref()).await;
             reply.send(page.map_err(|reason| inner.error("list the keys of", &reason)));
         });
@@ -293,6 +294,6 @@ impl Participant for RedisStore {
     fn close(&self) {
         let connection = self.inner.connection.clone();
         connection.close();
-        self.handle.spawn(async move { connection.disconnect().await });
+        self.handle.spawn_boxed(async move { connection.disconnect().await });
     }
 }

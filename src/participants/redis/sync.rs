@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, oneshot};
 
 use super::connection::{SharedConnection, describe};
 use super::scope::SYNCED_KEY;
+use crate::base::tasks::spawn_boxed;
 
 const SOURCE: &str = include_str!("scripts/sync.lua");
 /// How long a round waits for the disk before it fails.
@@ -45,7 +46,7 @@ impl Syncer {
         if self.enter(reply) {
             let shared = Arc::clone(shared);
             // The task exits when no requests are waiting.
-            tokio::spawn(async move { shared.syncer.run(&shared).await });
+            spawn_boxed(async move { shared.syncer.run(&shared).await });
         }
         synced
             .await

@@ -32,6 +32,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::base::clock::now;
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
@@ -202,7 +203,7 @@ impl<D: Dialect> Store<D> {
         reply: Reply<Result<Rows, ParticipantError>>,
     ) {
         let store = Arc::clone(self);
-        self.handle.spawn(async move {
+        self.handle.spawn_boxed(async move {
             let rows = match D::refusal(&statement) {
                 Some(refusal) => Err(format!("the query {refusal}")),
                 None => timeout(FETCH_TIMEOUT, D::fetch(&store, &statement, &parameters))
@@ -327,23 +328,23 @@ impl<S: SqlParticipant> Participant for S {
         let store = Arc::clone(self.store());
         let slot = S::Dialect::enter(&store, &call);
         let vote = async move { reply.send(attempt::vote(&store, &call, slot).await) };
-        self.store().handle.spawn(vote);
+        self.store().handle.spawn_boxed(vote);
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
         let store = Arc::clone(self.store());
         let handle = &self.store().handle;
-        handle.spawn(async move { reply.send(store.deliver(&call, Decision::Commit).await) });
+        handle.spawn_boxed(async move { reply.send(store.deliver(&call, Decision::Commit).await) });
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
         let store = Arc::clone(self.store());
-        self.store().handle.spawn(async move { reply.send(store.abort(&call).await) });
+        self.store().handle.spawn_boxed(async move { reply.send(store.abort(&call).await) });
     }
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
         let store = Arc::clone(self.store());
-        self.store().handle.spawn(async move {
+        self.store().handle.spawn_boxed(async move {
             reply.send(step::run(&store, &call).await);
             store.purge_steps().await;
         });
@@ -351,7 +352,7 @@ impl<S: SqlParticipant> Participant for S {
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
         let store = Arc::clone(self.store());
-        self.store().handle.spawn(async move {
+        self.store().handle.spawn_boxed(async move {
             let ids = with_default_timeout(store.list()).await;
             reply.send(
                 ids.map_err(|reason| store.error("list the prepared transactions in", &reason)),
@@ -363,13 +364,13 @@ impl<S: SqlParticipant> Participant for S {
         let store = Arc::clone(self.store());
         let Some(scope) = store.scope() else { return };
         if store.markers.add(ids) {
-            self.store().handle.spawn(async move { store.collect_markers(&scope).await });
+            self.store().handle.spawn_boxed(async move { store.collect_markers(&scope).await });
         }
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
         let store = Arc::clone(self.store());
-        self.store().handle.spawn(async move {
+        self.store().handle.spawn_boxed(async move {
             let cleared = match store.attached() {
                 Ok(scope) => with_default_timeout(S::Dialect::clear(&store, &scope, &ended)).await,
                 Err(reason) => Err(reason),
@@ -411,7 +412,7 @@ impl<S: SqlParticipant> LastResource for S {
 
     fn refresh_usage(&self, reply: Reply<Result<(), ParticipantError>>) {
         let store = Arc::clone(self.store());
-        self.store().handle.spawn(async move {
+        self.store().handle.spawn_boxed(async move {
             let asked = with_default_timeout(S::Dialect::refresh_usage(&store)).await;
             reply.send(asked.map_err(|reason| store.error("read the settings of", &reason)));
         });
@@ -424,18 +425,20 @@ impl<S: SqlParticipant> LastResource for S {
 
     fn decide(&self, call: DecideCall, reply: Reply<DecideAnswer>) {
         let store = Arc::clone(self.store());
-        self.store().handle.spawn(async move { reply.send(attempt::decide(&store, &call).await) });
+        self.store()
+            .handle
+            .spawn_boxed(async move { reply.send(attempt::decide(&store, &call).await) });
     }
 
     fn forbid(&self, call: RowCall, reply: Reply<DecisionStatus>) {
         let store = Arc::clone(self.store());
         let handle = &self.store().handle;
-        handle.spawn(async move { reply.send(decision_row::forbid(&store, &call).await) });
+        handle.spawn_boxed(async move { reply.send(decision_row::forbid(&store, &call).await) });
     }
 
     fn read(&self, call: RowCall, reply: Reply<DecisionStatus>) {
         let store = Arc::clone(self.store());
         let handle = &self.store().handle;
-        handle.spawn(async move { reply.send(decision_row::read(&store, &call).await) });
+        handle.spawn_boxed(async move { reply.send(decision_row::read(&store, &call).await) });
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::{Dialect, FETCH_TIMEOUT, Lease, Store, with_default_timeout};
 use crate::base::reply::Reply;
+use crate::base::tasks::SpawnBoxed;
 use crate::model::value::Value;
 use crate::participants::{ParticipantError, RowSnapshot, Rows};
 
@@ -54,7 +55,7 @@ impl<D: Dialect> Store<D> {
 impl<D: Dialect> RowSnapshot for SqlSnapshot<D> {
     fn take(&self, reply: Reply<Result<(), ParticipantError>>) {
         let (store, open) = (Arc::clone(&self.store), Arc::clone(&self.open));
-        self.store.handle.spawn(async move {
+        self.store.handle.spawn_boxed(async move {
             let mut open = open.lock().await;
             let taken = with_default_timeout(store.taken(open.take())).await;
             let taken = taken.map(|lease| *open = Some(lease));
@@ -69,7 +70,7 @@ impl<D: Dialect> RowSnapshot for SqlSnapshot<D> {
         reply: Reply<Result<Rows, ParticipantError>>,
     ) {
         let (store, open) = (Arc::clone(&self.store), Arc::clone(&self.open));
-        self.store.handle.spawn(async move {
+        self.store.handle.spawn_boxed(async move {
             let rows = store.fetch_from(&mut *open.lock().await, &statement, &parameters).await;
             reply.send(rows.map_err(|reason| store.error("fetch from the snapshot of", &reason)));
         });

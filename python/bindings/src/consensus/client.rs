@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
+use unanimity::base::tasks::SpawnBoxed;
 use unanimity::consensus::raft::transport::{PeerAddress, TransportError};
 use unanimity::consensus::raft::{ClientError, ClusterNodes, RaftClient as Client};
 
@@ -54,7 +55,7 @@ impl RaftClient {
     ) -> PyResult<()> {
         let (at, timeout) = (convert::address(py, &at.0)?, timeout(py, at.1)?);
         let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
-        runtime::handle(None)?.spawn(async move {
+        runtime::handle(None)?.spawn_boxed(async move {
             let answer = client.status(&at, timeout).await;
             shared.complete(future, super::made(answer, |py, report| convert::report(py, &report)));
         });
@@ -73,7 +74,7 @@ impl RaftClient {
     ) -> PyResult<()> {
         let (at, timeout) = (convert::address(py, &at.0)?, timeout(py, at.1)?);
         let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
-        runtime::handle(None)?.spawn(async move {
+        runtime::handle(None)?.spawn_boxed(async move {
             let answer = backup(&client, &at, timeout, file).await;
             let bytes =
                 |py: Python<'_>, bytes: Vec<u8>| Ok(PyBytes::new(py, &bytes).into_any().unbind());
@@ -98,7 +99,7 @@ impl RaftClient {
             (_, id) => Change::Transfer(id),
         };
         let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
-        runtime::handle(None)?.spawn(async move {
+        runtime::handle(None)?.spawn_boxed(async move {
             let changed = match change {
                 Change::Add(node) => client.add_node(&at, &node, timeout).await,
                 Change::Remove(id) => client.remove_node(&at, &id, timeout).await,

@@ -18,6 +18,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 use unanimity::base::reply::Reply;
+use unanimity::base::tasks::SpawnBoxed;
 use unanimity::cluster::{self, ClusterError, ReplicatedLog};
 use unanimity::consensus::Consensus;
 use unanimity::consensus::raft::transport::{PeerAddress, TransportOptions};
@@ -112,7 +113,7 @@ impl RaftNode {
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let shared = Arc::clone(&bridge.get().shared);
-        runtime::handle(None)?.spawn(async move {
+        runtime::handle(None)?.spawn_boxed(async move {
             running.admitted().await;
             shared.complete(future, Box::new(|py: Python<'_>| Ok(py.None())));
         });
@@ -215,7 +216,7 @@ impl RaftNode {
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let shared = Arc::clone(&bridge.get().shared);
-        runtime::handle(None)?.spawn(async move {
+        runtime::handle(None)?.spawn_boxed(async move {
             let (status, counts) = (running.status().await, running.counts());
             shared.complete(future, made(status, move |py, s| convert::status(py, &s, counts)));
         });
@@ -293,7 +294,7 @@ impl RaftNode {
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let shared = Arc::clone(&bridge.get().shared);
-        runtime::handle(None)?.spawn(async move {
+        runtime::handle(None)?.spawn_boxed(async move {
             let changed = running.change(change).await;
             shared.complete(future, made(changed, |py, ()| Ok(py.None())));
         });

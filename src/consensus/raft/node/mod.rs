@@ -45,6 +45,7 @@ use super::state_machine::{Applied, PendingCall, StateMachine};
 use super::transport::{Handler, PeerAddress, Transport};
 use super::types::{Metrics, Number, Raft, Vote, number};
 use crate::base::sync::lock;
+use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::cluster::{ClusterError, QuorumLost, ReplicaReader, ReplicatedLog};
 use crate::db::private;
 use crate::model::ids::{ID_CHARACTERS_MAX, InstanceId};
@@ -275,13 +276,13 @@ impl RaftNode {
             is_leaving: AtomicBool::new(false),
         });
         let tasks = vec![
-            tokio::spawn(health::run(Arc::clone(&inner))),
-            tokio::spawn(elections::run(Arc::clone(&inner))),
-            tokio::spawn(leader::run(Arc::clone(&inner), submitted)),
-            tokio::spawn(proposer::run(Arc::clone(&inner))),
-            tokio::spawn(reader::run(Arc::clone(&inner))),
-            tokio::spawn(bootstrap::run(Arc::clone(&inner))),
-            tokio::spawn(incarnations::run(Arc::clone(&inner))),
+            spawn_boxed(health::run(Arc::clone(&inner))),
+            spawn_boxed(elections::run(Arc::clone(&inner))),
+            spawn_boxed(leader::run(Arc::clone(&inner), submitted)),
+            spawn_boxed(proposer::run(Arc::clone(&inner))),
+            spawn_boxed(reader::run(Arc::clone(&inner))),
+            spawn_boxed(bootstrap::run(Arc::clone(&inner))),
+            spawn_boxed(incarnations::run(Arc::clone(&inner))),
         ];
         Ok(Self { inner, tasks: Mutex::new(tasks) })
     }
@@ -328,7 +329,7 @@ impl Drop for RaftNode {
         self.inner.set_state(State::Closed);
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let raft = self.inner.raft.clone();
-            runtime.spawn(async move { raft.shutdown().await });
+            runtime.spawn_boxed(async move { raft.shutdown().await });
         }
     }
 }

@@ -28,6 +28,7 @@ use super::message::{MESSAGE_HEADER_BYTES, Message};
 use super::options::{TransportOptions, bytes_units};
 use super::peer::KEEP_ALIVE_INTERVAL;
 use super::port::Handler;
+use crate::base::tasks::SpawnBoxed;
 
 /// A connection is closed after being idle for this long.
 const IDLE_MAX: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(4);
@@ -73,7 +74,7 @@ pub(super) async fn run(listener: TcpListener, acceptor: Arc<Acceptor>) {
                     drop_oldest(&acceptor, &mut handshakes);
                     let is_over = Arc::new(AtomicBool::new(false));
                     let serving = serve(acceptor.clone(), tcp, from, is_over.clone());
-                    let task = connections.spawn(serving);
+                    let task = connections.spawn_boxed(serving);
                     handshakes.push_back(PendingHandshake { task, is_over });
                 }
                 Err(error) => {
@@ -208,7 +209,7 @@ async fn read_requests(
                     Caller::Client => acceptor.handler.handle_client(request),
                 };
                 let answers = answers.clone();
-                work.spawn(async move {
+                work.spawn_boxed(async move {
                     let answer = response_message(number, answering.await, frame_max);
                     // This fails only if the connection has closed, which the caller detects.
                     let _ = answers.send((answer, (call_permit, bytes_permit))).await;

@@ -22,6 +22,7 @@ use super::options::{SetupError, TransportOptions, check_exposure};
 use super::peer::Peer;
 use super::port::{Handler, PeerAddress, Transport, TransportError};
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 
 /// A node's transport.
 pub struct Network {
@@ -91,7 +92,8 @@ impl Network {
             client_permits: Semaphore::new(self.options.clients_max),
             options: self.options.clone(),
         };
-        state.acceptor = Some(self.runtime.spawn(listener::run(listener, Arc::new(acceptor))));
+        state.acceptor =
+            Some(self.runtime.spawn_boxed(listener::run(listener, Arc::new(acceptor))));
     }
 
     /// Sets the cluster id for future connections.
@@ -148,7 +150,7 @@ impl Network {
         }
         let (identity, counts) = (self.identity.clone(), self.counts.clone());
         let (peer, requests) = Peer::new(to.clone(), identity, counts, self.options.clone());
-        let task = self.runtime.spawn(peer.clone().run(requests));
+        let task = self.runtime.spawn_boxed(peer.clone().run(requests));
         state.peers.insert(to.id.clone(), (peer.clone(), task));
         Ok(peer)
     }
