@@ -273,8 +273,9 @@ fn tasks_are_spawned_only_by_the_engine_and_by_adapters() {
         let owners = ["src/db/postgres/connection.rs", "src/db/postgres/consensus_log.rs"];
         let is_connection = owners.contains(&source.path.as_str());
         let is_adapter = adapters.contains(&module.as_str()) && !is_port;
-        let may = source.is_test() || is_adapter || is_connection;
-        for spawn in ["tokio::spawn", "thread::spawn", ".spawn("] {
+        let is_wrapper = source.path == "src/base/tasks.rs";
+        let may = source.is_test() || is_adapter || is_connection || is_wrapper;
+        for spawn in ["tokio::spawn", "thread::spawn", ".spawn(", "spawn_boxed("] {
             if !may && source.shipped_code().contains(spawn) {
                 offences.push(format!("{}: `{spawn}` outside of engine and adapters", source.path));
             }
