@@ -2,7 +2,7 @@
 
 Usage: PYTHON upgrade_worker.py SETTINGS, a JSON object with the journal, the databases `a` and `b`,
 the kinds of work, and the prefix of the ids. It prints "serves" and works until it is killed; with
-`is_last` it only finishes other processes' work, prints "finished", and exits. It uses only the API
+`is_last` it only finishes other processes' work, and then prints "finished". It uses only the API
 of version 0.1.0. Invariants: each piece of work writes its row in both databases, or in neither; an
 event is in the file `published` if the bus acknowledged it, and in `seen` if it was handled; a
 sourced event is in `appended` if its append was acknowledged, and in `applied` once; the lock's
@@ -198,6 +198,9 @@ async def main(settings: dict[str, Any]) -> None:
             ):
                 await asyncio.sleep(0.1)
             print("finished", flush=True)
+            if "node" in settings:
+                # Stay until killed: the other nodes need a majority to finish their work.
+                await asyncio.Event().wait()
             return
         numbers = itertools.count()
         kinds = itertools.islice(itertools.cycle(settings["kinds"]), AT_ONCE)
