@@ -23,7 +23,7 @@ OWN_PIN = f"unanimity.wait_for {'task' if CREATES_TASK else 'inline'}"
 OTHER_PIN = f"unanimity.wait_for {'inline' if CREATES_TASK else 'task'}"
 PINNED = (
     f"it must finish on Python {'3.12 or newer' if CREATES_TASK else '3.11 or older'}, because it "
-    "uses asyncio.wait_for(), and its concurrent tasks would get their random values or messages "
+    "uses asyncio.wait_for, and its concurrent tasks would get their random values or messages "
     "in another order"
 )
 _CODE = tasks.wait_for.__code__
