@@ -1,6 +1,6 @@
 """The table from which changes are reverted: one row for each fact of each change.
 
-Invariants: a row is stored atomically with its change; a change that lacks one of its rows is
+Invariants: a row is stored atomically with its change; a change that lacks a row with an effect is
 marked as erased; the rows of one fact are in the order of its changes.
 """
 
@@ -167,7 +167,7 @@ class ChangeLog:
         own = f"FROM {self._name} WHERE id IN (...)"
         mark = (
             f"UPDATE {self._name} SET is_erased = 1, transaction_id = NULL "
-            f"WHERE change IN (SELECT change {own})"
+            f"WHERE change IN (SELECT change {own} AND {_HAS_EFFECT})"
         )
         return self._table.execute_among(mark, ids) + self._table.execute_among(
             f"DELETE {own}", ids
