@@ -121,8 +121,10 @@ class DraftedChanges(JoinedTransaction):
         """Record edits whose links are final."""
         for id, saved in (await read_overwritten(self.memory, self.before, edits)).items():
             edit, earlier = edits[id], self._edits.get(id)
-            if edit.is_indirect and earlier is not None and edit.fact is not None:
-                edit = replace(earlier, fact=edit.fact)
+            if edit.is_indirect and earlier is not None:
+                # A fact that the caller has changed stays taken, even if its source deletes it.
+                base = edit if edit.fact is None else earlier
+                edit = replace(base, fact=edit.fact, is_indirect=earlier.is_indirect)
             self._edits[id], self._changed[id] = edit, None
             self._saved[id] = saved | self._saved.get(id, {})
         self._noted.update(edits)

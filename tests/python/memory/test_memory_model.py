@@ -17,7 +17,7 @@ from client_stores import FalkorServer, pgvector_cluster
 from memory_model import ABORTED, CONFLICT, INVALID, OUTDATED
 from memory_model_checker import Checker
 from memory_model_driver import Driver, Stores
-from memory_model_operations import Erase, Propose, Review
+from memory_model_operations import Call, Erase, Propose, Review, Together
 from memory_model_worker import Worker
 from suite import seed, sized
 from unanimity.testing import replay
@@ -99,6 +99,35 @@ async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -
             break
     print(reached)
     assert not rare
+
+
+def put(id, **fields):
+    return Call("put", id, {"text": f"text-{len(id) + len(fields)}-end", **fields})
+
+
+def forget(id):
+    return Call("forget", id, {})
+
+
+RARE_HISTORIES = {
+    "an erasure keeps a change that only created and deleted the same id": [
+        Together([put("fact0"), put("fact1"), forget("fact1")]),
+        put("fact1", subject="ann"),
+        Erase("ann"),
+    ],
+    "a draft cannot change a fact again after its source has deleted it": [
+        put("fact0"),
+        Propose([[put("fact1", derived_from=("fact0",))], [forget("fact0")], [put("fact1")]]),
+    ],
+}
+
+
+@pytest.mark.parametrize("name", RARE_HISTORIES)
+async def test_rare_histories_have_the_results_of_the_model(stores, name):
+    checker, driver = Checker(seed()), Driver(stores)
+    async with driver.memory:
+        for operation in RARE_HISTORIES[name]:
+            await checker.step(driver, operation)
 
 
 async def test_a_serial_order_explains_concurrent_operations(stores: Stores) -> None:
