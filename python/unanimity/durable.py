@@ -26,7 +26,7 @@ from contextvars import Token
 from datetime import datetime, timedelta, timezone
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID
 
 from ._base.log import logger as named_logger
@@ -58,7 +58,7 @@ from ._workflows.run import current_run, run_here
 from ._workflows.run_options import RunOptions
 from ._workflows.schedules import Schedule
 from ._workflows.streams import StreamItem
-from ._workflows.transactions import TransactionBlock
+from ._workflows.transactions import TransactionBlock, TransactionFunction
 from ._workflows.turns import BLOCKS, awaited
 
 __all__ = [
@@ -428,16 +428,33 @@ def publish(stream: str, value: Any) -> Awaitable[None]:
     return streams.publish(stream, value)
 
 
+@overload
+def transaction(
+    function: Callable[Concatenate[Any, _Parameters], Awaitable[_Result]], /
+) -> TransactionFunction[_Parameters, _Result]: ...
+@overload
+def transaction(
+    function: Callable[Concatenate[Any, _Parameters], _Result], /
+) -> TransactionFunction[_Parameters, _Result]: ...
+@overload
 def transaction(
     *,
     compensation: Callable[..., Any] | None = None,
     pivot: bool = False,
     name: str | None = None,
-) -> TransactionBlock:
+) -> TransactionBlock: ...
+def transaction(
+    function: Any = None,
+    /,
+    *,
+    compensation: Callable[..., Any] | None = None,
+    pivot: bool = False,
+    name: str | None = None,
+) -> Any:
     """Change several stores atomically, as one step that takes effect exactly once.
 
-    As a decorator, `@durable.transaction()` creates a step from a function whose first parameter is
-    the transaction. That function can also read, lock and enlist a connection.
+    As a decorator, with or without parentheses, it creates a step from a function whose first
+    parameter is the transaction. That function can also read, lock and enlist a connection.
 
     If the workflow fails, a second transaction compensates the first, also exactly once. In a
     block, add its operations to `tx.compensation`. For a function, `compensation` receives the
@@ -458,7 +475,8 @@ def transaction(
         >>> await service.stores["stock"].get("lamp")
         5
     """
-    return TransactionBlock(StepOptions(compensation, pivot, kind=CallKind.TRANSACTION), name)
+    block = TransactionBlock(StepOptions(compensation, pivot, kind=CallKind.TRANSACTION), name)
+    return block if function is None else block(function)
 
 
 class saga:  # noqa: N801

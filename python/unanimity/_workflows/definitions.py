@@ -467,7 +467,8 @@ def compensation_arguments(
 
 def checked_name(function: Any, name: str | None) -> str:
     if not callable(function) or not hasattr(function, "__name__"):
-        raise ConfigError(f"a step or a workflow must be a function, got {function!r}")
+        advice = f"; pass a name as name={function!r}" if isinstance(function, str) else ""
+        raise ConfigError(f"a step or a workflow must be a function, got {function!r}{advice}")
     chosen = function.__name__ if name is None else name
     if not isinstance(chosen, str) or not 1 <= len(chosen) <= _NAME_MAX:
         raise ConfigError(f"name must be a string of 1 to {_NAME_MAX} characters, got {chosen!r}")

@@ -19,6 +19,11 @@ async def order(item: str, count: int = 1) -> str:
     return item * count
 
 
+@durable.transaction
+async def take(tx: Any, item: str) -> int:
+    return len(item)
+
+
 async def look(key: str) -> int:
     return len(key)
 
@@ -43,6 +48,8 @@ async def use(parts: Parts) -> None:
     (await service.read(look, "lamp", timeout_seconds=5)).bit_length()
     await service.read(look, 5)  # wrong
     await service.read(look)  # wrong
+    (await take("lamp")).bit_length()
+    await take(5)  # wrong
 
 
 def use_blocking(parts: Parts) -> None:

@@ -312,6 +312,33 @@ def test_invalid_compensations_are_reported_with_a_hint() -> None:
 # ---- interaction with other features -------------------------------------------------------------
 
 
+@pytest.mark.parametrize("module", [durable, sync.durable])
+async def test_the_decorator_needs_no_parentheses(tmp_path: Path, module: Any) -> None:
+    @module.transaction
+    async def first(tx: Any, entry: int) -> int:
+        book(tx, entry)
+        return entry + 1
+
+    @module.transaction
+    def second(tx: Any, entry: int) -> None:
+        book(tx, entry)
+
+    @durable.workflow
+    async def both() -> None:
+        await second(await first(1))
+
+    async with service_in(tmp_path, both) as service:
+        await (await service.start_workflow(both)).result()
+    assert booked(tmp_path) == [1, 2]
+
+
+@pytest.mark.parametrize("module", [durable, sync.durable])
+@pytest.mark.parametrize("decorator", ["workflow", "step", "transaction"])
+def test_a_positional_name_is_rejected_with_the_correct_form(module: Any, decorator: str) -> None:
+    with pytest.raises(ConfigError, match="must be a function, got 'pay'; pass a name as name="):
+        getattr(module, decorator)("pay")
+
+
 def test_a_plain_function_locks_and_enlists_without_await(tmp_path: Path) -> None:
     stock, rows = sync.MemoryStore(), sync.SqliteStore(tmp_path / "rows.db", last_resource="auto")
 
