@@ -12,6 +12,7 @@ import itertools
 import json
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -37,7 +38,7 @@ PROGRAM = SUPPORT / "upgrade_worker.py"
 NEW = Path(sys.executable)
 PATIENCE_SECONDS = 120.0
 ROUNDS = 4
-STARTS = 5
+STARTS_OF_0_1_0 = 5
 TABLE = "CREATE TABLE work (id text PRIMARY KEY)"
 
 
@@ -80,19 +81,30 @@ class Shop:
     @contextlib.contextmanager
     def start(self, python: Path, **more: Any) -> Iterator[subprocess.Popen[str]]:
         """Start the program under a version, and wait until it serves."""
-        for _ in range(STARTS):
+        # Version 0.1.0 gives up if others keep a file journal busy for seconds. Restart it then, as
+        # a supervisor would. Every later version must start at its first attempt.
+        for _ in range(STARTS_OF_0_1_0 if FIRST in python.parts else 1):
             with self.spawn(python, **more) as process:
-                assert process.stdout is not None
-                # Version 0.1.0 gives up if others keep a file journal busy for seconds. Restart it
-                # then, as a supervisor would.
-                if "serves" in (line.strip() for line in process.stdout):
+                if self.prints(process, "serves"):
                     yield process
                     return
         raise AssertionError(self.log())
 
-    def line(self, process: subprocess.Popen[str], wanted: str) -> None:
+    def prints(self, process: subprocess.Popen[str], wanted: str) -> bool:
+        """Whether the process prints this line before it exits. Fails if it does neither."""
         assert process.stdout is not None
-        assert wanted in (line.strip() for line in process.stdout), self.log()
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        watchdog = threading.Timer(PATIENCE_SECONDS, process.kill)
+        watchdog.start()
+        try:
+            has_printed = wanted in (line.strip() for line in process.stdout)
+        finally:
+            watchdog.cancel()
+        assert time.monotonic() < deadline, f"never printed: {wanted}\n{self.log()}"
+        return has_printed
+
+    def line(self, process: subprocess.Popen[str], wanted: str) -> None:
+        assert self.prints(process, wanted), self.log()
 
     def log(self) -> str:
         return (self.folder / "log").read_text(encoding="utf-8")
