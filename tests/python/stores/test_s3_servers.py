@@ -99,6 +99,7 @@ def test_a_prepared_put_survives_the_loss_of_its_upload(
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 @pytest.mark.skipif(find_minio() is None, reason="platform: only MinIO lets uploads expire")
 def test_a_prepared_put_survives_the_expiry_of_minio(tmp_path: Path) -> None:
     async def scenario(server: MinioServer) -> None:

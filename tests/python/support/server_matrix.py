@@ -124,7 +124,6 @@ ENTRIES = {
             "stores/test_store_refusals.py::test_s3",
         ),
         {"UNANIMITY_TEST_MINIO": "bin/minio"},
-        clients=("boto3",),
     ),
     "valkey": Entry(
         ("valkey-server",),

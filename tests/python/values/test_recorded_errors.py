@@ -364,7 +364,6 @@ def test_errors_of_aiohttp(url: str) -> None:
             assert (got.port, type(got.os_error)) == (port, ConnectionRefusedError)
 
 
-@pytest.mark.long("clients")
 def test_errors_of_botocore(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import botocore.config
     import botocore.session

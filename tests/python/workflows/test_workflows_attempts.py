@@ -236,7 +236,6 @@ def test_an_untrusted_certificate_is_not_an_outage() -> None:
     assert not is_outage(error)
 
 
-@pytest.mark.long("clients")
 def test_the_outages_of_boto3_are_recognized() -> None:
     import boto3
     from botocore.config import Config
