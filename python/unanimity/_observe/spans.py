@@ -42,7 +42,7 @@ class Phase:
             self.span.end(end_time=max(self.began_ns, self.ended_ns))
 
 
-@dataclass
+@dataclass(eq=False)
 class Trace:
     """The open spans of one coordination."""
 

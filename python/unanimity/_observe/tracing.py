@@ -69,6 +69,18 @@ def _is_left_open(answer: asyncio.Future[CoordinationResult]) -> bool:
     return isinstance(error, ServiceClosed) if error else answer.result().outcome is Outcome.UNKNOWN
 
 
+def _leave_open(coordination_id: str, trace: Trace) -> None:
+    """End the remaining spans of a coordination whose end will not be observed."""
+    now = time.time_ns()
+    with _logged("failed to end the spans for %r", coordination_id):
+        if not trace.is_over:
+            trace.is_over = True
+            trace.span.set_attribute("unanimity.left_open", True)
+            trace.span.end(end_time=now)
+    with _logged("failed to end the spans for %r", coordination_id):
+        close(trace, now)
+
+
 class Tracing:
     """The spans of one service."""
 
@@ -77,7 +89,11 @@ class Tracing:
         self._tracer = otel.get_tracer("unanimity", _engine.version())
         # A weak proxy avoids a reference cycle.
         self.native = _engine.Tracer(bridge, weakref.proxy(self), rate)
+        # The coordinations that have begun, by id.
         self._traces: dict[str, Trace] = {}
+        # The calls for which none has begun yet. A repeated request can be submitted before the
+        # end of the previous one is observed, so an id can be in both tables.
+        self._submitted: dict[str, list[Trace]] = {}
         kinds = {name: vars(type(store)).get("_kind") for name, store in stores.items()}
         self._systems = {
             name: kind.system
@@ -97,15 +113,15 @@ class Tracing:
     ) -> None:
         """Coordinate a request in a span, which ends when `future` is done."""
         headers: dict[str, str] = {}
+        trace = None
         with _logged("failed to start a span for %r", request.coordination_id):
-            headers = self._begin(request, context, future)
+            headers, trace = self._begin(request, context, future)
         try:
             coordinator.coordinate(request, context, future, headers, decider)
         except BaseException:
             # The error goes to the caller. End the span, since there is no result to wait for.
-            trace = self._traces.get(request.coordination_id)
-            if headers and trace is not None and not trace.has_begun:
-                self._abandon_trace(request.coordination_id)
+            if trace is not None:
+                self._withdraw(request.coordination_id, trace)
             raise
 
     @staticmethod
@@ -122,6 +138,8 @@ class Tracing:
         self, run_id: str, started_in: contextvars.Context | None
     ) -> contextvars.Context:
         """Return a context that contains only the span of a workflow run."""
+        if run_id in self._submitted:
+            self.native.flush()
         context, trace = contextvars.Context(), self._traces.get(run_id)
         if trace is not None:
             context.run(attach, trace.context)
@@ -158,32 +176,33 @@ class Tracing:
         request: CoordinationRequest,
         context: contextvars.Context,
         future: asyncio.Future[CoordinationResult],
-    ) -> dict[str, str]:
-        """Return a request's trace headers, which are empty if it is not part of a trace.
+    ) -> tuple[dict[str, str], Trace | None]:
+        """Return a request's trace headers, and its trace if that is recorded.
 
-        An unsampled trace is propagated without creating spans.
+        The headers are empty outside a trace. An unsampled trace is propagated without spans.
         """
         coordination_id: Any = request.coordination_id
         if not isinstance(coordination_id, str):
-            return {}
+            return {}, None
         within = parent_context_of(request)
         parent = otel.get_current_span(within).get_span_context()
         if parent.is_valid and not parent.trace_flags.sampled:
-            return carrier_of(within)
+            return carrier_of(within), None
         if not parent.is_valid and not self.native.samples(coordination_id):
-            return {}
+            return {}, None
         kind, name = value_of(request.coordination_type), workflow_name_in(request)
         span = self._tracer.start_span(
             name or f"coordinate {kind}", within, attributes=attributes_of(request, kind)
         )
         inside = set_span_in_context(span, within)
         context.run(attach, inside)
-        if span.is_recording():
-            trace = Trace(span, inside, is_workflow=name is not None, is_awaited=True)
-            if self.native.follow(coordination_id):
-                self._track(coordination_id, trace)
-            future.add_done_callback(lambda done: self._on_result(coordination_id, trace, done))
-        return carrier_of(inside)
+        if not span.is_recording():
+            return carrier_of(inside), None
+        trace = Trace(span, inside, is_workflow=name is not None, is_awaited=True)
+        self.native.follow(coordination_id)
+        self._submitted.setdefault(coordination_id, []).append(trace)
+        future.add_done_callback(lambda done: self._on_result(coordination_id, trace, done))
+        return carrier_of(inside), trace
 
     def _on_result(
         self,
@@ -191,6 +210,8 @@ class Tracing:
         trace: Trace,
         future: asyncio.Future[CoordinationResult],
     ) -> None:
+        if not trace.has_begun:
+            self.native.flush()
         trace.is_awaited = False
         with _logged("failed to end the span for %r", coordination_id):
             if not (trace.is_workflow and trace.has_begun):
@@ -198,10 +219,10 @@ class Tracing:
             elif trace.end is not None:
                 # The caller of a workflow waits only for its start, but the span covers the run.
                 end_as_observed(trace, trace.end)
-        if not trace.has_begun and self._traces.get(coordination_id) is trace:
-            # The request was rejected, or its id is a duplicate, so the engine will report nothing
-            # more.
-            self._abandon_trace(coordination_id)
+        if trace in self._submitted.get(coordination_id, ()):
+            # The request was rejected, or it joined an open coordination, so the engine will report
+            # nothing for it.
+            self._withdraw(coordination_id, trace)
 
     def _end_by_future(self, trace: Trace, future: asyncio.Future[CoordinationResult]) -> None:
         if future.cancelled():
@@ -235,8 +256,7 @@ class Tracing:
         trace = self._traces.get(coordination_id)
         if act == "began":
             if trace is None:
-                trace = self._begin_external(coordination_id, started_ns, observation[-1])
-            trace.has_begun = True
+                self._began(coordination_id, started_ns, observation[-1])
         elif trace is None:
             return
         elif act == "call":
@@ -250,6 +270,23 @@ class Tracing:
             )
             set_ending(span, observation)
             span.end(end_time=ended_ns)
+
+    def _began(self, coordination_id: str, started_ns: int, details: dict[str, Any]) -> None:
+        """Assign a coordination to the call that submitted it, or else start its span."""
+        submitted = self._submitted.get(coordination_id)
+        if submitted:
+            # The header differs if the caller has set it, or if the coordination is resumed.
+            origin = otel.get_current_span(PROPAGATOR.extract(details, Context()))
+            span_id = origin.get_span_context().span_id
+            matching = (it for it in submitted if it.span.get_span_context().span_id == span_id)
+            trace = next(matching, submitted[0])
+            self._remove_submitted(coordination_id, trace)
+        else:
+            trace = self._begin_external(coordination_id, started_ns, details)
+        trace.has_begun = True
+        if len(self._traces) >= _TRACES_MAX:
+            self._abandon_trace(next(iter(self._traces)))
+        self._traces[coordination_id] = trace
 
     def _begin_external(
         self, coordination_id: str, started_ns: int, details: dict[str, Any]
@@ -274,9 +311,7 @@ class Tracing:
             },
             start_time=started_ns,
         )
-        trace = Trace(span, set_span_in_context(span, Context()), is_workflow=name is not None)
-        self._track(coordination_id, trace)
-        return trace
+        return Trace(span, set_span_in_context(span, Context()), is_workflow=name is not None)
 
     def call_starts(
         self,
@@ -358,25 +393,27 @@ class Tracing:
 
     # ---- open traces ------------------------------------------------------------------------
 
-    def _track(self, coordination_id: str, trace: Trace) -> None:
-        if len(self._traces) >= _TRACES_MAX:
-            self._abandon_trace(next(iter(self._traces)))
-        self._traces[coordination_id] = trace
+    def _remove_submitted(self, coordination_id: str, trace: Trace) -> None:
+        self._submitted[coordination_id].remove(trace)
+        if not self._submitted[coordination_id]:
+            del self._submitted[coordination_id]
+
+    def _withdraw(self, coordination_id: str, trace: Trace) -> None:
+        """End the trace of a call for which no coordination has begun."""
+        self._remove_submitted(coordination_id, trace)
+        if coordination_id not in self._traces and coordination_id not in self._submitted:
+            self.native.forget(coordination_id)
+        _leave_open(coordination_id, trace)
 
     def _abandon_trace(self, coordination_id: str) -> None:
         self.native.forget(coordination_id)
-        trace = self._traces.pop(coordination_id)
-        now = time.time_ns()
-        with _logged("failed to end the spans for %r", coordination_id):
-            if not trace.is_over:
-                trace.is_over = True
-                trace.span.set_attribute("unanimity.left_open", True)
-                trace.span.end(end_time=now)
-        with _logged("failed to end the spans for %r", coordination_id):
-            close(trace, now)
+        _leave_open(coordination_id, self._traces.pop(coordination_id))
 
     def close(self) -> None:
         """End the open spans. The next service resumes their coordinations."""
         self.native.flush()
         for coordination_id in list(self._traces):
             self._abandon_trace(coordination_id)
+        for coordination_id, traces in list(self._submitted.items()):
+            for trace in list(traces):
+                self._withdraw(coordination_id, trace)

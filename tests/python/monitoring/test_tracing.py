@@ -369,6 +369,56 @@ def test_a_request_that_is_repeated_in_another_trace_is_the_same(
     assert outcomes == ["committed", "committed", "refused"]
 
 
+async def test_each_call_has_one_span_though_repeats_overlap_the_end_of_a_coordination(
+    make_service: Make, spans: Spans
+) -> None:
+    ids, callers, repeats = [f"t{number}" for number in range(40)], 3, 3
+
+    async def call(id: str) -> None:
+        for _ in range(repeats):
+            with trace.get_tracer("app").start_as_current_span("caller"):
+                assert (await service.coordinate_transaction(request(id, "left"))).success
+
+    async with make_service({"left": Ledger("left")}, config=ALWAYS) as service:
+        for id in ids:
+            await asyncio.gather(*(call(id) for _ in range(callers)))
+        await until(lambda: not service._tracing._traces and not service._tracing._submitted)
+    trees = [spans.tree(caller) for caller in spans.named("caller")]
+    assert len(trees) == len(ids) * callers * repeats
+    for tree in trees:
+        names = [name.strip() for name in tree]
+        assert names.count("coordinate two_phase_commit") == 1, tree
+        assert names.count("record begin") <= 1, tree
+    assert sum("    commit left" in tree for tree in trees) == len(ids)
+    exported = {span.context.span_id for span in spans.all()}
+    assert all(span.parent is None or span.parent.span_id in exported for span in spans.all())
+
+
+async def test_the_span_of_a_repeat_ends_if_its_caller_is_cancelled(
+    make_service: Make, spans: Spans
+) -> None:
+    is_preparing, may_vote = asyncio.Event(), asyncio.Event()
+
+    class Slow(Ledger):
+        async def prepare_transaction(self, request: Any) -> PrepareResult:
+            is_preparing.set()
+            await may_vote.wait()
+            return await super().prepare_transaction(request)
+
+    async with make_service({"left": Slow("left")}, config=ALWAYS) as service:
+        first = asyncio.create_task(service.coordinate_transaction(request("t1", "left")))
+        await is_preparing.wait()
+        repeat = asyncio.create_task(service.coordinate_transaction(request("t1", "left")))
+        await asyncio.sleep(0)
+        repeat.cancel()
+        await asyncio.wait([repeat])
+        may_vote.set()
+        assert (await first).success
+    original, repeated = spans.named("coordinate two_phase_commit")
+    assert attributes(original)["unanimity.outcome"] == "committed"
+    assert attributes(repeated)["unanimity.left_open"] is True
+
+
 def test_the_steps_of_a_choreographed_saga_are_in_its_callers_trace(
     spans: Spans, tmp_path: Path
 ) -> None:
