@@ -50,3 +50,17 @@ def test_a_test_that_suppresses_its_timeout_fails(tmp_path):
 def test_only_the_platform_excuses_a_test(tmp_path, mark, code, output):
     done = run_pytest(tmp_path, f"@pytest.mark.{mark}\ndef test_it(): assert False")
     assert done.returncode == code and output in done.stdout, done.stdout
+
+
+@pytest.mark.parametrize(
+    ("mark", "part", "output"),
+    [
+        ("long(part='faults')", "faults", "4 passed"),
+        ("long(prat='faults')", "faults", "takes one argument, part"),
+        ("sampled(2)", None, "2 passed, 2 deselected"),
+    ],
+)
+def test_the_argument_of_a_mark_is_never_ignored(tmp_path, mark, part, output):
+    source = f"@pytest.mark.{mark}\n@pytest.mark.parametrize('n', range(4))\ndef test_it(n): pass"
+    done = run_pytest(tmp_path, source, *([f"--part={part}"] if part else []))
+    assert output in done.stdout + done.stderr, done.stdout

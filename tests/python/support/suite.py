@@ -13,14 +13,14 @@ ROOT = SUPPORT.parents[2]
 LONG = bool(os.environ.get("UNANIMITY_TEST_LONG"))
 """Whether this is the long suite, which has larger sizes and fresh seeds."""
 
-_GATE_SEED = 1
+# One for the process, so that `SEED` also repeats a test that asks twice.
+_DEFAULT_SEED = random.SystemRandom().randrange(1_000_000) if LONG else 1
 _Size = TypeVar("_Size")
 
 
 def seed() -> int:
     """Print and return a seed: `SEED` if set, else fixed in the gate and fresh in a long run."""
-    default = random.SystemRandom().randrange(1_000_000) if LONG else _GATE_SEED
-    chosen = int(os.environ.get("SEED") or default)
+    chosen = int(os.environ.get("SEED") or _DEFAULT_SEED)
     print(f"SEED={chosen}")
     return chosen
 

@@ -12,7 +12,7 @@ import signal
 from collections import Counter
 from collections.abc import Generator
 from time import monotonic
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 from pytest_timeout import Settings
@@ -80,7 +80,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         part = _long_part(item)
         if part is None and (sampled := item.get_closest_marker("sampled")):
             test = item.nodeid.partition("[")[0]
-            part = "python" if cases[test] % sampled.kwargs["every"] else None
+            part = "python" if cases[test] % _argument(sampled, "every") else None
             cases[test] += 1
         is_selected = not {part or "python", "all"}.isdisjoint(parts) if parts else part is None
         (selected if is_selected else deselected).append(item)
@@ -93,10 +93,18 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatu
         terminalreporter.write_line("To include the tests of the long suite, add --part=all.")
 
 
+def _argument(mark: pytest.Mark, name: str) -> Any:
+    """The only argument of a mark, given by position or by name."""
+    given = [*mark.args, *mark.kwargs.values()]
+    if len(given) != 1 or set(mark.kwargs) - {name}:
+        raise pytest.UsageError(f"the mark {mark.name} takes one argument, {name}")
+    return given[0]
+
+
 def _long_part(item: pytest.Item) -> str | None:
     """The part of the long suite that has this test; None for a test of the gate."""
     marks = list(item.iter_markers("long"))
-    named = [mark.args[0] for mark in marks if mark.args]
+    named = [_argument(mark, "part") for mark in marks if mark.args or mark.kwargs]
     fixtures = getattr(item, "fixturenames", ())
     named += [_PART_OF_FIXTURE[name] for name in fixtures if name in _PART_OF_FIXTURE]
     if not named:
