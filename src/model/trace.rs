@@ -15,12 +15,14 @@ pub fn is_trace_key(key: &str) -> bool {
     key == TRACEPARENT || key == TRACESTATE
 }
 
-/// The metadata's `traceparent`, if it is well formed: `00-<32>-<16>-<2>` in hex.
+/// The metadata's `traceparent`, if it is well formed: `00-<32>-<16>-<2>` in hex, and neither id is
+/// zero.
 pub fn traceparent(metadata: &Value) -> Option<&str> {
     let text = metadata.get(TRACEPARENT)?.as_text()?;
     let lengths: Vec<usize> = text.split('-').map(str::len).collect();
     let is_hex = text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
-    (lengths.get(..4) == Some(&[2, 32, 16, 2]) && is_hex).then_some(text)
+    let has_ids = text.split('-').skip(1).take(2).all(|id| id.bytes().any(|byte| byte != b'0'));
+    (lengths.get(..4) == Some(&[2, 32, 16, 2]) && is_hex && has_ids).then_some(text)
 }
 
 /// Whether a `traceparent` has the sampled flag set.
@@ -66,6 +68,10 @@ mod tests {
     fn only_a_valid_traceparent_is_used_and_it_has_a_sampled_flag() {
         assert_eq!(traceparent(&notes(&[(TRACEPARENT, PARENT)])), Some(PARENT));
         assert!(is_sampled(PARENT) && !is_sampled(&PARENT.replace("-01", "-02")));
+        for id in [&PARENT[3..35], &PARENT[36..52]] {
+            let zero = PARENT.replace(id, &"0".repeat(id.len()));
+            assert_eq!(traceparent(&notes(&[(TRACEPARENT, &zero)])), None, "{zero}");
+        }
         for wrong in ["", "00-01", &PARENT[..52], &PARENT.replace('b', "é"), "--- -"] {
             assert_eq!(traceparent(&notes(&[(TRACEPARENT, wrong)])), None, "{wrong}");
         }
