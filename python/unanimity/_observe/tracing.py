@@ -239,6 +239,8 @@ class Tracing:
             elif error is None:
                 end_by_result(trace.span, future.result())
             else:
+                if trace.has_begun and isinstance(error, ServiceClosed):
+                    trace.span.set_attribute("unanimity.left_open", True)
                 code = getattr(error, "code", None) or type(error).__qualname__
                 fail(trace.span, code, str(error))
                 trace.span.end()
@@ -274,8 +276,8 @@ class Tracing:
     def _began(self, coordination_id: str, started_ns: int, details: dict[str, Any]) -> None:
         """Assign a coordination to the call that submitted it, or else start its span."""
         submitted = self._submitted.get(coordination_id)
-        if submitted:
-            # The header differs if the caller has set it, or if the coordination is resumed.
+        if submitted and not details["is_resumed"]:
+            # No span matches if the caller has set the header.
             origin = otel.get_current_span(PROPAGATOR.extract(details, Context()))
             span_id = origin.get_span_context().span_id
             matching = (it for it in submitted if it.span.get_span_context().span_id == span_id)

@@ -419,6 +419,40 @@ async def test_the_span_of_a_repeat_ends_if_its_caller_is_cancelled(
     assert attributes(repeated)["unanimity.left_open"] is True
 
 
+async def test_a_repeat_right_after_a_restart_leaves_the_recovery_its_own_trace(
+    make_service: Make, spans: Spans
+) -> None:
+    ids = [f"t{number}" for number in range(20)]
+    committing, may_commit = set(), asyncio.Event()
+
+    class Slow(Ledger):
+        async def commit_transaction(self, transaction_id: str) -> Any:
+            committing.add(transaction_id)
+            await may_commit.wait()
+            return await super().commit_transaction(transaction_id)
+
+    def call_all(service: CoordinationService) -> asyncio.Future[Any]:
+        calls = (service.coordinate_transaction(request(id, "left")) for id in ids)
+        return asyncio.gather(*calls, return_exceptions=True)
+
+    stores = {"left": Slow("left")}
+    first = make_service(stores, config=ALWAYS)
+    interrupted = call_all(first)
+    await until(lambda: len(committing) == len(ids))
+    await first.close(timeout=0)
+    await interrupted
+    originals = spans.named("coordinate two_phase_commit")
+    assert [attributes(span).get("unanimity.left_open") for span in originals] == [True] * len(ids)
+    may_commit.set()
+    async with make_service(stores, config=ALWAYS) as second:
+        assert all(result.success for result in await call_all(second))
+    resumed = spans.named("resume two_phase_commit")
+    assert {link.context.span_id for span in resumed for link in span.links} == {
+        span.context.span_id for span in originals
+    }
+    assert all("  commit left" in spans.tree(span) for span in resumed)
+
+
 def test_the_steps_of_a_choreographed_saga_are_in_its_callers_trace(
     spans: Spans, tmp_path: Path
 ) -> None:
