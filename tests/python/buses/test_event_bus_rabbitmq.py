@@ -195,6 +195,9 @@ def test_kills_lose_no_event_and_streams_keep_their_order(tmp_path: Path) -> Non
                 await asyncio.sleep(chance.uniform(0, 0.2))
 
         workers = [begin() for _ in range(3)]
+        # RabbitMQ does not recover a quorum queue that it was creating when it was killed.
+        for worker in workers:
+            assert await asyncio.to_thread(worker.stdout.readline) == "ready\n"
         outage = server.start_seconds + PATIENCE
         async with RabbitMqEventBus(server.url, publish_seconds=outage) as bus:
             streams = (publish(bus, f"s{number}") for number in range(STREAMS))
