@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from unanimity import CoordinationService, InProcessEventBus, PrometheusMetrics, durable, sync
+from unanimity import (
+    CoordinationService,
+    InProcessEventBus,
+    PrometheusMetrics,
+    Transaction,
+    durable,
+    sync,
+)
 
 
 class Parts:
@@ -20,7 +27,7 @@ async def order(item: str, count: int = 1) -> str:
 
 
 @durable.transaction
-async def take(tx: Any, item: str) -> int:
+async def take(tx: Transaction, item: str) -> int:
     return len(item)
 
 
