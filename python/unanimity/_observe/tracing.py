@@ -69,6 +69,17 @@ def _is_left_open(answer: asyncio.Future[CoordinationResult]) -> bool:
     return isinstance(error, ServiceClosed) if error else answer.result().outcome is Outcome.UNKNOWN
 
 
+def _submitter_of(details: dict[str, Any], submitted: list[Trace]) -> Trace:
+    """Return the trace of the call whose request began a coordination."""
+    if len(submitted) == 1:
+        return submitted[0]
+    origin = otel.get_current_span(PROPAGATOR.extract(details, Context()))
+    span_id = origin.get_span_context().span_id
+    matching = (it for it in submitted if it.span.get_span_context().span_id == span_id)
+    # No span matches if the caller has set the header.
+    return next(matching, submitted[0])
+
+
 def _leave_open(coordination_id: str, trace: Trace) -> None:
     """End the remaining spans of a coordination whose end will not be observed."""
     now = time.time_ns()
@@ -277,11 +288,7 @@ class Tracing:
         """Assign a coordination to the call that submitted it, or else start its span."""
         submitted = self._submitted.get(coordination_id)
         if submitted and not details["is_resumed"]:
-            # No span matches if the caller has set the header.
-            origin = otel.get_current_span(PROPAGATOR.extract(details, Context()))
-            span_id = origin.get_span_context().span_id
-            matching = (it for it in submitted if it.span.get_span_context().span_id == span_id)
-            trace = next(matching, submitted[0])
+            trace = _submitter_of(details, submitted)
             self._remove_submitted(coordination_id, trace)
         else:
             trace = self._begin_external(coordination_id, started_ns, details)
