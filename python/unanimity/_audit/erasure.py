@@ -327,6 +327,9 @@ class Eraser:
     async def _find_deleted_ids(self) -> None:
         """Find the subject's previously deleted ids, which now exist only in the journal."""
         async for record in records_of(self._service, texts=[self._subject]):
+            if _is_rolled_back(record):
+                # It may have been rejected because its id belongs to someone else.
+                continue
             ids = _ids_in(record, self._key_values)
             self._deleted_ids.update(
                 id for id, subject in _noted_ids(record) if subject == self._subject
@@ -530,6 +533,11 @@ def _clear_stores_of(ids: list[str], coordinator: Coordinator, future: Future[No
 
 def _remove(ids: list[str], coordinator: Coordinator, future: Future[int]) -> None:
     coordinator.remove(ids, future)
+
+
+def _is_rolled_back(record: dict[str, Any]) -> bool:
+    """Whether a coordination stored nothing. An aborted saga or run may have committed steps."""
+    return (record["coordination_type"], record["state"]) == ("two_phase_commit", "aborted")
 
 
 def _ids_in(record: dict[str, Any], stores: list[StoreKeys]) -> set[str]:

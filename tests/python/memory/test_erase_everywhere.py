@@ -7,7 +7,13 @@ from contextlib import closing
 
 import pytest
 
-from unanimity import CoordinationService, InProcessEventBus, MemoryStore, SqliteStore
+from unanimity import (
+    CoordinationService,
+    InProcessEventBus,
+    MemoryStore,
+    SqliteStore,
+    TransactionAborted,
+)
 from waiting import until
 
 KEYS = {"rows": "facts.id"}
@@ -16,7 +22,7 @@ KEYS = {"rows": "facts.id"}
 @pytest.fixture
 def stores(tmp_path):
     with closing(sqlite3.connect(tmp_path / "rows.db")) as rows:
-        rows.execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject)")
+        rows.execute("CREATE TABLE facts (id TEXT PRIMARY KEY, subject) WITHOUT ROWID")
     return {"rows": SqliteStore(tmp_path / "rows.db"), "cache": MemoryStore("cache")}
 
 
@@ -29,6 +35,22 @@ async def test_a_list_that_starts_with_a_number_is_searched(value, stores, make_
             tx.on("cache").delete("payment")
         await service.erase("ann", KEYS)
         assert await service.describe("payment") is None
+
+
+async def test_an_aborted_transaction_does_not_make_an_id_the_subjects(stores, make_service):
+    insert = "INSERT INTO facts VALUES ('tea', ?)"
+    async with make_service(stores) as service:
+        async with service.transaction("of-bob") as tx:
+            tx.on("rows").execute(insert, ["bob"])
+            tx.on("cache").put("fact:tea", "green")
+        with pytest.raises(TransactionAborted):
+            async with service.transaction("of-ann") as tx:
+                tx.on("rows").execute(insert, ["ann"])
+                tx.on("cache").put("fact:tea", "black")
+        receipt = await service.erase("ann", KEYS | {"cache": "fact:{}"})
+        assert await service.describe("of-ann") is None
+        assert await service.describe("of-bob") is not None
+    assert receipt.is_complete
 
 
 async def test_every_parked_event_is_searched(stores):

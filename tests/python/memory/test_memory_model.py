@@ -115,6 +115,13 @@ RARE_HISTORIES = {
         put("fact1", subject="ann"),
         Erase("ann"),
     ],
+    "an erasure keeps a draft about an id that the person's rejected fact had": [
+        put("fact0"),
+        Call("remember", "fact0", {"text": "text-9-end", "subject": "ann"}),
+        Propose([[forget("fact0")]]),
+        forget("fact0"),
+        Erase("ann"),
+    ],
     "a draft cannot change a fact again after its source has deleted it": [
         put("fact0"),
         Propose([[put("fact1", derived_from=("fact0",))], [forget("fact0")], [put("fact1")]]),
