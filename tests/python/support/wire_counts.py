@@ -34,7 +34,10 @@ class Reader(Protocol):
     """Reads one connection's messages to the server."""
 
     def read(self, data: bytes) -> Iterator[tuple[int, int]]:
-        """Consume bytes, and count the statements and parses of each complete message."""
+        """Consume bytes, and count the statements and parses of each complete message.
+
+        A message whose response the client does not wait for yields nothing.
+        """
 
 
 def _in_text(text: bytes) -> int:
@@ -45,7 +48,7 @@ class PostgresReader:
     """Messages of PostgreSQL's protocol, of which the first ones have no tag."""
 
     def __init__(self) -> None:
-        self._data, self._has_begun = b"", False
+        self._data, self._has_begun, self._last_tag = b"", False, b""
 
     def read(self, data: bytes) -> Iterator[tuple[int, int]]:
         self._data += data
@@ -56,9 +59,12 @@ class PostgresReader:
                 return
             body, self._data = self._data[len(tag) + 4 : end], self._data[end:]
             self._has_begun = self._has_begun or not body.startswith(_SSL_REQUEST)
+            # The driver sends Close and Sync when a statement is dropped, and does not wait.
+            is_closing = tag == b"C" or (self._last_tag, tag) == (b"C", b"S")
+            self._last_tag = tag
             if tag == b"Q":
                 yield _in_text(body), _in_text(body)
-            elif tag in (b"P", b"E"):
+            elif not is_closing:
                 yield int(tag == b"E"), int(tag == b"P")
 
 
@@ -77,8 +83,10 @@ class MySqlReader:
             number, body, self._data = self._data[3], self._data[4:end], self._data[end:]
             if number == 0 and body[:1] == b"\x03":  # COM_QUERY
                 yield _in_text(body[1:]), _in_text(body[1:])
-            elif number == 0 and body[:1] in (b"\x16", b"\x17"):  # COM_STMT_PREPARE and _EXECUTE
+            elif number == 0:  # COM_STMT_EXECUTE and _PREPARE
                 yield int(body[:1] == b"\x17"), int(body[:1] == b"\x16")
+            else:
+                yield 0, 0
 
 
 class RedisReader:
@@ -123,8 +131,9 @@ class Counter:
             round_trips, statements, parses = self.counts
             for run, parsed in messages:
                 statements, parses = statements + run, parses + parsed
-            self.counts = Counts(round_trips + self._has_answered, statements, parses)
-            self._has_answered = False
+                round_trips += self._has_answered
+                self._has_answered = False
+            self.counts = Counts(round_trips, statements, parses)
 
     def answered(self) -> None:
         """Note that the server has sent something."""
