@@ -38,6 +38,7 @@ from .conversations import Conversations
 from .dispatchers import Dispatchers
 from .draft_erasure import DraftErasure
 from .draft_tables import DRAFT_NAMES
+from .effects import applied_part
 from .facts.erasure import FactErasure
 from .facts.provenance import document_of
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
@@ -327,16 +328,16 @@ class Eraser:
     async def _find_deleted_ids(self) -> None:
         """Find the subject's previously deleted ids, which now exist only in the journal."""
         async for record in records_of(self._service, texts=[self._subject]):
-            if _is_rolled_back(record):
-                # It may have been rejected because its id belongs to someone else.
+            # An operation may have been rejected because its id belongs to someone else.
+            if (applied := applied_part(record)) is None:
                 continue
-            ids = _ids_in(record, self._key_values)
             self._deleted_ids.update(
                 id for id, subject in _noted_ids(record) if subject == self._subject
             )
             # If there are several ids, it is unknown which of them belong to the subject.
-            if len(ids) == 1 and self._subject in _strings_in_record(record):
-                self._journal_ids.update(ids)
+            has_one_id = len(_ids_in(record, self._key_values)) == 1
+            if has_one_id and self._subject in _strings_in_record(applied):
+                self._journal_ids.update(_ids_in(applied, self._key_values))
 
     async def _clean_journal(self, receipt: Erasure) -> None:
         """Remove the coordinations that contain the subject or one of its ids."""
@@ -533,11 +534,6 @@ def _clear_stores_of(ids: list[str], coordinator: Coordinator, future: Future[No
 
 def _remove(ids: list[str], coordinator: Coordinator, future: Future[int]) -> None:
     coordinator.remove(ids, future)
-
-
-def _is_rolled_back(record: dict[str, Any]) -> bool:
-    """Whether a coordination stored nothing. An aborted saga or run may have committed steps."""
-    return (record["coordination_type"], record["state"]) == ("two_phase_commit", "aborted")
 
 
 def _ids_in(record: dict[str, Any], stores: list[StoreKeys]) -> set[str]:

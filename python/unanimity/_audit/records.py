@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from .._engine import Coordinator
 
 __all__ = [
+    "FAILED_BLOCKS",
     "NOTED_IDS",
     "operations_in",
     "read_records",
@@ -31,6 +32,9 @@ __all__ = [
 
 NOTED_IDS = "unanimity_ids"
 """The metadata key under which `Memory` records the ids that it changed, each with its subject."""
+
+FAILED_BLOCKS = "operations_of_failed_blocks"
+"""The key of a run's record that lists the operations of its aborted transaction blocks."""
 
 _RECORDS_PER_PAGE = 200
 _BLOCKS = "operations_of_blocks"
@@ -110,17 +114,18 @@ def _with_history(run: dict[str, Any], records: str) -> dict[str, Any]:
     values: list[Any] = [history.arguments()]
     if history.streams():
         values += _published_in(records)
-    operations: list[dict[str, Any]] = []
+    blocks: dict[str, list[dict[str, Any]]] = {_BLOCKS: [], FAILED_BLOCKS: []}
     for call in history.calls():
         arguments = call.arguments()
         if call.kind == "transaction" and isinstance(arguments, list):
-            operations += [*arguments, *(call.undoing() or ())]
+            key = FAILED_BLOCKS if call.state == "failed" else _BLOCKS
+            blocks[key] += [*arguments, *(call.undoing() or ())]
         else:
             values.append(arguments)
         values += (call.outcome() or {}).values()
     messages = (history.message(id) for id, *_ in history.messages())
     values += [message[2] for message in messages if message is not None]
-    return {**run, "steps": [*run["steps"], {"result": values}], _BLOCKS: operations}
+    return {**run, "steps": [*run["steps"], {"result": values}], **blocks}
 
 
 def _published_in(records: str) -> Iterator[tuple[str, Any]]:
@@ -147,4 +152,4 @@ def strings_in(value: Any) -> Iterator[str]:
 
 def operations_in(record: dict[str, Any]) -> list[dict[str, Any]]:
     """Return every operation that a record from `records_of` contains, executed or not."""
-    return [*record["operations"], *record.get(_BLOCKS, ())]
+    return [*record["operations"], *record.get(_BLOCKS, ()), *record.get(FAILED_BLOCKS, ())]

@@ -15,6 +15,7 @@ from .._base.workflow_names import workflows_in
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_PREFIX
+from .effects import LastingOperations
 from .keys import StoreKeys
 from .records import NOTED_IDS
 
@@ -38,19 +39,20 @@ class UncoveredChanges:
         """`stores` describes the keys that the erasure deletes."""
         self._service = service
         self._keys = {store.name: store for store in stores}
+        self._lasting = LastingOperations()
         self._counts: dict[str, int] = {}
 
     async def add(self, record: dict[str, Any]) -> None:
-        """Examine a coordination that contains the person's data."""
+        """Examine a coordination that contains the person's data. Add the newest first."""
         # Projections are rebuilt from events, and the erasure clears the events.
-        if record["state"] == "aborted" or record["coordination_type"] == "event_sourcing":
+        if record["coordination_type"] == "event_sourcing":
             return
         # The erasure deletes or reports conversations separately.
         if CHECKPOINT_NOTE in record["metadata"]:
             return
         names = {
             str(operation.get("store"))
-            for operation in record["operations"]
+            for operation in self._lasting.of(record)
             if self._is_uncovered(operation, NOTED_IDS in record["metadata"])
             and await self._may_exist(operation)
         }

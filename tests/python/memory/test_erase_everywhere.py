@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
+    CoordinationType,
     InProcessEventBus,
     MemoryStore,
     SqliteStore,
     TransactionAborted,
+    durable,
 )
 from waiting import until
 
 KEYS = {"rows": "facts.id"}
+WITH_CACHE = KEYS | {"cache": "fact:{}"}
+SAGAS = ["saga_orchestration", "saga_choreography"]
+INSERT = "INSERT INTO facts VALUES ('tea', ?)"
+# Once Bob has the id, the store rejects this operation.
+REJECTED = {"store": "rows", "type": "execute", "statement": INSERT, "parameters": ["ann"]}
 
 
 @pytest.fixture
@@ -37,20 +45,94 @@ async def test_a_list_that_starts_with_a_number_is_searched(value, stores, make_
         assert await service.describe("payment") is None
 
 
-async def test_an_aborted_transaction_does_not_make_an_id_the_subjects(stores, make_service):
-    insert = "INSERT INTO facts VALUES ('tea', ?)"
-    async with make_service(stores) as service:
+def put(key, value, **fields):
+    return {"store": "cache", "type": "put", "key": key, "value": value, **fields}
+
+
+@durable.workflow
+async def write(subject: str, blocks: list[list[dict]], is_caught: bool) -> None:
+    with suppress(*[TransactionAborted] * is_caught):
+        for operations in blocks:
+            async with durable.transaction() as tx:
+                for operation in operations:
+                    tx.add(**operation)
+
+
+@pytest.fixture
+async def service(stores, tmp_path):
+    """A service in which the id `tea` belongs to Bob."""
+    async with CoordinationService(stores, journal=tmp_path / "j.db", workflows=[write]) as service:
         async with service.transaction("of-bob") as tx:
-            tx.on("rows").execute(insert, ["bob"])
+            tx.on("rows").execute(INSERT, ["bob"])
             tx.on("cache").put("fact:tea", "green")
-        with pytest.raises(TransactionAborted):
-            async with service.transaction("of-ann") as tx:
-                tx.on("rows").execute(insert, ["ann"])
-                tx.on("cache").put("fact:tea", "black")
-        receipt = await service.erase("ann", KEYS | {"cache": "fact:{}"})
-        assert await service.describe("of-ann") is None
-        assert await service.describe("of-bob") is not None
-    assert receipt.is_complete
+        yield service
+
+
+async def abort(service, kind, *operations):
+    """Run operations that the stores reject, as the coordination `of-ann`."""
+    if kind in SAGAS:
+        operations = [{"compensation": None, **it} for it in operations]
+    request = CoordinationRequest(
+        "of-ann", CoordinationType(kind), sorted({it["store"] for it in operations}), [*operations]
+    )
+    result = await service.coordinate_transaction(request)
+    assert result.final_state.value == "aborted", result.error_message
+
+
+@pytest.mark.parametrize("kind", ["two_phase_commit", *SAGAS])
+@pytest.mark.parametrize("order", [1, -1], ids=["rejected first", "rejected last"])
+async def test_a_rejected_operation_does_not_make_an_id_the_subjects(service, kind, order):
+    await abort(service, kind, *[REJECTED, put("fact:tea", "black")][::order])
+    receipt = await service.erase("ann", WITH_CACHE)
+    assert await service.describe("of-ann") is None
+    assert await service.describe("of-bob") is not None
+    assert receipt.left == []
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_run_claims_only_the_ids_of_its_committed_blocks(service, is_caught):
+    async def run(id, *blocks):
+        started = await service.start_workflow(write, "ann", list(blocks), is_caught, id=id)
+        with suppress(TransactionAborted):
+            await started.result()
+
+        async def is_finished():
+            return (await service.describe(id)).completed_at is not None
+
+        await until(is_finished, f"the end of {id}")
+
+    await run("rejected", [REJECTED, put("fact:tea", "black")])
+    await run("half-done", [put("fact:jam", "plum")], [REJECTED])
+    async with service.transaction("of-jam") as tx:
+        tx.on("cache").delete("fact:jam")
+    await service.erase("ann", WITH_CACHE)
+    ids = ["rejected", "half-done", "of-jam", "of-bob"]
+    assert [id for id in ids if await service.describe(id) is not None] == ["of-bob"]
+
+
+@pytest.mark.parametrize("kind", SAGAS)
+async def test_a_compensated_step_makes_an_id_the_subjects(service, kind):
+    async with service.transaction("of-jam") as tx:
+        tx.on("cache").put("fact:jam", "plum")
+    undo = {"type": "delete", "key": "fact:jam"}
+    await abort(service, kind, put("fact:jam", "ann", compensation=undo), REJECTED)
+    await service.erase("ann", WITH_CACHE)
+    assert await service.describe("of-jam") is None
+
+
+@pytest.mark.parametrize("kind", SAGAS)
+@pytest.mark.parametrize("step", ["not undone", "compensated", "never run"])
+async def test_data_that_an_aborted_saga_left_behind_is_reported(service, kind, step):
+    # The key always exists, so only the state of the step can rule it out.
+    async with service.transaction() as tx:
+        tx.on("cache").put("visitor", "nobody")
+    undo = {"type": "put", "key": "visitor", "value": "nobody"}
+    visit = put("visitor", "ann", compensation=undo if step == "compensated" else None)
+    await abort(service, kind, *[visit, REJECTED][:: -1 if step == "never run" else 1])
+    receipt = await service.erase("ann", WITH_CACHE)
+    is_left = await service.stores["cache"].get("visitor") == "ann"
+    assert is_left == (step == "not undone")
+    assert ["other data in store 'cache'" in it for it in receipt.left] == [True] * is_left
 
 
 async def test_every_parked_event_is_searched(stores):
