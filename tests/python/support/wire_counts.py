@@ -36,7 +36,8 @@ class Reader(Protocol):
     def read(self, data: bytes) -> Iterator[tuple[int, int]]:
         """Consume bytes, and count the statements and parses of each complete message.
 
-        A message whose response the client does not wait for yields nothing.
+        Any item, even (0, 0), may start a round trip. A message whose response the client does not
+        wait for yields nothing.
         """
 
 
@@ -83,9 +84,11 @@ class MySqlReader:
             number, body, self._data = self._data[3], self._data[4:end], self._data[end:]
             if number == 0 and body[:1] == b"\x03":  # COM_QUERY
                 yield _in_text(body[1:]), _in_text(body[1:])
+            elif number == 0 and body[:1] == b"\x19":  # COM_STMT_CLOSE, which has no response
+                continue
             elif number == 0:  # COM_STMT_EXECUTE and _PREPARE
                 yield int(body[:1] == b"\x17"), int(body[:1] == b"\x16")
-            else:
+            else:  # A packet of the handshake, or the rest of a long command
                 yield 0, 0
 
 
