@@ -9,13 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from .records import FAILED_BLOCKS
+from .records import FAILED_BLOCKS, saga_of
 
 __all__ = ["LastingOperations", "applied_part"]
-
-# A choreographed saga runs each step as a coordination of its own, and each compensation as an
-# eventually consistent one. Both have this metadata key, and contain the step's operation.
-_HOP_KEY = "unanimity.stop"
 
 
 def applied_part(record: dict[str, Any]) -> dict[str, Any] | None:
@@ -39,7 +35,8 @@ class LastingOperations:
     def of(self, record: dict[str, Any]) -> list[dict[str, Any]]:
         """Return those of a finished coordination. Pass the coordinations newest first."""
         applied = list(_applied(record))
-        saga = record["metadata"].get(_HOP_KEY, {}).get("coordination_id")
+        saga = saga_of(record)
+        # A compensation of a choreographed saga contains the operation that it undoes.
         if saga is not None and record["coordination_type"] == "eventual_consistency":
             self._undone.update(
                 (saga, operation["operation_id"])

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
@@ -45,7 +45,7 @@ from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
 from .literals import literals_of
 from .locks import ERASURE_KEY, lock_of_subject
 from .open_coordinations import OpenCoordinations
-from .records import NOTED_IDS, operations_in, read_records, records_of, strings_in
+from .records import NOTED_IDS, operations_in, parent_of, read_records, records_of, strings_in
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ class Eraser:
         self._open_at_erasure: set[str] = set()
         self._deleted = {store.name: 0 for store in stores}
         self._conversations = Conversations(service, self._table.name, subject)
-        self._uncovered = UncoveredChanges(service, stores)
+        self._uncovered = UncoveredChanges(service, stores, self._table)
         self._facts = FactErasure(self._table._table, subject)
         self._drafts = DraftErasure(service, subject, self._table.name)
 
@@ -343,11 +343,7 @@ class Eraser:
         """Remove the coordinations that contain the subject or one of its ids."""
         ended, still_open, elsewhere = [], 0, 0
         ended_runs, has_open_run = [], False
-        texts = [self._subject, *self._names_of(self._journal_ids), *self._conversations.deleted]
-        texts += self._drafts.ids
-        async for record in records_of(self._service, texts=texts):
-            if not self._concerns(record) and not self._conversations.concerns(record):
-                continue
+        async for record in self._records_to_remove():
             if record["completed_at"] is None:
                 # Every run counts, because the list of open coordinations omits suspended ones.
                 still_open += "run" in record or record["coordination_id"] in self._open_at_erasure
@@ -389,12 +385,31 @@ class Eraser:
                 f"`{Internals(self._service).command('stuck')}` to see what to do, then erase "
                 f"again{hint if has_open_run else ''}"
             )
-        receipt.left += self._uncovered.left()
+        receipt.left += await self._uncovered.left()
         if elsewhere:
             receipt.left.append(
                 f"{count_of(elsewhere, 'coordination')} with steps in stores that this service "
                 "does not have; erase again with a service that is configured with those stores"
             )
+
+    async def _records_to_remove(self) -> AsyncIterator[dict[str, Any]]:
+        """Yield the coordinations with the subject's data, and then the other parts of those."""
+        texts = [self._subject, *self._names_of(self._journal_ids), *self._conversations.deleted]
+        texts += self._drafts.ids
+        found, parents = set(), set()
+        async for record in records_of(self._service, texts=texts):
+            if self._concerns(record) or self._conversations.concerns(record):
+                found.add(record["coordination_id"])
+                has_parts = "run" in record or record["coordination_type"] == "saga_choreography"
+                if has_parts and record["completed_at"] is not None:
+                    parents.add(record["coordination_id"])
+                yield record
+        if not parents:
+            return
+        # A transaction of a run, or a step of a choreographed saga, need not name the subject.
+        async for record in records_of(self._service, texts=sorted(parents)):
+            if parent_of(record) in parents and record["coordination_id"] not in found:
+                yield record
 
     async def _report_kept_children(self, run_ids: list[str], receipt: Erasure) -> None:
         """Report finished runs that the journal keeps for a parent without the subject's data."""

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import is_dispatcher
+from .._base.workflow_names import is_dispatcher, is_run_of_workflow
 from .._coordination.internals import Internals
 from .._engine import RunHistory
 from .._history.records import history_filter
@@ -24,9 +24,11 @@ __all__ = [
     "FAILED_BLOCKS",
     "NOTED_IDS",
     "operations_in",
+    "parent_of",
     "read_records",
     "records_of",
     "run_rows_with",
+    "saga_of",
     "strings_in",
 ]
 
@@ -38,6 +40,8 @@ FAILED_BLOCKS = "operations_of_failed_blocks"
 
 _RECORDS_PER_PAGE = 200
 _BLOCKS = "operations_of_blocks"
+_HOP_KEY = "unanimity.stop"
+_RUN_KEY = "unanimity.run"
 
 
 async def records_of(
@@ -153,3 +157,18 @@ def strings_in(value: Any) -> Iterator[str]:
 def operations_in(record: dict[str, Any]) -> list[dict[str, Any]]:
     """Return every operation that a record from `records_of` contains, executed or not."""
     return [*record["operations"], *record.get(_BLOCKS, ()), *record.get(FAILED_BLOCKS, ())]
+
+
+def saga_of(record: dict[str, Any]) -> str | None:
+    """Return the id of the choreographed saga whose step or compensation this coordination is."""
+    saga: str | None = record["metadata"].get(_HOP_KEY, {}).get("coordination_id")
+    return saga
+
+
+def parent_of(record: dict[str, Any]) -> str | None:
+    """Return the id of the run or choreographed saga whose history includes this coordination."""
+    if is_run_of_workflow(record["participating_stores"], record["operations"]):
+        # A child workflow has its own history, which may concern someone else.
+        return None
+    run: str | None = record["metadata"].get(_RUN_KEY)
+    return run or saga_of(record)

@@ -1,8 +1,8 @@
 """Finds changes that coordinations made outside the keys that an erasure deletes.
 
 A person's data may also be in other stores of the service, in other tables of the same store, or
-under other keys. The only evidence is in the person's coordinations, so they are examined before
-the journal removes them.
+under other keys. It may be under an id that has no row. The only evidence is in the person's
+coordinations, so they are examined before the journal removes them.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.workflow_names import workflows_in
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_PREFIX
 from .effects import LastingOperations
-from .keys import StoreKeys
+from .keys import KeyValueKeys, StoreKeys
 from .records import NOTED_IDS
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["UncoveredChanges"]
 
+_IDS_PER_BATCH = 200
 # Matches SQL statements that store no data, and read-only Cypher statements.
 _STORES_NOTHING = re.compile(
     r"\s*(SELECT\b|DELETE\b|DROP\b|ALTER\b|CREATE\s+(TABLE|INDEX|UNIQUE|VIEW|EXTENSION|SCHEMA)\b"
@@ -35,12 +37,13 @@ _STORES_NOTHING = re.compile(
 class UncoveredChanges:
     """Counts, for each store, the coordinations that changed it outside the known keys."""
 
-    def __init__(self, service: ServiceCore, stores: list[StoreKeys]) -> None:
-        """`stores` describes the keys that the erasure deletes."""
-        self._service = service
+    def __init__(self, service: ServiceCore, stores: list[StoreKeys], table: StoreKeys) -> None:
+        """`stores` describes the keys that the erasure deletes, and `table` says whose they are."""
+        self._service, self._table = service, table
         self._keys = {store.name: store for store in stores}
         self._lasting = LastingOperations()
         self._counts: dict[str, int] = {}
+        self._written_ids: dict[str, set[str]] = {}
 
     async def add(self, record: dict[str, Any]) -> None:
         """Examine a coordination that contains the person's data. Add the newest first."""
@@ -50,9 +53,15 @@ class UncoveredChanges:
         # The erasure deletes or reports conversations separately.
         if CHECKPOINT_NOTE in record["metadata"]:
             return
+        operations = self._lasting.of(record)
+        for operation in operations:
+            keys = self._keys.get(str(operation.get("store")))
+            is_write = not _is_read(operation) and operation.get("type") != "delete"
+            if is_write and isinstance(keys, KeyValueKeys):
+                self._written_ids.setdefault(keys.name, set()).update(keys.ids_in(operation))
         names = {
             str(operation.get("store"))
-            for operation in self._lasting.of(record)
+            for operation in operations
             if self._is_uncovered(operation, NOTED_IDS in record["metadata"])
             and await self._may_exist(operation)
         }
@@ -60,8 +69,7 @@ class UncoveredChanges:
             self._counts[name] = self._counts.get(name, 0) + 1
 
     def _is_uncovered(self, operation: dict[str, Any], is_memory: bool) -> bool:
-        is_read = operation.get("type") == "check" or operation.get("access") == "read"
-        if is_read or _STORES_NOTHING.match(str(operation.get("statement"))):
+        if _is_read(operation) or _STORES_NOTHING.match(str(operation.get("statement"))):
             return False
         if str(operation.get("listed_as")).startswith(DRAFT_PREFIX):
             return False
@@ -86,12 +94,35 @@ class UncoveredChanges:
             # The key cannot be read right now, so assume that it exists.
             return True
 
-    def left(self) -> list[str]:
+    async def _count_without_row(self, name: str) -> int:
+        """Count the written ids that still exist in a store, but belong to nobody."""
+        count = 0
+        for ids in batches(sorted(self._written_ids[name]), _IDS_PER_BATCH):
+            try:
+                if present := list(await self._keys[name].read(ids)):
+                    count += len(set(present).difference(await self._table.read(present)))
+            except Exception:
+                # The ids cannot be read right now, so assume that they exist.
+                count += len(ids)
+        return count
+
+    async def left(self) -> list[str]:
         """Return a message for each store that may still contain the person's data."""
-        return [
+        without_row = [
+            f"{count_of(count, 'key')} in store '{name}', written together with the person's "
+            f"data, but without a row in '{self._table.name}'. List such keys with `unanimity "
+            "compare`, and delete the person's manually"
+            for name in sorted(self._written_ids)
+            if (count := await self._count_without_row(name))
+        ]
+        return without_row + [
             f"{'other data' if name in self._keys else 'data'} in store '{name}': "
             f"{count_of(count, 'coordination')} changed this store together with the person's "
-            "data, but keys= does not specify where the store keeps its ids. Delete the "
-            "person's data there manually"
+            "data, at a location that keys= does not cover. Delete the person's data there "
+            "manually"
             for name, count in sorted(self._counts.items())
         ]
+
+
+def _is_read(operation: dict[str, Any]) -> bool:
+    return operation.get("type") == "check" or operation.get("access") == "read"

@@ -369,7 +369,9 @@ def test_an_erased_person_is_in_no_file(tmp_path: Path):
             assert files_with(PERSON, tmp_path) != []
             keys = {"rows": "facts.id", "files": "facts/{}.txt", "cache": "fact:{}", "shelf": "{}"}
             receipt = await service.erase(PERSON, keys)
-            assert receipt.left == [] and receipt.is_complete
+            # No row says whose `fact:4` is, so it is kept and reported.
+            [left] = receipt.left
+            assert left.startswith("1 key in store 'cache'") and not receipt.is_complete
             assert {one.store: one.deleted for one in receipt.stores} == dict.fromkeys(keys, 1)
             assert receipt.events == 1
             assert receipt.journal >= 6
@@ -380,7 +382,8 @@ def test_an_erased_person_is_in_no_file(tmp_path: Path):
             assert await stores["files"].get_text("facts/2.txt") == "a letter of Charles"
             events = await service.read_stream("letters")
             assert [event.data for event in events] == [{}, {"by": "Charles"}]
-            assert (await service.erase(PERSON, keys)).journal == 0
+            again = await service.erase(PERSON, keys)
+            assert again.journal == 0 and again.is_complete
         assert files_with(PERSON, tmp_path) == []
 
     asyncio.run(main())

@@ -58,14 +58,37 @@ async def write(subject: str, blocks: list[list[dict]], is_caught: bool) -> None
                     tx.add(**operation)
 
 
+@durable.workflow
+async def write_for_each(subjects: list[str]) -> None:
+    for subject in subjects:
+        await write.options(id=f"child-{subject}")(subject, [[put("last", 1)]], False)
+
+
 @pytest.fixture
 async def service(stores, tmp_path):
     """A service in which the id `tea` belongs to Bob."""
-    async with CoordinationService(stores, journal=tmp_path / "j.db", workflows=[write]) as service:
+    async with CoordinationService(
+        stores, journal=tmp_path / "j.db", workflows=[write, write_for_each]
+    ) as service:
         async with service.transaction("of-bob") as tx:
             tx.on("rows").execute(INSERT, ["bob"])
             tx.on("cache").put("fact:tea", "green")
         yield service
+
+
+async def run(service, id, *blocks, is_caught=False):
+    """Run a workflow for Ann, with a transaction for each list of operations."""
+    started = await service.start_workflow(write, "ann", list(blocks), is_caught, id=id)
+    with suppress(TransactionAborted):
+        await started.result()
+    await until_finished(service, id)
+
+
+async def until_finished(service, id):
+    async def is_finished():
+        return (await service.describe(id)).completed_at is not None
+
+    await until(is_finished, f"the end of {id}")
 
 
 async def abort(service, kind, *operations):
@@ -91,18 +114,8 @@ async def test_a_rejected_operation_does_not_make_an_id_the_subjects(service, ki
 
 @pytest.mark.parametrize("is_caught", [False, True])
 async def test_a_run_claims_only_the_ids_of_its_committed_blocks(service, is_caught):
-    async def run(id, *blocks):
-        started = await service.start_workflow(write, "ann", list(blocks), is_caught, id=id)
-        with suppress(TransactionAborted):
-            await started.result()
-
-        async def is_finished():
-            return (await service.describe(id)).completed_at is not None
-
-        await until(is_finished, f"the end of {id}")
-
-    await run("rejected", [REJECTED, put("fact:tea", "black")])
-    await run("half-done", [put("fact:jam", "plum")], [REJECTED])
+    await run(service, "rejected", [REJECTED, put("fact:tea", "black")], is_caught=is_caught)
+    await run(service, "half-done", [put("fact:jam", "plum")], [REJECTED], is_caught=is_caught)
     async with service.transaction("of-jam") as tx:
         tx.on("cache").delete("fact:jam")
     await service.erase("ann", WITH_CACHE)
@@ -133,6 +146,43 @@ async def test_data_that_an_aborted_saga_left_behind_is_reported(service, kind, 
     is_left = await service.stores["cache"].get("visitor") == "ann"
     assert is_left == (step == "not undone")
     assert ["other data in store 'cache'" in it for it in receipt.left] == [True] * is_left
+
+
+@pytest.mark.parametrize("kind", [*SAGAS, "workflow"])
+@pytest.mark.parametrize(
+    ("key", "report"),
+    [("note", "other data in store 'cache'"), ("fact:jam", "1 key in store 'cache'")],
+    ids=["outside the keys", "without a row"],
+)
+async def test_a_step_that_does_not_name_the_subject_is_removed_and_reported(
+    service, kind, key, report
+):
+    steps = [put(key, "her diary"), put("fact:gone", "her diary"), REJECTED]
+    if kind == "workflow":
+        await run(service, "of-ann", *([step] for step in steps))
+    else:
+        await abort(service, kind, *steps)
+    async with service.transaction("tidy") as tx:
+        tx.on("cache").delete("fact:gone")
+    [left] = (await service.erase("ann", WITH_CACHE)).left
+    assert left.startswith(report)
+    history = await service.history()
+    assert [it.coordination_id for it in history if "of-" in it.coordination_id] == ["of-bob"]
+    assert "her diary" not in history.to_json()
+
+
+async def test_a_child_workflow_about_someone_else_is_kept(service):
+    await (await service.start_workflow(write_for_each, ["ann", "bob"], id="both")).result()
+    await until_finished(service, "both")
+    await service.erase("ann", WITH_CACHE)
+    ids = {it.coordination_id for it in await service.history()}
+    assert {id for id in ids if id.startswith(("both", "child"))} == {"child-bob", "child-bob//0"}
+
+
+async def test_a_key_of_someone_elses_row_is_not_reported(service):
+    async with service.transaction() as tx:
+        tx.on("cache").put("fact:tea", {"recommended by": "ann"})
+    assert (await service.erase("ann", WITH_CACHE)).left == []
 
 
 async def test_every_parked_event_is_searched(stores):
