@@ -393,23 +393,29 @@ class Eraser:
             )
 
     async def _records_to_remove(self) -> AsyncIterator[dict[str, Any]]:
-        """Yield the coordinations with the subject's data, and then the other parts of those."""
+        """Yield the coordinations with the subject's data, and then their parts, level by level.
+
+        A part need not name the subject. If it were kept, a new run with the same id would take it
+        for its own call.
+        """
         texts = [self._subject, *self._names_of(self._journal_ids), *self._conversations.deleted]
         texts += self._drafts.ids
-        found, parents = set(), set()
-        async for record in records_of(self._service, texts=texts):
-            if self._concerns(record) or self._conversations.concerns(record):
-                found.add(record["coordination_id"])
-                has_parts = "run" in record or record["coordination_type"] == "saga_choreography"
-                if has_parts and record["completed_at"] is not None:
-                    parents.add(record["coordination_id"])
-                yield record
-        if not parents:
-            return
-        # A transaction of a run, or a step of a choreographed saga, need not name the subject.
-        async for record in records_of(self._service, texts=sorted(parents)):
-            if parent_of(record) in parents and record["coordination_id"] not in found:
-                yield record
+        found: set[str] = set()
+        parents: set[str] = set()
+        while texts:
+            new_parents = set()
+            async for record in records_of(self._service, texts=texts):
+                id = record["coordination_id"]
+                if parents:
+                    is_wanted = parent_of(record) in parents
+                else:
+                    is_wanted = self._concerns(record) or self._conversations.concerns(record)
+                if is_wanted and id not in found:
+                    found.add(id)
+                    if _has_parts(record) and record["completed_at"] is not None:
+                        new_parents.add(id)
+                    yield record
+            parents, texts = new_parents, sorted(new_parents)
 
     async def _report_kept_children(self, run_ids: list[str], receipt: Erasure) -> None:
         """Report finished runs that the journal keeps for a parent without the subject's data."""
@@ -549,6 +555,11 @@ def _clear_stores_of(ids: list[str], coordinator: Coordinator, future: Future[No
 
 def _remove(ids: list[str], coordinator: Coordinator, future: Future[int]) -> None:
     coordinator.remove(ids, future)
+
+
+def _has_parts(record: dict[str, Any]) -> bool:
+    """Whether a coordination runs transactions, children or steps as separate coordinations."""
+    return "run" in record or record["coordination_type"] == "saga_choreography"
 
 
 def _ids_in(record: dict[str, Any], stores: list[StoreKeys]) -> set[str]:

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import is_dispatcher, is_run_of_workflow
+from .._base.workflow_names import RUN_KEY, is_dispatcher
 from .._coordination.internals import Internals
 from .._engine import RunHistory
 from .._history.records import history_filter
@@ -41,7 +41,6 @@ FAILED_BLOCKS = "operations_of_failed_blocks"
 _RECORDS_PER_PAGE = 200
 _BLOCKS = "operations_of_blocks"
 _HOP_KEY = "unanimity.stop"
-_RUN_KEY = "unanimity.run"
 
 
 async def records_of(
@@ -166,9 +165,6 @@ def saga_of(record: dict[str, Any]) -> str | None:
 
 
 def parent_of(record: dict[str, Any]) -> str | None:
-    """Return the id of the run or choreographed saga whose history includes this coordination."""
-    if is_run_of_workflow(record["participating_stores"], record["operations"]):
-        # A child workflow has its own history, which may concern someone else.
-        return None
-    run: str | None = record["metadata"].get(_RUN_KEY)
+    """Return the id of the run or choreographed saga that began this coordination as a step."""
+    run: str | None = record["metadata"].get(RUN_KEY)
     return run or saga_of(record)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.batches import batches
 from .._base.formatting import count_of
-from .._base.workflow_names import workflows_in
+from .._base.workflow_names import INBOX_STORE, workflows_in
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_PREFIX
@@ -73,10 +73,11 @@ class UncoveredChanges:
             return False
         if str(operation.get("listed_as")).startswith(DRAFT_PREFIX):
             return False
-        if workflows_in([str(operation.get("store"))]):
+        store = str(operation.get("store"))
+        if workflows_in([store]) or (store == INBOX_STORE and store not in self._service.stores):
             # A workflow keeps its data only in the journal.
             return False
-        keys = self._keys.get(str(operation.get("store")))
+        keys = self._keys.get(store)
         if keys is not None and is_memory and isinstance(operation.get("statement"), dict):
             # The journal has only the digest of a long statement. `Memory` tags its own.
             return "listed_as" not in operation and "key" not in operation

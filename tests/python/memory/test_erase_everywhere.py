@@ -59,16 +59,21 @@ async def write(subject: str, blocks: list[list[dict]], is_caught: bool) -> None
 
 
 @durable.workflow
-async def write_for_each(subjects: list[str]) -> None:
-    for subject in subjects:
-        await write.options(id=f"child-{subject}")(subject, [[put("last", 1)]], False)
+async def relay(subject: str, text: str, depth: int, child_id: str | None = None) -> str:
+    """Pass the text down to a descendant that does not know the subject, and store it there."""
+    if depth:
+        return await (relay.options(id=child_id) if child_id else relay)("", text, depth - 1)
+    async with durable.transaction() as tx:
+        tx.on("cache").put("note", text)
+        tx.start_workflow(write, "bob", [], False, id=f"independent-{len(text)}")
+    return text
 
 
 @pytest.fixture
 async def service(stores, tmp_path):
     """A service in which the id `tea` belongs to Bob."""
     async with CoordinationService(
-        stores, journal=tmp_path / "j.db", workflows=[write, write_for_each]
+        stores, journal=tmp_path / "j.db", workflows=[write, relay]
     ) as service:
         async with service.transaction("of-bob") as tx:
             tx.on("rows").execute(INSERT, ["bob"])
@@ -86,7 +91,8 @@ async def run(service, id, *blocks, is_caught=False):
 
 async def until_finished(service, id):
     async def is_finished():
-        return (await service.describe(id)).completed_at is not None
+        found = await service.describe(id)
+        return found is not None and found.completed_at is not None
 
     await until(is_finished, f"the end of {id}")
 
@@ -171,12 +177,22 @@ async def test_a_step_that_does_not_name_the_subject_is_removed_and_reported(
     assert "her diary" not in history.to_json()
 
 
-async def test_a_child_workflow_about_someone_else_is_kept(service):
-    await (await service.start_workflow(write_for_each, ["ann", "bob"], id="both")).result()
-    await until_finished(service, "both")
-    await service.erase("ann", WITH_CACHE)
-    ids = {it.coordination_id for it in await service.history()}
-    assert {id for id in ids if id.startswith(("both", "child"))} == {"child-bob", "child-bob//0"}
+@pytest.mark.parametrize("child_id", [None, "chosen"])
+@pytest.mark.parametrize("depth", [0, 1, 3])
+async def test_the_id_of_an_erased_run_starts_a_new_run(service, depth, child_id):
+    async def result_for(subject, text):
+        started = await service.start_workflow(relay, subject, text, depth, child_id, id="run")
+        return await started.result()
+
+    await result_for("ann", "her diary")
+    await until_finished(service, "run")
+    await until_finished(service, "independent-9")
+    [left] = (await service.erase("ann", WITH_CACHE)).left
+    assert left.startswith("other data in store 'cache'")
+    assert "her diary" not in (await service.history()).to_json()
+    assert await service.describe("independent-9") is not None
+    assert await result_for("cy", "new") == "new"
+    assert await service.stores["cache"].get("note") == "new"
 
 
 async def test_a_key_of_someone_elses_row_is_not_reported(service):
