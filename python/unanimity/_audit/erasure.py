@@ -358,12 +358,13 @@ class Eraser:
                     await self._uncovered.add(record)
         dispatchers = Dispatchers(self._service, self._subject, self._timeout_seconds)
         receipt.left += await dispatchers.erase(ended_runs)
-        receipt.events = await self._remove_event_data()
+        await self._remove_event_data(receipt)
         try:
             # The stores delete their step records first, as they do when retention removes old
             # coordinations.
             await Internals(self._service).call_engine(partial(_clear_stores_of, ended))
-            for some in batches(ended, _IDS_PER_BATCH):
+            # Parts go first, because after an interruption only their parents lead to them.
+            for some in batches(ended[::-1], _IDS_PER_BATCH):
                 receipt.journal += await Internals(self._service).call_engine(
                     partial(_remove, some)
                 )
@@ -457,24 +458,32 @@ class Eraser:
             if isinstance(store, KeyValueKeys):
                 yield from map(store.key_of, ids)
 
-    async def _remove_event_data(self) -> int:
+    async def _remove_event_data(self, receipt: Erasure) -> None:
         """Remove the data of events that mention the subject, or whose stream is one of the ids."""
-        names = {self._subject, *self._journal_ids}
         after, found = 0, []
+        streams: dict[str, list[int]] = {}
         while events := await self._events_after(after):
             after = events[-1].global_position
-            found += [
-                event.global_position
-                for event in events
-                if event.stream_id in names
-                or self._subject in set(strings_in([event.data, event.metadata]))
-            ]
-        if not found:
-            return 0
-        removed: int = await Internals(self._service).call_engine(
-            lambda coordinator, future: coordinator.remove_event_data(found, future)
-        )
-        return removed
+            for event in events:
+                if self._subject in {event.stream_id, *strings_in([event.data, event.metadata])}:
+                    found.append(event.global_position)
+                elif event.stream_id in self._journal_ids:
+                    streams.setdefault(event.stream_id, []).append(event.global_position)
+        # The subject's rows are gone, so an id that still has a row belongs to someone else.
+        shared: set[str] = set()
+        for some in batches(sorted(streams.keys() - self._deleted_ids), _IDS_PER_BATCH):
+            shared.update(await self._read(self._table, some))
+        if shared:
+            receipt.left.append(
+                f"events in {count_of(len(shared), 'stream')} whose id was written together with "
+                "the person's data, but has a row of someone else; only the events that mention "
+                "the person were cleared"
+            )
+        found += [position for id in streams.keys() - shared for position in streams[id]]
+        if found:
+            receipt.events = await Internals(self._service).call_engine(
+                lambda coordinator, future: coordinator.remove_event_data(sorted(found), future)
+            )
 
     async def _events_after(self, position: int) -> list[Event]:
         def call(coordinator: Coordinator, future: Future[list[Event]]) -> None:

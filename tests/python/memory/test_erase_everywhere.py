@@ -201,6 +201,29 @@ async def test_a_key_of_someone_elses_row_is_not_reported(service):
     assert (await service.erase("ann", WITH_CACHE)).left == []
 
 
+class Ledger:
+    def apply_event(self, event):
+        pass
+
+
+@pytest.mark.parametrize("has_row", [True, False])
+async def test_the_events_of_someone_elses_id_keep_their_data(stores, make_service, has_row):
+    async with make_service(stores | {"ledger": Ledger()}) as service:
+        async with service.transaction() as tx:
+            tx.on("cache").put("fact:tea", {"recommended by": "ann"})
+        async with service.transaction() as tx:
+            tx.on("cache").delete("fact:tea")
+            if has_row:
+                tx.on("rows").execute(INSERT, ["bob"])
+        async with service.transaction(coordination_type=CoordinationType.EVENT_SOURCING) as tx:
+            tx.add("ledger", "rated", stream="tea", data={"stars": 5})
+            tx.add("ledger", "rated", stream="tea", data={"by": "ann"})
+        receipt = await service.erase("ann", WITH_CACHE)
+        events = await service.read_stream("tea")
+    assert [it.data for it in events] == [{"stars": 5} if has_row else {}, {}]
+    assert [it.startswith("events in 1 stream") for it in receipt.left] == [True] * has_row
+
+
 async def test_every_parked_event_is_searched(stores):
     rejected = []
 
