@@ -193,6 +193,8 @@ async fn all_nodes_restored_from_one_copy_go_on() {
 async fn two_nodes_without_data_do_not_begin_a_second_cluster() {
     let mut cluster = of_three().await;
     assert_eq!(stands(cluster.node("b"), "x", Commit).await, Commit);
+    // Two nodes suffice for a commit, so wait until the survivor has the decision too.
+    assert!(read(cluster.node("c"), "x").await.unwrap().is_some());
     for id in ["a", "b"] {
         cluster.crash(id).await;
         empty(&cluster, id);
