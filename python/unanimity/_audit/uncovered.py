@@ -95,26 +95,34 @@ class UncoveredChanges:
             # The key cannot be read right now, so assume that it exists.
             return True
 
-    async def _count_without_row(self, name: str) -> int:
-        """Count the written ids that still exist in a store, but belong to nobody."""
+    async def _keys_without_row(self, name: str) -> str | None:
+        """Return a message if written keys still exist in a store, but their ids have no row."""
         count = 0
-        for ids in batches(sorted(self._written_ids[name]), _IDS_PER_BATCH):
-            try:
+        try:
+            for ids in batches(sorted(self._written_ids[name]), _IDS_PER_BATCH):
                 if present := list(await self._keys[name].read(ids)):
                     count += len(set(present).difference(await self._table.read(present)))
-            except Exception:
-                # The ids cannot be read right now, so assume that they exist.
-                count += len(ids)
-        return count
+        except Exception as error:
+            # Raising would lose the receipt, and the error's message may contain personal data.
+            return (
+                f"keys in store '{name}' that could not be checked for a row in "
+                f"'{self._table.name}', because a read failed with {type(error).__name__}. Run "
+                "`unanimity compare` once both stores are available"
+            )
+        if not count:
+            return None
+        return (
+            f"{count_of(count, 'key')} in store '{name}', written together with the person's "
+            f"data, but without a row in '{self._table.name}'. List such keys with `unanimity "
+            "compare`, and delete the person's manually"
+        )
 
     async def left(self) -> list[str]:
         """Return a message for each store that may still contain the person's data."""
         without_row = [
-            f"{count_of(count, 'key')} in store '{name}', written together with the person's "
-            f"data, but without a row in '{self._table.name}'. List such keys with `unanimity "
-            "compare`, and delete the person's manually"
+            message
             for name in sorted(self._written_ids)
-            if (count := await self._count_without_row(name))
+            if (message := await self._keys_without_row(name))
         ]
         return without_row + [
             f"{'other data' if name in self._keys else 'data'} in store '{name}': "

@@ -195,6 +195,17 @@ async def test_the_id_of_an_erased_run_starts_a_new_run(service, depth, child_id
     assert await service.stores["cache"].get("note") == "new"
 
 
+async def test_a_key_that_cannot_be_read_is_reported_as_unchecked(service, monkeypatch):
+    async def fail(key):
+        raise ConnectionError(f"no response for {key}")
+
+    async with service.transaction() as tx:
+        tx.on("cache").put("fact:jam", "ann")
+    monkeypatch.setattr(service.stores["cache"], "get", fail)
+    [left] = (await service.erase("ann", WITH_CACHE)).left
+    assert "could not be checked" in left and "ConnectionError" in left and "jam" not in left
+
+
 async def test_a_key_of_someone_elses_row_is_not_reported(service):
     async with service.transaction() as tx:
         tx.on("cache").put("fact:tea", {"recommended by": "ann"})
