@@ -26,9 +26,6 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._audit.conversations import has_table
-from ._audit.facts.change_log import ChangeLog
-from ._audit.facts.graph import LOCATION, FactGraph, is_graph_store
-from ._audit.facts.links import NO_LINKS, LinkTable, Relation
 from ._audit.locks import ERASURE_KEY, lock_of_subject
 from ._base.arguments import checked_text
 from ._base.batches import batches
@@ -44,6 +41,9 @@ from ._exceptions import (
     LockTimeout,
     TransactionAborted,
 )
+from ._facts.change_log import ChangeLog
+from ._facts.graph import LOCATION, FactGraph, is_graph_store
+from ._facts.links import NO_LINKS, LinkTable, Relation
 from ._locks.held import acquire_locks
 from ._memory.arguments import (
     check_embedding,

@@ -17,9 +17,9 @@ from weakref import WeakSet
 from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.weak import live_members
+from .._tables import Table
 from ..stores import PostgresStore, SqliteStore, SqlStore
 from .records import records_of
-from .tables import Table
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, UnanimityError
+from .._tables import Operation
 from .draft_tables import SUBJECT, DraftTables, Name, draft_tables_of, topic_of
-from .tables import Operation
 
 if TYPE_CHECKING:
     from asyncio import Future

@@ -11,8 +11,8 @@ from hashlib import sha256
 from typing import Any
 
 from .._exceptions import StoreError
+from .._tables import Operation, Table
 from ..stores import PostgresStore, SqliteStore, SqlStore
-from .tables import Operation, Table
 
 DRAFT_NAMES = "unanimity_draft_names"
 """The metadata key of the strings by which `erase` finds a draft's content in the journal."""

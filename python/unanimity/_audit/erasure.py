@@ -26,6 +26,7 @@ from .._base.formatting import count_of
 from .._base.paths import exists
 from .._coordination.internals import Internals
 from .._exceptions import DeadlockDetected, InvalidRequest, LockTimeout, StoreError, UnanimityError
+from .._facts.provenance import document_of
 from .._locks.held import acquire_locks
 from .._runtime.bridge import in_thread
 from .._stores.outbox import delete_intent, read_intents
@@ -39,8 +40,7 @@ from .dispatchers import Dispatchers
 from .draft_erasure import DraftErasure
 from .draft_tables import DRAFT_NAMES
 from .effects import applied_part
-from .facts.erasure import FactErasure
-from .facts.provenance import document_of
+from .fact_erasure import FactErasure
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of
 from .literals import literals_of
 from .locks import ERASURE_KEY, lock_of_subject

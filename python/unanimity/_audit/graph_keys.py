@@ -7,7 +7,7 @@ from typing import Any
 
 from .._client_stores.falkor import FalkorStore
 from .._exceptions import InvalidRequest
-from .facts.graph import GraphStore
+from .._facts.graph import GraphStore
 from .keys import Operation, StoredContent, StoreKeys, is_number
 from .literals import literals_of
 

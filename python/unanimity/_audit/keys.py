@@ -19,12 +19,12 @@ from .._client_stores.falkor import FalkorStore
 from .._client_stores.ladybug import LadybugStore
 from .._engine import values_to_json
 from .._exceptions import InvalidRequest
+from .._facts.graph import LOCATION, is_graph_store
 from .._stores import own_method
 from .._stores.key_pattern import KeyPattern
+from .._tables import Table
 from ..stores import SqlStore
-from .facts.graph import LOCATION, is_graph_store
 from .literals import literals_of
-from .tables import Table
 
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.
@@ -296,7 +296,7 @@ def keys_of(
     _check_names(stores, keys, "stores")
     _check_names(keys, contents, "contents")
     # Imported here, because they import this module.
-    from .facts.graph_keys import FactKeys
+    from .fact_keys import FactKeys
     from .graph_keys import GraphKeys, LadybugKeys
 
     def kind_of(store: Any, location: str) -> Callable[[str, Any, str, str | None], StoreKeys]:

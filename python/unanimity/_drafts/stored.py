@@ -28,11 +28,11 @@ from .._audit.draft_tables import (
     topic_of,
 )
 from .._audit.locks import ERASURE_KEY
-from .._audit.tables import Operation
 from .._base.times import sortable_time
 from .._coordination.internals import Internals, TransactionInternals
 from .._engine import values_from_json, values_to_json
 from .._exceptions import ConfigError, InvalidRequest, TransactionAborted, UnanimityError
+from .._tables import Operation
 from .._types import Outcome
 from .._workflows.causes import is_temporary
 from .content import Content, Keys, digest_of

@@ -13,9 +13,9 @@ from operator import index
 from typing import Any
 from uuid import UUID
 
-from .._audit.facts.links import Relation
 from .._engine import values_to_json
 from .._exceptions import InvalidRequest
+from .._facts.links import Relation
 from .._views.data import as_plain
 from .edits import LinkArguments
 

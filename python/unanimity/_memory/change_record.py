@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
-from .._audit.facts.change_log import FORMAT
-from .._audit.facts.provenance import document_of
 from .._base.ids import mint
 from .._base.times import sortable_time
 from .._coordination.internals import TransactionInternals
 from .._engine import values_to_json
+from .._facts.change_log import FORMAT
+from .._facts.provenance import document_of
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, encoded, links_of
 from .rows import Operation
 

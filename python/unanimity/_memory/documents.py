@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
-from .._audit.facts.provenance import CHUNK_MARK, document_of
 from .._exceptions import InvalidRequest
+from .._facts.provenance import CHUNK_MARK, document_of
 from .._types import LockType
 from .arguments import check_text, plain_metadata
 from .edits import DELETE, Edit, subjects_of

@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .._audit.draft_tables import SUBJECT, Name
-from .._audit.facts.provenance import digest_of, document_version
 from .._drafts.changes import KeyChange
 from .._drafts.recording import Contribution, DraftTransaction, changed_twice
+from .._facts.provenance import digest_of, document_version
 from .._types import LockType
 from .change_record import embedding_in, read_overwritten
 from .edits import (

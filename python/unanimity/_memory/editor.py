@@ -13,10 +13,10 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._audit.facts.links import FACT
-from .._audit.facts.provenance import document_of
 from .._audit.records import NOTED_IDS
 from .._exceptions import InvalidRequest, TransactionAborted
+from .._facts.links import FACT
+from .._facts.provenance import document_of
 from .change_record import ChangeRecord
 from .edits import DELETE, Edit, State, subjects_of
 from .grouped import Change, GroupedChanges

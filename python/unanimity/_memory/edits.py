@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Any
 
-from .._audit.facts.links import NO_LINKS, Links, Relation
-from .._audit.facts.provenance import STALE, digest_of
+from .._facts.links import NO_LINKS, Links, Relation
+from .._facts.provenance import STALE, digest_of
 from .matching import is_equal
 from .rows import COLUMNS
 

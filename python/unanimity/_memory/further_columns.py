@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from .._audit.tables import Table
+from .._tables import Table
 
 __all__ = ["FurtherColumns"]
 

@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING
 
 from .._audit.comparison import Comparer, Rebuild, Repair
-from .._audit.facts.graph import LOCATION
-from .._audit.facts.graph_keys import LINKS, FactKeys, content_of
+from .._audit.fact_keys import LINKS, FactKeys, content_of
 from .._audit.keys import StoredContent, TableKeys
 from .._audit.report import Comparison, Difference
 from .._base.batches import batches
 from .._exceptions import UnanimityError
+from .._facts.graph import LOCATION
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction

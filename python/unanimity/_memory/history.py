@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from .._audit.tables import Table
 from .._base.times import sortable_time
 from .._exceptions import InvalidRequest
+from .._tables import Table
 from .matching import is_unchanged
 from .rows import Operation
 

@@ -12,12 +12,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from .._audit.facts.provenance import SourceKey, chunks_of, document_of
 from .._audit.locks import ERASURE_KEY
 from .._audit.records import NOTED_IDS
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
 from .._exceptions import InvalidRequest
+from .._facts.provenance import SourceKey, chunks_of, document_of
 from .._service import CoordinationService
 from .._types import LockType
 from .change_record import ChangeRecord

@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any
 
-from .._audit.tables import Table
 from .._base.batches import batches
 from .._runtime.bridge import in_thread
+from .._tables import Table
 from .rows import Operation
 
 __all__ = ["LoadedVectors"]

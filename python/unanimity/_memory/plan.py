@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from .._audit.facts.links import DOCUMENT, FACT, Links, Source
-from .._audit.facts.provenance import (
+from .._exceptions import InvalidRequest
+from .._facts.links import DOCUMENT, FACT, Links, Source
+from .._facts.provenance import (
     STALE,
     SourceKey,
     derived_ids,
@@ -18,7 +19,6 @@ from .._audit.facts.provenance import (
     document_version,
     propagate,
 )
-from .._exceptions import InvalidRequest
 from .._types import LockType
 from .edits import Edit, State, links_of, version_of
 from .joined import JoinedTransaction

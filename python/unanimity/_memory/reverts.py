@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from .._audit.facts.change_log import FORMAT, ChangeLog
 from .._drafts.changes import KeyChange, diff_of
 from .._drafts.conflicts import revert_conflict
 from .._engine import values_from_json
 from .._exceptions import InvalidRequest, StoreError
+from .._facts.change_log import FORMAT, ChangeLog
 from .._views.model import Facts, View
 from .._views.viewed import Viewed, ViewedList
 from .change_record import embedding_in

@@ -7,10 +7,10 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from .._audit.facts.links import Links, LinkTable
-from .._audit.tables import Table
 from .._base.batches import batches
 from .._exceptions import InvalidRequest
+from .._facts.links import Links, LinkTable
+from .._tables import Table
 from ..stores import MySqlStore, SqlStore
 from .expiry import Expiry
 from .further_columns import FurtherColumns

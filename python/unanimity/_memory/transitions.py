@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from .._audit.facts.provenance import updated
+from .._facts.provenance import updated
 from .._stores.similarity import is_same_vector
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, is_same_state, links_of, subjects_of
 from .joined import JoinedTransaction

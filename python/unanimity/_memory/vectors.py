@@ -17,13 +17,13 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Any
 
-from .._audit.tables import Table
 from .._base.batches import batches
 from .._base.log import logger
 from .._exceptions import InvalidRequest
 from .._runtime.bridge import in_thread
 from .._stores.key_pattern import KeyPattern
 from .._stores.pgvector import nearest_rows
+from .._tables import Table
 from ..stores import PostgresStore, SqlStore
 from .loaded import LoadedVectors
 from .matching import is_scalar, is_unchanged

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable
 from itertools import repeat
 
-from .._audit.tables import Table
+from .._tables import Table
 from .rows import Operation
 
 __all__ = ["MERGED_SCORE_MAX", "Words", "merged", "words_in"]

@@ -9,8 +9,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from .._audit.facts.graph import FactGraph
-from .._audit.facts.links import NO_LINKS
+from .._facts.graph import FactGraph
+from .._facts.links import NO_LINKS
 from .._stores.key_pattern import KeyPattern
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
 from .history import History

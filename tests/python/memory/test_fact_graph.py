@@ -13,9 +13,9 @@ import pytest
 from graph_stores import ENGINES, expected_graph, graph_store, stored_graph
 from suite import seed
 from unanimity import CoordinationService, SqliteStore, TransactionAborted
-from unanimity._audit.facts.graph import FactGraph
-from unanimity._audit.facts.links import NO_LINKS, Links, LinkTable, Relation
-from unanimity._audit.tables import Table
+from unanimity._facts.graph import FactGraph
+from unanimity._facts.links import NO_LINKS, Links, LinkTable, Relation
+from unanimity._tables import Table
 
 pytestmark = pytest.mark.long("clients")
 

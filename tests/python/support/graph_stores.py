@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from client_stores import FalkorServer, make_falkor
-from unanimity._audit.facts.links import Links
 from unanimity._client_stores.ladybug import LadybugStore
+from unanimity._facts.links import Links
 
 ENGINES = ("ladybug", "falkordb")
 TEXTS = "CREATE NODE TABLE IF NOT EXISTS Text (name STRING PRIMARY KEY, value STRING)"

@@ -9,10 +9,17 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ..tables import Operation, Table
-from .change_log import ChangeLog
-from .links import DOCUMENT, FACT, Links, LinkTable
-from .provenance import SourceKey, chunks_of, derived_ids, document_of, document_version, propagate
+from .._facts.change_log import ChangeLog
+from .._facts.links import DOCUMENT, FACT, Links, LinkTable
+from .._facts.provenance import (
+    SourceKey,
+    chunks_of,
+    derived_ids,
+    document_of,
+    document_version,
+    propagate,
+)
+from .._tables import Operation, Table
 
 __all__ = ["FactErasure"]
 

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from ..tables import Operation, Table
+from .._tables import Operation, Table
 from .links import DOCUMENT, FACT
 from .provenance import SourceKey, document_of
 

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
 
-from ..._client_stores.falkor import FalkorStore
-from ..._client_stores.ladybug import LadybugStore
-from ..._stores.staged_duties import in_thread
-from ..tables import Operation
+from .._client_stores.falkor import FalkorStore
+from .._client_stores.ladybug import LadybugStore
+from .._stores.staged_duties import in_thread
+from .._tables import Operation
 from .links import Links
 
 __all__ = ["LOCATION", "FactGraph", "GraphStore", "index_key", "is_graph_store"]

@@ -11,12 +11,12 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any
 
-from ..._client_stores.falkor import FalkorStore
-from ..._exceptions import InvalidRequest
-from ..graph_keys import GraphKeys
-from ..keys import Operation, StoredContent
-from .graph import GraphStore, index_key
-from .links import Links
+from .._client_stores.falkor import FalkorStore
+from .._exceptions import InvalidRequest
+from .._facts.graph import GraphStore, index_key
+from .._facts.links import Links
+from .graph_keys import GraphKeys
+from .keys import Operation, StoredContent
 
 __all__ = ["LINKS", "FactKeys", "content_of"]
 

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ..._base.batches import batches
-from ..tables import Operation, Table
+from .._base.batches import batches
+from .._tables import Operation, Table
 
 __all__ = ["DOCUMENT", "FACT", "NO_LINKS", "LinkTable", "Links", "Relation", "Source"]
 

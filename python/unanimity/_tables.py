@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Any
 
-from .._base.batches import batches
-from .._exceptions import InvalidRequest
-from ..stores import PostgresStore, SqliteStore, SqlStore
+from ._base.batches import batches
+from ._exceptions import InvalidRequest
+from .stores import PostgresStore, SqliteStore, SqlStore
 
 Operation = dict[str, Any]
 _VALUES_PER_QUERY = 1000
