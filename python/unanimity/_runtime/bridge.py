@@ -25,9 +25,10 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from .. import _engine
 from .._base.log import logger
 from .._base.weak import live_members
+from .django_connections import call_like_request, uses_django
 from .exits import is_for_program
 from .portions import PORTION_SECONDS
-from .steps import may_cancel, waiting_for_thread
+from .steps import CURRENT, Attempt, RunningStep, may_cancel, waiting_for_thread
 from .system import watch
 from .threads import Threads
 
@@ -41,6 +42,9 @@ _Answer = TypeVar("_Answer")
 
 _IDLE_RUNNERS_MAX = 16
 _SYNC_THREADS_MAX = 16
+# A pool has a name, and the number of threads that it may have in addition to the usual ones.
+_Pool = tuple[str, int]
+_STORES, _STEPS = ("unanimity.stores", 0), ("unanimity.steps", 0)
 # A call with a timeout this long, such as a workflow run, needs no timer.
 _NEVER_SECONDS = 100 * 365 * 86_400
 
@@ -100,10 +104,24 @@ async def in_step_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     """Run a synchronous step or handler in a thread.
 
     Steps and handlers have a separate pool, because they may wait for transactions whose stores
-    need threads too.
+    need threads too. The steps of a queue with a limit have another, which is large enough for it.
     """
-    runners = _own_runners()
-    return await runners.in_thread(function, arguments, {}, copy_context(), is_step=True)
+    step, pool = CURRENT.get(), _STEPS
+    if uses_django():
+        function, arguments = call_like_request, (function, *arguments)
+    if isinstance(step, RunningStep) and step.attempt is not None and not step.is_over:
+        function, arguments = _call_in_attempt, (step.attempt, function, *arguments)
+        pool = step.queue or pool
+    return await _own_runners().in_thread(function, arguments, {}, copy_context(), pool)
+
+
+def _call_in_attempt(attempt: Attempt, function: Callable[..., Any], *arguments: Any) -> Any:
+    if not attempt.thread_starts():
+        raise InterruptedError("the step was cancelled before it got a thread")
+    try:
+        return function(*arguments)
+    finally:
+        attempt.thread_ends()
 
 
 def _own_runners() -> Runners:
@@ -122,8 +140,7 @@ class Runners:
         self._loop = loop
         self._idle: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        # One pool for store methods (False), and one for steps and handlers (True).
-        self._executors: dict[bool, Threads] = {}
+        self._executors: dict[_Pool, Threads] = {}
         self._threads_max: int | None = None
         # The context for callbacks that do not belong to any call.
         self._context = Context()
@@ -253,14 +270,13 @@ class Runners:
         arguments: tuple[Any, ...],
         keywords: dict[str, Any] | None,
         context: Context,
-        *,
-        is_step: bool = False,
+        pool: _Pool = _STORES,
     ) -> Any:
         """Run a synchronous method in a thread. If it returns an awaitable, await that too."""
         # A context cannot be entered twice, and the loop's side of the call is using this one.
         inner = context.copy()
         answer = await self._loop.run_in_executor(
-            self._threads(is_step), inner.run, _call_sync, method, arguments, keywords or {}
+            self._threads(pool), inner.run, _call_sync, method, arguments, keywords or {}
         )
         return await answer if hasattr(answer, "__await__") else answer
 
@@ -273,15 +289,15 @@ class Runners:
         for executor in self._executors.values():
             executor.shutdown(wait=False, cancel_futures=True)
 
-    def _threads(self, is_step: bool) -> Threads:
-        executor = self._executors.get(is_step)
+    def _threads(self, pool: _Pool) -> Threads:
+        executor = self._executors.get(pool)
         if executor is None:
-            name = "unanimity-store-step" if is_step else "unanimity-store"
-            executor = Threads(self._threads_max or _SYNC_THREADS_MAX, name)
+            name = "unanimity-store" if pool is _STORES else "unanimity-store-step"
+            executor = Threads((self._threads_max or _SYNC_THREADS_MAX) + pool[1], name)
             # Idle threads exit. A hung thread is not waited for.
             ending = weakref.finalize(self, executor.shutdown, wait=False, cancel_futures=True)
             ending.atexit = False
-            self._executors[is_step] = executor
+            self._executors[pool] = executor
         return executor
 
     def suspends(self) -> None:

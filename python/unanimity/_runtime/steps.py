@@ -13,7 +13,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextvars import Context, ContextVar
 from operator import attrgetter
-from typing import Any
+from typing import Any, Protocol
 
 from .._base.contexts import contextmanager
 
@@ -24,13 +24,29 @@ class AbandonedStep(Exception):
     """A step was cancelled because its saga was aborted."""
 
 
+class Attempt(Protocol):
+    """The engine's task for a step, which has no outcome while one of its threads is running."""
+
+    def thread_starts(self) -> bool:
+        """Delay the outcome. Returns False if it is too late, so that the thread must not work."""
+
+    def thread_ends(self) -> None:
+        """Undo `thread_starts`."""
+
+
 class RunningStep:
     """A running step. It outlives the step if a task that the step started has its context."""
 
-    __slots__ = ("_has_cancelled", "_is_cancelled", "_is_unwanted", "_task", "_threads", "is_over")
+    __slots__ = (
+        *("_has_cancelled", "_is_cancelled", "_is_unwanted", "_task", "_threads"),
+        *("attempt", "is_over", "queue"),
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, attempt: Attempt | None = None) -> None:
         """Create the object in the task that runs the step."""
+        self.attempt = attempt
+        self.queue: tuple[str, int] | None = None
+        """The name and the limit of a queue that decides how many threads such steps need."""
         self._task = asyncio.current_task()
         self.is_over = self._is_unwanted = False
         # Whether the saga or the timeout has cancelled the step, and whether it was the saga.

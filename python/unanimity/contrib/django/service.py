@@ -97,9 +97,16 @@ def close_service() -> None:
     """
     current = _current
     with current.lock:
-        service, current.service = current.service, None
-    if service is not None:
+        service = current.service
+    if service is None:
+        return
+    try:
+        # The steps that are still running must get this service, and not start another.
         service.close()
+    finally:
+        with current.lock:
+            if current.service is service:
+                current.service = None
 
 
 def _close_changed(*, setting: str, **_: Any) -> None:
