@@ -33,12 +33,15 @@ if TYPE_CHECKING:
     from .._consensus.raft import RaftConsensusService
     from .._runtime.http_server import HttpServer, Pending, Request, Response
     from .handler import Handler, Pages
+    from .shared_address import AddressLock
     from .source import Source
 
 _logger = logger("unanimity.control")
 
 _TOKEN_CHARACTERS_MIN = 16
 _LOOPBACK = "127.0.0.1"
+# How often a process checks whether the one that serves a shared address has stopped.
+_STANDBY_SECONDS = 0.25
 
 
 class Guard(Protocol):
@@ -145,8 +148,15 @@ class Endpoint:
         site: Site,
         make_handler: Callable[[], Handler],
         is_gone: Callable[[], bool],
+        journal: str | None = None,
     ) -> None:
-        """Listen on the configured HTTP address, if any. Raises ConfigError if that fails."""
+        """Listen on the configured HTTP address, if any. Raises ConfigError if that fails.
+
+        Endpoints with the same `journal` and address take turns to serve it.
+        """
+        self._journal = journal
+        self._address_lock: AddressLock | None = None
+        self._standby: asyncio.TimerHandle | None = None
         self._loop = loop
         self._make_handler = make_handler
         self._is_gone = is_gone
@@ -175,12 +185,42 @@ class Endpoint:
         tokens: Secrets | None,
         read_tokens: Secrets | None,
     ) -> None:
-        from .._observe.metrics_server import address_of, listen
-        from .._runtime.http_server import HttpServer
+        from .._observe.metrics_server import address_of
+        from .shared_address import AddressLock
 
         host, port = parse_listen(settings.listen)
         access = site.guard(tokens, {host, *settings.host_names}, read_tokens)
-        listener = listen(host, port, "the control endpoint")
+        if port and self._journal is not None:
+            self._address_lock = AddressLock(f"{host}:{port}", self._journal)
+            self.url = address_of(host, port)
+        if not self._serve(host, port, access):
+            _logger.info("another process serves %s; this one takes over if it stops", self.url)
+            self._stand_by(host, port, access)
+
+    def _stand_by(self, host: str, port: int, access: Guard) -> None:
+        def retry() -> None:
+            # The port of a process that has just exited may still be in use.
+            with contextlib.suppress(ConfigError):
+                if self._has_ended() or self._serve(host, port, access):
+                    return
+            self._stand_by(host, port, access)
+
+        self._standby = self._loop.call_later(_STANDBY_SECONDS, retry)
+
+    def _serve(self, host: str, port: int, access: Guard) -> bool:
+        """Start the server. Returns False if another service of the journal has the address."""
+        from .._observe.metrics_server import address_of, listen
+        from .._runtime.http_server import HttpServer
+
+        lock = self._address_lock
+        if lock is not None and not lock.take():
+            return False
+        try:
+            listener = listen(host, port, "the control endpoint")
+        except BaseException:
+            if lock is not None:
+                lock.release()
+            raise
         self.url = address_of(host, listener.getsockname()[1])
         self._http = HttpServer(
             listener,
@@ -188,6 +228,7 @@ class Endpoint:
             name="unanimity-control-http",
             has_ended=self._has_ended,
         )
+        return True
 
     def open_local(self, folder: Path, instance: str) -> None:
         """Listen on a socket in this folder. A failure is logged, not raised."""
@@ -210,6 +251,10 @@ class Endpoint:
             local.stop()
         if self._http is not None:
             self._http.close()
+        if self._standby is not None:
+            self._standby.cancel()
+        if self._address_lock is not None:
+            self._address_lock.release()
         if self._handler is not None:
             self._handler.close()
 
@@ -230,12 +275,12 @@ def tokens_of(config: CoordinationConfig, key: str = "control.token") -> Secrets
     return Secrets(setting.value.encode(), setting.through, check)
 
 
-def parse_listen(listen: str) -> tuple[str, int]:
+def parse_listen(listen: str, name: str = "control.listen") -> tuple[str, int]:
     """Parse `host:port`, `[address]:port`, or a bare port, which implies loopback."""
     host, _, port = listen.strip().rpartition(":")
     if not (port.isascii() and port.isdigit()):
         raise ConfigError(
-            f"control.listen is not a valid address: {listen!r}",
+            f"{name} is not a valid address: {listen!r}",
             hint=("use host:port, or only a port to listen on localhost"),
         )
     return host.removeprefix("[").removesuffix("]") or _LOOPBACK, int(port)
@@ -259,7 +304,12 @@ def endpoint_of(service: AuditedService, site: Site) -> Endpoint | None:
 
         return handler_of_service(service_ref, loop, site.service_pages)
 
-    return Endpoint(loop, service.config, site, make_handler, lambda: service_ref() is None)
+    journal = Internals(service).journal
+    if journal != "memory:" and not is_postgres_journal(journal):
+        journal = os.path.realpath(journal)
+    return Endpoint(
+        loop, service.config, site, make_handler, lambda: service_ref() is None, journal
+    )
 
 
 def open_when_started(service: AuditedService, started: asyncio.Future[Any]) -> None:

@@ -22,9 +22,9 @@ from .._observe.prometheus import PrometheusMetrics, reads_engine
 from .._runtime.http_server import Pending, Request, Response
 from .._runtime.threads import Threads
 from . import api, local_sockets
+from .readiness import problems_in, problems_of
 
 if TYPE_CHECKING:
-    from .. import _engine
     from .._audit.service import AuditedService
     from .._consensus.raft import RaftConsensusService
     from .service_reader import ServiceReader
@@ -39,12 +39,6 @@ _THREADS = 4
 # The longest that one iteration of a healthy event loop may take. Kubernetes' default probe timeout
 # is one second.
 _LOOP_SECONDS = 5.0
-
-# The problem indicated by each engine gauge when its value is 0.
-_PROBLEMS = {
-    "coordination_engine_running": "the engine has stopped; see the log for the cause",
-    "coordination_raft_has_quorum": "a majority of the cluster is not reachable",
-}
 
 
 class Handler:
@@ -139,11 +133,6 @@ def respond_in_thread(threads: Threads, answer: Callable[[], Response]) -> Pendi
     return pending
 
 
-def problems_in(samples: list[_engine._Sample]) -> list[str]:
-    """List the problems that the engine's gauges report."""
-    return [_PROBLEMS[name] for name, _, value in samples if name in _PROBLEMS and value == 0]
-
-
 def handler_of_service(
     service_ref: weakref.ref[AuditedService],
     loop: asyncio.AbstractEventLoop,
@@ -160,8 +149,8 @@ def handler_of_service(
     reader = cast("ServiceReader", source.reader)
     return Handler(
         loop,
-        problems=lambda: _problems_of(service_ref()),
-        restart_reason=lambda: _restart_reason(service_ref()),
+        problems=lambda: problems_of(service_ref()),
+        restart_reason=lambda: restart_reason(service_ref()),
         metrics=collector.render,
         reader=reader,
         pages=make_pages(source),
@@ -196,29 +185,7 @@ def _services_of_journal(reader: ServiceReader) -> dict[str, Service]:
     return found
 
 
-def _problems_of(service: AuditedService | None) -> list[str]:
-    if service is None or Internals(service).is_closed:
-        return ["the service is closed or closing"]
-    started, coordinator = Internals(service).started, Internals(service).coordinator
-    if started is None or coordinator is None:
-        return [
-            ("the service has not started: it is waiting for its cluster, or has not been used yet")
-        ]
-    if not started.done():
-        return ["the service is opening its journal and its stores"]
-    if started.cancelled() or started.exception() is not None:
-        return [f"the service could not start: {started.exception()}"]
-    # Each of these calls makes the engine probe the journal or the stores.
-    found = problems_in(coordinator.numbers())
-    if (why := coordinator.journal_trouble()) is not None:
-        found.append(f"cannot write to the journal: {why}")
-    found += [
-        f"the store '{name}' is unavailable: {why}" for name, why in coordinator.late_stores()
-    ]
-    return found
-
-
-def _restart_reason(service: AuditedService | None) -> str | None:
+def restart_reason(service: AuditedService | None) -> str | None:
     """Return why the service's process must be restarted, or None."""
     coordinator = (
         None if service is None or Internals(service).is_closed else Internals(service).coordinator
@@ -237,13 +204,13 @@ def handler_of_node(
     collector.watch(node)
 
     def problems() -> list[str]:
-        if (why := restart_reason()) is not None:
+        if (why := stop_reason()) is not None:
             return [why]
         found = problems_in(node._native.numbers())
         # A node that has just started does not know the leader yet, so it is not ready either.
         return found if found or node.leader_id is not None else ["no leader is known"]
 
-    def restart_reason() -> str | None:
+    def stop_reason() -> str | None:
         return (
             "the node has stopped; see its log for the cause" if node.state == "shutdown" else None
         )
@@ -251,7 +218,7 @@ def handler_of_node(
     return Handler(
         loop,
         problems=problems,
-        restart_reason=restart_reason,
+        restart_reason=stop_reason,
         metrics=collector.render,
         reader=None,
         pages=pages,

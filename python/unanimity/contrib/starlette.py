@@ -12,8 +12,6 @@ then stop all other workers too.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
@@ -21,24 +19,17 @@ from typing import Any
 from starlette.requests import HTTPConnection
 
 from .._base.contexts import asynccontextmanager
-from .._base.journal_address import is_postgres_journal
-from .._base.log import logger
-from .._coordination.internals import Internals
-from .._exceptions import InvalidUse, JournalError, StoreError
+from .._exceptions import InvalidUse
 from .._service import CoordinationService
+from .._service.running import running
 
 __all__ = ["service_lifespan", "service_of"]
 
-_LOG = logger("unanimity")
 _STATE = "unanimity_service"
-# The delay between attempts to start.
-_PAUSE_SECONDS = 1.0
-# The error codes of a journal whose server is unreachable.
-_OUTAGE_CODES = ("journal.open", "journal.unavailable")
 
 
 def service_lifespan(
-    make_service: Callable[[], CoordinationService],
+    make_service: Callable[[], CoordinationService], *, drain_seconds: float | None = None
 ) -> Callable[[Any], AbstractAsyncContextManager[dict[str, Any]]]:
     """Create the `lifespan` for an application that uses a service.
 
@@ -46,7 +37,8 @@ def service_lifespan(
     first request, and closed after the last one. While a store's server is unavailable,
     transactions that need that store are aborted. If the service cannot start because of another
     store error, or because its PostgreSQL journal is unreachable, it keeps retrying, and each use
-    raises the error until it succeeds. You can nest this lifespan inside your own:
+    raises the error until it succeeds. At shutdown, running steps get `drain_seconds` to finish
+    (default: `timeouts.drain_seconds`). You can nest this lifespan inside your own:
 
         @asynccontextmanager
         async def lifespan(app):
@@ -65,6 +57,9 @@ def service_lifespan(
             "service_lifespan() expects a function that creates the service, got "
             f"{type(make_service).__name__}; each start of the application needs a new service"
         )
+    is_number = isinstance(drain_seconds, (int, float)) and drain_seconds >= 0
+    if drain_seconds is not None and not is_number:
+        raise InvalidUse(f"drain_seconds must be a non-negative number, got {drain_seconds!r}")
 
     @asynccontextmanager
     async def lifespan(app: Any) -> AsyncIterator[dict[str, Any]]:
@@ -76,47 +71,10 @@ def service_lifespan(
                 f"{kind.__module__}.{kind.__qualname__} (plain `def` endpoints can use its "
                 "`blocking` attribute)"
             )
-        async with _running(service):
+        async with running(service, drain_seconds):
             yield {_STATE: service}
 
     return lifespan
-
-
-@asynccontextmanager
-async def _running(service: CoordinationService) -> AsyncIterator[None]:
-    """Start the service, in the background if a server is unavailable, and close it on exit."""
-    Internals(service).allow_late_stores()
-    starting: asyncio.Task[None] | None = None
-    try:
-        await service.start()
-    except (StoreError, JournalError) as error:
-        if not _is_transient(service, error):
-            raise
-        _LOG.error("the service failed to start and will keep retrying: %s", error)
-        starting = asyncio.create_task(_start_later(service))
-    try:
-        yield
-    finally:
-        if starting is not None:
-            # Cancel the task without awaiting it, so that a cancellation here cannot skip closing
-            # the service.
-            starting.cancel()
-        await service.close()
-
-
-def _is_transient(service: CoordinationService, error: StoreError | JournalError) -> bool:
-    """Whether another attempt to start may succeed."""
-    if isinstance(error, StoreError):
-        return True
-    return error.code in _OUTAGE_CODES and is_postgres_journal(Internals(service).journal)
-
-
-async def _start_later(service: CoordinationService) -> None:
-    """Start the service once its servers are back, so that it also recovers coordinations."""
-    while True:
-        await asyncio.sleep(_PAUSE_SECONDS)
-        with contextlib.suppress(StoreError, JournalError):
-            return await service.start()
 
 
 def service_of(connection: HTTPConnection) -> CoordinationService:

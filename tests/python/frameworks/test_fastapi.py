@@ -27,7 +27,7 @@ from page_programs import programs_of, run_program
 from redis_server import RedisServer
 from server_places import free_port
 from unanimity import CoordinationService, InvalidUse, StoreError, UnanimityError, sync
-from unanimity._control.handler import _problems_of
+from unanimity._control.readiness import problems_of
 from unanimity.contrib.starlette import service_lifespan, service_of
 from unanimity.stores import MemoryStore, RedisStore
 from web_orders import ask, order_while_killing
@@ -97,11 +97,11 @@ def test_it_starts_while_a_server_is_down_and_serves_other_stores() -> None:
         with TestClient(app) as client:
             assert client.get("/left").text == "stored"
             assert client.get("/cache").text == "transaction.aborted.no_vote"
-            (missing,) = _problems_of(service)
+            (missing,) = problems_of(service)
             assert "'cache' is unavailable" in missing
             redis.start()
             until = time.monotonic() + 60
-            while _problems_of(service) and time.monotonic() < until:
+            while problems_of(service) and time.monotonic() < until:
                 time.sleep(0.02)
             assert client.get("/cache").text == "stored"
         # Outside of a web application, the start fails immediately.

@@ -1,0 +1,59 @@
+"""Runs a service for the lifetime of a server or a worker, which must outlast an outage."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from .._base.contexts import asynccontextmanager
+from .._base.journal_address import is_postgres_journal
+from .._base.log import logger
+from .._coordination.internals import Internals
+from .._exceptions import JournalError, StoreError
+from . import CoordinationService
+
+__all__ = ["running"]
+
+_LOG = logger("unanimity")
+# The delay between attempts to start.
+_PAUSE_SECONDS = 1.0
+# The error codes of a journal whose server is unreachable.
+_OUTAGE_CODES = ("journal.open", "journal.unavailable")
+
+
+@asynccontextmanager
+async def running(service: CoordinationService, drain_seconds: float | None) -> AsyncIterator[None]:
+    """Start the service, in the background if a server is unavailable, and close it on exit."""
+    Internals(service).allow_late_stores()
+    starting: asyncio.Task[None] | None = None
+    try:
+        await service.start()
+    except (StoreError, JournalError) as error:
+        if not _is_transient(service, error):
+            raise
+        _LOG.error("the service failed to start and will keep retrying: %s", error)
+        starting = asyncio.create_task(_start_later(service))
+    try:
+        yield
+    finally:
+        if starting is not None:
+            # Cancel the task without awaiting it, so that a cancellation here cannot skip closing
+            # the service.
+            starting.cancel()
+        await service.close(drain_seconds)
+
+
+def _is_transient(service: CoordinationService, error: StoreError | JournalError) -> bool:
+    """Whether another attempt to start may succeed."""
+    if isinstance(error, StoreError):
+        return True
+    return error.code in _OUTAGE_CODES and is_postgres_journal(Internals(service).journal)
+
+
+async def _start_later(service: CoordinationService) -> None:
+    """Start the service once its servers are back, so that it also recovers coordinations."""
+    while True:
+        await asyncio.sleep(_PAUSE_SECONDS)
+        with contextlib.suppress(StoreError, JournalError):
+            return await service.start()
