@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from argparse import Namespace
-from importlib import import_module
 from itertools import islice, takewhile
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of, plain
@@ -22,6 +19,7 @@ from .._workflows.check import check_open_runs
 from .._workflows.dispatchers import find_queues, find_schedules
 from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
 from .journal import existing_journal, filter_of, open_reader
+from .loading import load_service
 from .output import UsageError, print_json, say, warn
 from .services import is_in_cluster, reader_in_cluster, services_of
 
@@ -130,7 +128,7 @@ def _send_in_cluster(arguments: Namespace, value: Any) -> bool:
 
 def check_workflows_verb(arguments: Namespace) -> int:
     """Replay all open runs against the current code. Returns 1 if any run is incompatible."""
-    service = _service_of(arguments.service)
+    service = async_of(load_service(arguments.service))
     journal = (
         arguments.journal if arguments.names_journal else Internals(service).journal_location()
     )
@@ -162,25 +160,3 @@ def check_workflows_verb(arguments: Namespace) -> int:
             "code"
         )
     return 1 if bad else 0
-
-
-def _service_of(name: str) -> CoordinationService:
-    """Import a service, or import and call a function that returns one."""
-    module, _, attribute = name.partition(":")
-    if not attribute:
-        raise UsageError(
-            f"SERVICE must have the form MODULE:NAME, such as shop.main:service, got {name!r}"
-        )
-    sys.path.insert(0, str(Path.cwd()))
-    found: Any = import_module(module)
-    for part in attribute.split("."):
-        if not hasattr(found, part):
-            raise UsageError(
-                f"{module} has no attribute {attribute!r}; specify a service or a function that "
-                "returns one"
-            )
-        found = getattr(found, part)
-    made = async_of(found() if callable(found) else found)
-    if not isinstance(made, CoordinationService):
-        raise UsageError(f"{name} must be a CoordinationService, got {type(made).__name__}")
-    return made
