@@ -10,6 +10,6 @@ mod substitute;
 mod yaml;
 
 pub use self::scalar::resolve;
-pub use self::secret::{quoted, read_secret, secrets_in, without_secrets};
+pub use self::secret::{quoted, read_secret, secret_text, secrets_in, without_secrets};
 pub use self::substitute::substitute;
 pub use self::yaml::{Content, Node, Problem, read_file};

@@ -21,10 +21,16 @@ pub fn read_secret(name: &str) -> Result<String, String> {
         return Err(format!("is {name:?}, which is larger than {SECRET_BYTES_MAX} bytes"));
     }
     let text = decode(&bytes).map_err(|_| format!("is {name:?}, which is not UTF-8"))?;
-    // Editors add a trailing newline, which is not part of the secret.
-    let text = text.strip_suffix('\n').unwrap_or(&text);
-    let text = text.strip_suffix('\r').unwrap_or(text);
+    let text = text.trim_ascii();
     if text.is_empty() { Err(format!("is {name:?}, which is empty")) } else { Ok(text.to_owned()) }
+}
+
+/// Returns the content of a secret file without the whitespace that editors and people add around
+/// it, or `None` if the file is binary.
+pub fn secret_text(bytes: &[u8]) -> Option<String> {
+    let text = decode(bytes).ok()?;
+    let is_binary = text.contains(|it: char| it.is_control() && !it.is_ascii_whitespace());
+    (!is_binary).then(|| text.trim_ascii().to_owned())
 }
 
 /// The prefix of each line that holds an additional secret.

@@ -84,13 +84,21 @@ _BYTE_ORDER_MARKS = ((BOM_UTF8, "utf-8-sig"), (BOM_UTF16_LE, "utf-16"), (BOM_UTF
 
 
 def text_of(file: Path) -> bytes:
-    """Read a secret file, without its trailing newline."""
+    """Read a secret file, without the whitespace that editors and people add around it."""
     text = file.read_bytes()
     # Windows PowerShell writes UTF-16, and some editors start UTF-8 files with a byte order mark.
     for mark, encoding in _BYTE_ORDER_MARKS:
         if text.startswith(mark):
             text = text.decode(encoding, "replace").encode()
-    text = text.removesuffix(b"\n").removesuffix(b"\r")
+    # Any byte of a binary key may look like whitespace.
+    text = text.strip() if _is_text(text) else text.removesuffix(b"\n").removesuffix(b"\r")
     if not text:
         raise ConfigError("the secret file is empty")
     return text
+
+
+def _is_text(content: bytes) -> bool:
+    try:
+        return b"".join(content.split()).decode().isprintable()
+    except UnicodeDecodeError:
+        return False

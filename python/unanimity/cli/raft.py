@@ -14,6 +14,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from .._base.formatting import plain
+from .._base.secrets import text_of
 from .._base.shell import journal_options, quoted
 from .._config import CoordinationConfig
 from .._consensus.client import RaftClient
@@ -102,7 +103,7 @@ def client_of(arguments: Namespace) -> RaftClient:
         raise ConfigError(f"TLS requires three files; also specify {missing}")
     secret: str | bytes | None = None
     if arguments.secret_file is not None:
-        secret = Path(arguments.secret_file).read_bytes().rstrip(b"\r\n")
+        secret = text_of(Path(arguments.secret_file))
     if config is not None and secret is None and not given:
         secret = config.secret
         files = {name: getattr(config.tls, name) for name in _TLS}

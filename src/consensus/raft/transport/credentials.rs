@@ -56,15 +56,12 @@ impl Credentials {
     }
 }
 
-/// Reads a secrets file the same way as the configuration does, ignoring a trailing newline.
 fn secrets_of(file: &Path) -> Result<Secrets, SetupError> {
     let unusable = |reason: String| SetupError::Secret { path: file.to_owned(), reason };
     let mut text = Vec::new();
     let read = File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut text));
     read.map_err(|error| unusable(error.to_string()))?;
-    let text = text.strip_suffix(b"\n").unwrap_or(&text);
-    let text = text.strip_suffix(b"\r").unwrap_or(text);
-    Secrets::new(text).ok_or_else(|| {
+    Secrets::of_file(&text).ok_or_else(|| {
         unusable(format!("each secret must be at least {SECRET_BYTES_MIN} bytes long"))
     })
 }

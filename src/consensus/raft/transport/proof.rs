@@ -14,7 +14,7 @@ use std::fmt;
 
 use ring::hmac;
 
-use crate::config::secrets_in;
+use crate::config::{secret_text, secrets_in};
 
 /// The size of a nonce.
 pub(super) const NONCE_BYTES: usize = 32;
@@ -97,6 +97,23 @@ impl Secrets {
     /// bytes.
     pub fn new(text: &[u8]) -> Option<Self> {
         secrets_in(text).into_iter().map(Secret::new).collect::<Option<_>>().map(Self)
+    }
+
+    /// Parses the content of a file. Whitespace around the text is not part of a secret, but older
+    /// nodes remove only the last newline, so their reading of the file is accepted too.
+    pub(super) fn of_file(content: &[u8]) -> Option<Self> {
+        let older = content.strip_suffix(b"\n").unwrap_or(content);
+        let older = Self::new(older.strip_suffix(b"\r").unwrap_or(older));
+        let Some(mut secrets) = secret_text(content).and_then(|text| Self::new(text.as_bytes()))
+        else {
+            return older;
+        };
+        for secret in older.into_iter().flat_map(|older| older.0) {
+            if !secrets.0.contains(&secret) {
+                secrets.0.push(secret);
+            }
+        }
+        Some(secrets)
     }
 
     /// In the order in which a caller tries them.
