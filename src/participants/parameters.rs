@@ -16,6 +16,10 @@ pub(crate) const AMBIGUOUS_LIST: &str = "has a list for the only parameter of it
     that column does not accept lists; if each list is a row, add many=True; otherwise pass a \
     str, for example from json.dumps";
 
+/// The end of the error for a mapping in place of the parameters.
+pub const NAMED_PARAMETERS: &str = "; named parameters are not supported, so write each \
+    placeholder as ? (in PostgreSQL, as $1, $2 and so on), and pass the values in that order";
+
 /// The maximum number of parameters per execution. PostgreSQL and MySQL use a 16-bit count.
 const COUNT_MAX: usize = 65_535;
 
@@ -57,9 +61,10 @@ pub(crate) fn check_rows(parameters: &[Value]) -> Result<(), String> {
     let Some(index) = parameters.iter().position(|value| row(value).is_none()) else {
         return Ok(());
     };
+    let advice = if matches!(parameters[index], Value::Map(_)) { NAMED_PARAMETERS } else { "" };
     Err(format!(
         "has parameters[{index}] of type {}; with 'many', each item must be a list of values \
-         for one execution",
+         for one execution{advice}",
         parameters[index].kind()
     ))
 }

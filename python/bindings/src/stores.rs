@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyFrozenSet, PyList, PySet};
+use pyo3::types::{PyDict, PyFrozenSet, PyList, PyMapping, PySet, PyTuple};
 use unanimity::base::reply::Reply;
 use unanimity::model::ids::{ClusterId, CoordinationId, StoreName};
 use unanimity::model::lock::{Fence, LockMode, ResourceId};
@@ -17,7 +17,8 @@ use unanimity::model::request::{CoordinationRequest, HOP_KEY, RequestParts};
 use unanimity::model::step::{StepAnswer, StepResults, TransientCause, Work};
 use unanimity::model::value::Value;
 use unanimity::participants::{
-    self, DeliveryCall, ExecuteCall, KeyPage, Participant, ParticipantError, PrepareCall, Rows,
+    self, DeliveryCall, ExecuteCall, KeyPage, NAMED_PARAMETERS, Participant, ParticipantError,
+    PrepareCall, Rows,
 };
 
 use crate::bridge::{Bridge, Shared};
@@ -483,11 +484,14 @@ fn rows(py: Python<'_>, rows: &Rows) -> PyResult<Py<PyAny>> {
 
 pub(crate) fn parameters(py: Python<'_>, given: &Bound<'_, PyAny>) -> PyResult<Vec<Value>> {
     let is_set = given.cast::<PySet>().is_ok() || given.cast::<PyFrozenSet>().is_ok();
-    if given.cast::<PyDict>().is_ok() || is_set && given.len()? > 1 {
+    let is_plain = given.is_instance_of::<PyList>() || given.is_instance_of::<PyTuple>();
+    let is_named = !is_plain && given.cast::<PyMapping>().is_ok();
+    if is_named || is_set && given.len()? > 1 {
         let kind = given.get_type().name()?;
+        let advice = if is_named { NAMED_PARAMETERS } else { "" };
         return Err(invalid(
             py,
-            &format!("parameters must be a list in placeholder order, got {kind}"),
+            &format!("parameters must be a list in placeholder order, got {kind}{advice}"),
         ));
     }
     let mut values = Vec::new();

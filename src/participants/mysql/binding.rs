@@ -23,6 +23,8 @@ const SCALE_MAX: i64 = 30;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Cast {
     Json,
+    /// Like `Json`, for MariaDB too.
+    Parsed,
     Double,
     Decimal {
         precision: i64,
@@ -83,6 +85,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
         // The leading space separates the cast from a preceding word, as in `SELECT?`.
         match cast {
             Cast::Json => text.push_str(" CAST(? AS JSON)"),
+            Cast::Parsed => text.push_str(" JSON_EXTRACT(?, '$')"),
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
             Cast::Decimal { precision, scale } => {

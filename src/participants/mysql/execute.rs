@@ -15,6 +15,7 @@ use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::{PrepareCall, Rows};
 
 use super::binding::{self, Bound, Cast, with_casts};
+use super::containers::{self, Expected, is_container};
 use super::insert::Insert;
 use super::kinds::{self, Kind};
 use super::placeholders::{self, Target};
@@ -179,13 +180,15 @@ async fn execute_each(
     };
     let insert = Insert::read(statement).filter(|insert| rows.len() > 1 && insert.takes(rows));
     let all = async {
+        let expected = containers::read(conn, statement, rows, &kinds).await;
+        let expected = expected.map_err(StatementError::Failed)?;
         let (mut executed, mut rest) = (Executed::default(), rows);
         while !rest.is_empty() {
             let (now, later) =
                 rest.split_at(insert.as_ref().map_or(1, |it| it.rows_per_statement(rest)));
             let text =
                 insert.as_ref().map_or(Cow::from(statement), |it| it.with_rows(now.len()).into());
-            let bound = bind(now, &kinds, &zones).map_err(StatementError::Refused)?;
+            let bound = bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
             let prepared = match unused.take_if(|_| text == statement) {
                 Some(prepared) => prepared,
@@ -205,11 +208,20 @@ async fn execute_each(
 }
 
 /// Binds the values of these rows, in order.
-fn bind(rows: &[&[Value]], kinds: &[Kind], zones: &Conversion) -> Result<Vec<Bound>, String> {
+fn bind(
+    rows: &[&[Value]],
+    kinds: &[Kind],
+    expected: &[Expected],
+    zones: &Conversion,
+) -> Result<Vec<Bound>, String> {
     let bound = rows.iter().flat_map(|row| row.iter().enumerate()).map(|(index, value)| {
         let kind = kinds.get(index).copied().unwrap_or_default();
-        let mut bound = binding::bind(value, kind)
-            .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;
+        // A surplus value is reported with the number of placeholders.
+        let mut bound = match expected.get(index).filter(|_| is_container(value)) {
+            Some(expected) => containers::bind(value, kind, *expected),
+            None => binding::bind(value, kind),
+        }
+        .map_err(|reason| format!("has an invalid parameter {}, which {reason}", index + 1))?;
         if zones.converts(index, value) {
             bound.cast = Some(Cast::Zone);
         }

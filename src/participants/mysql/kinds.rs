@@ -151,6 +151,6 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
     Ok(columns.collect())
 }
 
-fn is_not_readable(error: &Error) -> bool {
+pub(super) fn is_not_readable(error: &Error) -> bool {
     code(error).is_some_and(|code| NOT_READABLE.contains(&code))
 }

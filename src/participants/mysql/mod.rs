@@ -10,6 +10,7 @@
 //! keeps a prepared transaction until it receives the decision.
 
 mod binding;
+mod containers;
 mod decide;
 mod decision_row;
 mod delivery;
@@ -62,6 +63,7 @@ use self::xid::Xids;
 use super::barrier::BarrierState;
 use super::last_resource::LastResourceUse;
 use super::outbox::{OutboxSink, ServedOutbox};
+use super::sql::habits::Database;
 use super::sql::pool::Purpose;
 use super::sql::statement::Statement;
 use super::sql::step::StepError;
@@ -227,6 +229,7 @@ impl Dialect for MySql {
     type CancelKey = u64;
     type StepStart = ();
 
+    const DATABASE: Database = Database::MySql;
     const KEEPS_CONNECTIONS: bool = true;
     const HAS_STATEMENT_TIMEOUT: bool = false;
     const IS_READ_ONLY: &'static str = "@@global.read_only";

@@ -16,6 +16,22 @@ pub(super) struct Slot {
     pub(super) is_ranged: bool,
     /// Whether it is in a LIMIT clause, which does not accept expressions.
     pub(super) is_limit: bool,
+    pub(super) role: Role,
+}
+
+/// What a placeholder is, apart from its column.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) enum Role {
+    /// An entire item of the list that follows this lowercase word, such as a function's name.
+    Argument(String, usize),
+    /// `CAST(? AS JSON)`, or `CONVERT(?, JSON)`.
+    CastToJson,
+    /// The result of a branch of `CASE`.
+    Branch,
+    /// The pattern of `LIKE`.
+    Pattern,
+    #[default]
+    Other,
 }
 
 /// How a statement refers to a column.
@@ -62,7 +78,8 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
                 });
                 let column = inserted.or_else(|| tokens.compared(at, &frame));
                 let is_ranged = tokens.is_ranged(at, &frame);
-                slots.push(Slot { column, is_ranged, is_limit: frame.is_limit });
+                let role = tokens.role(at, &frame);
+                slots.push(Slot { column, is_ranged, is_limit: frame.is_limit, role });
             }
             Token::Word(_) if tokens.is(at, &["limit"]) => frame.is_limit = true,
             Token::Word(word) if !outer.is_empty() => {
@@ -145,6 +162,20 @@ impl Tokens<'_> {
     fn name(&self, at: usize) -> Option<ColumnName> {
         let Token::Word(word) = self.0.get(at)? else { return None };
         Some(ColumnName::Named(word.to_lowercase()))
+    }
+
+    fn role(&self, at: usize, frame: &Frame) -> Role {
+        let word = frame.start.checked_sub(1).and_then(|before| self.name(before));
+        let is_cast = self.is_before(at, 2, &["cast", "convert"]);
+        match word {
+            _ if is_cast && self.is(at + 2, &["json"]) => Role::CastToJson,
+            _ if self.is_before(at, 1, &["like"]) => Role::Pattern,
+            _ if self.is_before(at, 1, &["then", "else"]) && self.ends_value(at + 1) => {
+                Role::Branch
+            }
+            Some(ColumnName::Named(word)) if self.is_item(at) => Role::Argument(word, frame.item),
+            _ => Role::Other,
+        }
     }
 
     fn is_ranged(&self, at: usize, frame: &Frame) -> bool {

@@ -53,6 +53,7 @@ use self::transaction::SessionSnapshot;
 use super::barrier::BarrierState;
 use super::last_resource::LastResourceUse;
 use super::outbox::{OutboxSink, ServedOutbox};
+use super::sql::habits::Database;
 use super::sql::pool::Purpose;
 use super::sql::statement::Statement;
 use super::sql::step::StepError;
@@ -205,6 +206,7 @@ impl Dialect for Postgres {
     type StepStart = SessionSnapshot;
     type Slot = Slot;
 
+    const DATABASE: Database = Database::Postgres;
     const KEEPS_CONNECTIONS: bool = false;
     const HAS_STATEMENT_TIMEOUT: bool = true;
     const IS_READ_ONLY: &'static str = "pg_is_in_recovery()";

@@ -100,7 +100,7 @@ pub(super) async fn vote<D: Dialect>(
         Ok(scope) => scope,
         Err(reason) => return Vote::Unreachable { reason },
     };
-    let statements = match Statement::read_all(call, D::refusal) {
+    let statements = match Statement::read_all(call, D::refusal, D::DATABASE) {
         Ok(statements) if statements.is_empty() => return Vote::ReadOnly,
         Ok(statements) => statements,
         Err(reason) => return abort(reason),
@@ -155,7 +155,7 @@ pub(super) async fn decide<D: Dialect>(store: &Store<D>, call: &DecideCall) -> D
         Ok(scope) => scope,
         Err(reason) => return DecideAnswer::Unreachable { reason },
     };
-    let statements = match Statement::read_all(work, D::refusal) {
+    let statements = match Statement::read_all(work, D::refusal, D::DATABASE) {
         Ok(statements) => statements,
         Err(reason) => return refused(reason),
     };

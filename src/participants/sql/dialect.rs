@@ -11,6 +11,7 @@ use crate::participants::barrier::BarrierState;
 use crate::participants::last_resource::LastResourceUse;
 use crate::participants::{DeliveryCall, EndedCoordination, PrepareCall, Rows};
 
+use super::habits::{self, Database};
 use super::pool::Connector;
 use super::statement::Statement;
 use super::step::{StepAttempt, StepError};
@@ -28,6 +29,7 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
     /// One of the server's limited slots for prepared transactions.
     type Slot: Send;
 
+    const DATABASE: Database;
     /// Whether a prepared transaction occupies its connection until it finishes.
     const KEEPS_CONNECTIONS: bool;
     /// Whether the server itself cancels a step's statement at the deadline.
@@ -37,6 +39,12 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
 
     /// Returns the reason why a statement cannot be part of a coordination, if any.
     fn refusal(statement: &str) -> Option<String>;
+
+    /// Like [`Dialect::refusal`], for a query and its parameters.
+    fn query_refusal(statement: &str, parameters: &[Value]) -> Option<String> {
+        Self::refusal(statement)
+            .or_else(|| habits::refusal(statement, parameters, Some(false), Self::DATABASE))
+    }
 
     /// Rejects a value that no column can hold.
     fn check_value(_value: &Value) -> Result<(), String> {

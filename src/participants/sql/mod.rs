@@ -12,6 +12,7 @@ mod cancellation;
 mod decision_row;
 mod dialect;
 pub(super) mod fencing;
+pub(super) mod habits;
 mod in_flight;
 mod marker_gc;
 pub(super) mod placeholders;
@@ -204,7 +205,7 @@ impl<D: Dialect> Store<D> {
     ) {
         let store = Arc::clone(self);
         self.handle.spawn_boxed(async move {
-            let rows = match D::refusal(&statement) {
+            let rows = match D::query_refusal(&statement, &parameters) {
                 Some(refusal) => Err(format!("the query {refusal}")),
                 None => timeout(FETCH_TIMEOUT, D::fetch(&store, &statement, &parameters))
                     .await
@@ -287,7 +288,8 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     fn check_operation(&self, operation: &Operation) -> Result<(), String> {
-        let read = statement::Statement::read(operation, S::Dialect::refusal)?;
+        let read =
+            statement::Statement::read(operation, S::Dialect::refusal, S::Dialect::DATABASE)?;
         let rows = read.rows().unwrap_or_else(|| vec![read.parameters]);
         for value in rows.into_iter().flatten() {
             S::Dialect::check_value(value).map_err(|what| {

@@ -43,6 +43,8 @@ pub(crate) struct Placeholder {
     /// Its position in the statement.
     pub(crate) span: Range<usize>,
     pub(crate) usage: Usage,
+    /// Whether it is the entire list of `IN`.
+    pub(crate) is_only_item: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -114,6 +116,7 @@ pub(crate) fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> 
                 index: numbering.index(token.text, syntax),
                 span: token.start..token.start + token.text.len(),
                 usage: usage(&near, &frame),
+                is_only_item: near(-2).is(&["in"]) && near(-1).is(&["("]) && near(1).is(&[")"]),
             }),
             _ if token.is(&["(", "["]) => {
                 let inner = Frame { items: items(&near, frame.clause), clause: Clause::Other };

@@ -41,7 +41,7 @@ impl<D: Dialect> Store<D> {
         statement: &str,
         parameters: &[Value],
     ) -> Result<Rows, String> {
-        if let Some(refusal) = D::refusal(statement) {
+        if let Some(refusal) = D::query_refusal(statement, parameters) {
             return Err(format!("the query {refusal}"));
         }
         let mut lease = open.take().ok_or("the snapshot is no longer open")?;

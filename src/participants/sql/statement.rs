@@ -6,7 +6,9 @@
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 
-use crate::participants::{PrepareCall, parameters};
+use crate::participants::{NAMED_PARAMETERS, PrepareCall, parameters};
+
+use super::habits::{self, Database};
 
 /// The statement of an operation.
 #[derive(Debug)]
@@ -26,8 +28,9 @@ impl<'a> Statement<'a> {
     pub(crate) fn read_all(
         call: &'a PrepareCall,
         refusal: fn(&str) -> Option<String>,
+        database: Database,
     ) -> Result<Vec<Self>, String> {
-        call.operations().map(|operation| Self::read(operation, refusal)).collect()
+        call.operations().map(|operation| Self::read(operation, refusal, database)).collect()
     }
 
     /// Parses an operation. `refusal` returns the reason why a statement cannot be part of a
@@ -35,14 +38,16 @@ impl<'a> Statement<'a> {
     pub(crate) fn read(
         operation: &'a Operation,
         refusal: fn(&str) -> Option<String>,
+        database: Database,
     ) -> Result<Self, String> {
-        Self::check(operation, refusal).map_err(|reason| refused(&operation.id, &reason))
+        Self::check(operation, refusal, database).map_err(|reason| refused(&operation.id, &reason))
     }
 
     /// Like `read`, but errors do not name the operation.
     pub(crate) fn check(
         operation: &'a Operation,
         refusal: fn(&str) -> Option<String>,
+        database: Database,
     ) -> Result<Self, String> {
         if operation.kind != "execute" {
             return Err(format!(
@@ -69,7 +74,8 @@ impl<'a> Statement<'a> {
         let values = match operation.body.entry("parameters") {
             None | Some(Value::Null) => &[],
             Some(given) => given.as_sequence().ok_or_else(|| {
-                format!("has invalid 'parameters': expected list, got {}", given.kind())
+                let advice = if matches!(given, Value::Map(_)) { NAMED_PARAMETERS } else { "" };
+                format!("has invalid 'parameters': expected list, got {}{advice}", given.kind())
             })?,
         };
         let many = parameters::many(&operation.body)?;
@@ -77,6 +83,9 @@ impl<'a> Statement<'a> {
             parameters::check_rows(values)?;
         }
         parameters::check_count(values)?;
+        if let Some(refusal) = habits::refusal(text, values, many, database) {
+            return Err(refusal);
+        }
         let expect_rows = match operation.body.get("expect_rows") {
             None | Some(Value::Null) => None,
             Some(Value::Int(rows)) if *rows >= 0 => Some(rows.unsigned_abs()),

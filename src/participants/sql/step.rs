@@ -117,7 +117,8 @@ impl<D: Dialect> StepAttempt<'_, D> {
         let refuse = |what: String| refused(barrier::prefix_compensation(self.call, what));
         let result = match state.operation(self.call) {
             Ok(Some(operation)) => {
-                let statement = Statement::read(&operation, D::refusal).map_err(refuse)?;
+                let statement =
+                    Statement::read(&operation, D::refusal, D::DATABASE).map_err(refuse)?;
                 if D::taints_session(statement.text) {
                     lease.discard();
                 }

@@ -17,6 +17,7 @@ use super::schema::TABLES;
 use crate::model::operation::Operation;
 use crate::model::value::{Typed, Value};
 use crate::participants::parameters::{self, AMBIGUOUS_LIST};
+use crate::participants::sql::habits::{self, Database};
 use crate::participants::sql::statement as sql;
 use crate::participants::{PrepareCall, Rows};
 
@@ -63,7 +64,7 @@ pub(super) fn read_statements(call: &PrepareCall) -> Result<Vec<Statement>, Stri
 
 /// Parses one operation. Errors do not name the operation.
 pub(super) fn read_statement(operation: &Operation) -> Result<Statement, String> {
-    let read = sql::Statement::check(operation, |text| check_text(text).err())?;
+    let read = sql::Statement::check(operation, |text| check_text(text).err(), Database::Sqlite)?;
     let (values, many) = (read.parameters, read.many);
     match rows_of(values).filter(|_| many != Some(false)) {
         Some(rows)
@@ -392,6 +393,9 @@ pub(super) fn query(
     parameters: &[Value],
 ) -> Result<Rows, String> {
     check_first_word(text).map_err(|what| format!("the query {what}"))?;
+    if let Some(what) = habits::refusal(text, parameters, Some(false), Database::Sqlite) {
+        return Err(format!("the query {what}"));
+    }
     for (index, value) in parameters.iter().enumerate() {
         to_sql(value).map_err(|what| format!("the query has parameters[{index}] {what}"))?;
     }

@@ -1,0 +1,174 @@
+//! Decides whether a list, a dict or an array is a valid parameter, and how it is sent.
+//!
+//! The server converts any string without an error, so a list in `NOT IN (?)` would match every
+//! row. Invariant: a container is sent as JSON only where the statement expects JSON or a vector.
+
+use mysql_async::{Conn, Error, Value as MySqlValue};
+
+use crate::model::value::Value;
+use crate::participants::sql::habits::{ONE_PER_ITEM, is_array};
+
+use super::binding::{self, Bound, Cast};
+use super::kinds::{self, Kind};
+use super::placeholders::{self, Target};
+use super::slots::{self, Role, Slot};
+use super::statement::Words;
+
+/// What a placeholder does with a container.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Expected {
+    /// It is in the list of `IN`.
+    Item,
+    /// JSON text.
+    Document,
+    /// A value inside a document. A string would be stored there as a string.
+    Member,
+    /// It is the value of a column, or is compared with one. That column's type decides.
+    Column,
+    /// It may become the value of a column, as in `COALESCE(?, column)`.
+    Alternative,
+    /// A string or a number.
+    Scalar,
+    Unknown,
+}
+
+/// Whether a value is a list, a dict, an array or the like.
+pub(super) fn is_container(value: &Value) -> bool {
+    matches!(value.plain(), Value::List(_) | Value::Map(_))
+}
+
+/// Returns what each placeholder expects, or nothing if there is no container among the values.
+pub(super) async fn read(
+    conn: &mut Conn,
+    statement: &str,
+    rows: &[&[Value]],
+    kinds: &[Kind],
+) -> Result<Vec<Expected>, Error> {
+    if !rows.iter().copied().flatten().any(is_container) {
+        return Ok(Vec::new());
+    }
+    let mut all: Vec<_> = slots::read(statement).iter().map(expected_by).collect();
+    let is_open = |index: &usize| {
+        let is_given = |value: &Value| is_container(value) && !is_array(value);
+        matches!(all[*index], Expected::Column | Expected::Alternative)
+            && !kinds.get(*index).is_some_and(|kind| takes_json(*kind))
+            && rows.iter().filter_map(|row| row.get(*index)).any(is_given)
+    };
+    let open: Vec<_> = (0..all.len()).filter(is_open).collect();
+    if open.is_empty() {
+        return Ok(all);
+    }
+    let targets = match placeholders::read(conn, statement).await {
+        Err(error) if kinds::is_not_readable(&error) => vec![Target::Unclear; all.len()],
+        targets => targets?,
+    };
+    // An account that may only insert cannot look up the columns.
+    let is_insert = Words(statement).next().is_some_and(|it| it == "insert" || it == "replace");
+    for index in open {
+        let is_unclear = targets.get(index) == Some(&Target::Unclear);
+        if targets.get(index) == Some(&Target::Json)
+            || is_unclear && is_insert && all[index] == Expected::Column
+        {
+            all[index] = Expected::Document;
+        }
+    }
+    Ok(all)
+}
+
+fn takes_json(kind: Kind) -> bool {
+    matches!(kind, Kind::Json | Kind::JsonText | Kind::Vector)
+}
+
+fn expected_by(slot: &Slot) -> Expected {
+    match &slot.role {
+        Role::Argument(word, _) if word == "in" => Expected::Item,
+        Role::Pattern => Expected::Scalar,
+        Role::CastToJson => Expected::Document,
+        _ if slot.is_ranged || slot.is_limit => Expected::Scalar,
+        _ if slot.column.is_some() => Expected::Column,
+        Role::Argument(function, index) => of_argument(function, *index),
+        Role::Branch => Expected::Alternative,
+        Role::Other => Expected::Unknown,
+    }
+}
+
+fn of_argument(function: &str, index: usize) -> Expected {
+    let Some(name) = function.strip_prefix("json_") else {
+        return match function {
+            // `MEMBER OF`, and the functions that parse a vector.
+            "of" | "vec_fromtext" | "string_to_vector" | "to_vector" => Expected::Document,
+            "coalesce" | "ifnull" | "nullif" | "nvl" | "if" => Expected::Alternative,
+            "find_in_set" | "field" => Expected::Scalar,
+            _ => Expected::Unknown,
+        };
+    };
+    match (name, index) {
+        ("array" | "arrayagg", _) => Expected::Member,
+        ("object" | "objectagg", _) if index % 2 == 1 => Expected::Member,
+        ("object" | "objectagg", _) => Expected::Scalar,
+        (_, 0)
+        | ("merge" | "merge_patch" | "merge_preserve", _)
+        | (
+            "contains"
+            | "overlaps"
+            | "equals"
+            | "array_intersect"
+            | "object_filter_keys"
+            | "schema_valid"
+            | "schema_validation_report",
+            1,
+        ) => Expected::Document,
+        ("set" | "insert" | "replace" | "array_append" | "array_insert", _)
+            if index.is_multiple_of(2) =>
+        {
+            Expected::Member
+        }
+        _ => Expected::Scalar,
+    }
+}
+
+/// Converts a container to a parameter, or explains why it is invalid.
+pub(super) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Bound, String> {
+    let json = |cast| {
+        let text = value.to_plain_json()?;
+        Ok(Bound { value: MySqlValue::Bytes(text.into_bytes()), cast })
+    };
+    let given = value.kind();
+    match expected {
+        Expected::Item => Err(format!("is a {given}, but IN does not expand it; {ONE_PER_ITEM}")),
+        _ if takes_json(kind) && expected != Expected::Scalar => binding::bind(value, kind),
+        Expected::Document => json(None),
+        Expected::Member => json(Some(Cast::Parsed)),
+        Expected::Column if is_array(value) && kind == Kind::Binary => binding::bind(value, kind),
+        Expected::Alternative | Expected::Unknown if is_array(value) => binding::bind(value, kind),
+        _ => Err(format!(
+            "is a {given}, but the statement does not expect JSON there; pass a single value, or \
+             pass json.dumps(value) to use it as text"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Expected::*;
+    use super::*;
+
+    #[test]
+    fn the_position_of_a_placeholder_determines_what_it_expects() {
+        let cases: [(&str, &[Expected]); 6] = [
+            ("DELETE FROM t WHERE a NOT IN (?) OR f(j) in (1, ?) OR b = ?", &[Item, Item, Column]),
+            ("SELECT ? FROM t WHERE j LIKE ? AND a BETWEEN ? AND 1", &[Unknown, Scalar, Scalar]),
+            ("UPDATE t SET j = JSON_SET(?, ?, ?, '$.b', ?)", &[Document, Scalar, Member, Member]),
+            (
+                "SELECT CAST(? AS JSON), CAST(? AS CHAR), 1 MEMBER OF (?)",
+                &[Document, Unknown, Document],
+            ),
+            ("UPDATE t SET j = IFNULL(?, j), k = CASE WHEN a THEN ? END", &[Alternative; 2]),
+            ("INSERT INTO t VALUES (?, json_object(?, ?))", &[Column, Scalar, Member]),
+        ];
+        for (statement, expected) in cases {
+            let found: Vec<_> = slots::read(statement).iter().map(expected_by).collect();
+            assert_eq!(found, expected, "{statement}");
+        }
+    }
+}
