@@ -7,12 +7,10 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
-use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pyo3::exceptions::{PyConnectionError, PyOSError, PyRuntimeError};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 use unanimity::base::reply::Reply;
@@ -29,7 +27,6 @@ use crate::answers::{
     acknowledgement_of, decision_status_of, done_of, ids_of, step_answer_of, vote_of,
 };
 use crate::convert::{Class, OnMissingClass, from_value, object_of};
-use crate::once::intern;
 use crate::traces::TracedCall;
 use crate::{errors, streams};
 
@@ -440,7 +437,7 @@ impl PendingCall {
             CallReply::Step(_, reply) | CallReply::Applied(reply) => {
                 reply.send(if is_permanent(error) {
                     StepAnswer::Failed { message, retryable: false }
-                } else if is_cut_off(error) {
+                } else if is_outage(error) {
                     StepAnswer::Transient { message, cause: TransientCause::ConnectionLost }
                 } else {
                     StepAnswer::Unknown { message }
@@ -470,141 +467,15 @@ impl CallReply {
 
 /// Whether the error is `Permanent`, meaning that there was no effect and a retry would not help.
 fn is_permanent(error: &Bound<'_, PyAny>) -> bool {
-    static CLASS: Class = Class::new("unanimity._exceptions", "Permanent");
-    CLASS.get(error.py()).and_then(|class| error.is_instance(class)).unwrap_or(false)
+    static TEST: Class = Class::new("unanimity._stores.errors", "is_permanent");
+    TEST.get(error.py()).and_then(|test| test.call1((error,))?.is_truthy()).unwrap_or(false)
+}
+
+/// Whether the error means that a store could not reach its backend, or that its disk is full.
+fn is_outage(error: &Bound<'_, PyAny>) -> bool {
+    static TEST: Class = Class::new("unanimity._base.outages", "is_outage");
+    TEST.get(error.py()).and_then(|test| test.call1((error,))?.is_truthy()).unwrap_or(false)
 }
 
 /// The method name used for event bus handlers.
 pub(crate) const HANDLER: &str = "handler";
-
-/// How far to follow an exception's chain of causes.
-const CAUSES_MAX: usize = 8;
-
-/// Whether the error means that a store could not reach its backend, or that its disk is full. This
-/// covers a `ConnectionError` or an error raised from or instead of one, a connect timeout, an HTTP
-/// status that indicates an outage, and a database driver error without a server error code. Client
-/// libraries define their own errors, which are usually an `OSError` or `OperationalError` with the
-/// original error as context.
-#[pyfunction]
-pub(crate) fn is_cut_off(error: &Bound<'_, PyAny>) -> bool {
-    let py = error.py();
-    let mut error = error.clone();
-    for _ in 0..CAUSES_MAX {
-        if error.is_instance_of::<PyConnectionError>()
-            || is_system_outage(&error)
-            || is_failed_connect(&error)
-            || is_retryable_http_status(&error)
-            || is_lost_session(&error)
-            || is_own_outage(&error)
-            || is_interpreter_shutdown(&error)
-        {
-            return true;
-        }
-        let behind = |name| error.getattr(name).ok().filter(|found| !found.is_none());
-        let cause = behind(intern!(py, "__cause__"));
-        // Any error raised in an `except` block has a context. Follow it only if the error stands
-        // in for it.
-        let suppresses = intern!(py, "__suppress_context__");
-        let stands_for_context = error.is_instance_of::<PyOSError>()
-            || is_operational(&error)
-            || error.getattr(suppresses).and_then(|it| it.extract()).unwrap_or(false);
-        let context = || behind(intern!(py, "__context__")).filter(|_| stands_for_context);
-        match cause.or_else(context) {
-            Some(next) => error = next,
-            None => return false,
-        }
-    }
-    false
-}
-
-/// Whether this is one of this package's errors for an unresponsive store or event bus.
-fn is_own_outage(error: &Bound<'_, PyAny>) -> bool {
-    static CLASS: Class = Class::new("unanimity._exceptions", "UnanimityError");
-    let is_own = CLASS.get(error.py()).and_then(|class| error.is_instance(class));
-    let code = || error.getattr("code").ok()?.extract::<String>().ok();
-    is_own.unwrap_or(false)
-        && code().is_some_and(|code| {
-            matches!(&*code, "events.unavailable" | "store.unknown" | "service.closed")
-        })
-}
-
-/// Whether Python would not start a thread because the interpreter is shutting down. The next
-/// process can do the work.
-fn is_interpreter_shutdown(error: &Bound<'_, PyAny>) -> bool {
-    let is_exiting = || error.py().import("threading")?.getattr("_SHUTTING_DOWN")?.is_truthy();
-    error.is_exact_instance_of::<PyRuntimeError>()
-        && error.str().is_ok_and(|words| words.to_string_lossy().ends_with(" shutdown"))
-        && is_exiting().unwrap_or(false)
-}
-
-/// Whether an HTTP client error has a retryable status: 429, 502, 503 or 504.
-fn is_retryable_http_status(error: &Bound<'_, PyAny>) -> bool {
-    let number = |of: &Bound<'_, PyAny>, name: &str| of.getattr(name).ok()?.extract::<u16>().ok();
-    let response = error.getattr(intern!(error.py(), "response")).ok();
-    // `httpx` and `requests` put the status on the response, `aiohttp` and `urllib` on the error.
-    let status = response
-        .and_then(|response| number(&response, "status_code"))
-        .or_else(|| number(error, "status"))
-        .or_else(|| number(error, "code"));
-    matches!(status, Some(429 | 502..=504))
-}
-
-/// Whether this is a database driver's `OperationalError` or a subclass of it.
-fn is_operational(error: &Bound<'_, PyAny>) -> bool {
-    has_class(error, &["OperationalError"])
-}
-
-/// Whether a client timed out while connecting, or could not resolve the host.
-fn is_failed_connect(error: &Bound<'_, PyAny>) -> bool {
-    // In this order: `httpx` and `requests`, `urllib3` and `botocore`, `aiohttp`, `socket`.
-    let names = ["ConnectTimeout", "ConnectTimeoutError", "ConnectionTimeoutError", "gaierror"];
-    has_class(error, &names)
-}
-
-/// Whether the error's class or one of its base classes has one of these names. Matching by name
-/// avoids importing the client libraries.
-fn has_class(error: &Bound<'_, PyAny>, names: &[&str]) -> bool {
-    let is_it = |class: Bound<'_, PyAny>| {
-        let name = class.getattr(intern!(class.py(), "__name__"));
-        let name = name.and_then(|name| name.extract::<String>());
-        name.is_ok_and(|name| names.contains(&name.as_str()))
-    };
-    error.get_type().mro().iter().any(is_it)
-}
-
-/// Whether a PostgreSQL driver could not connect or lost its session. In that case there is either
-/// no SQLSTATE, or one that indicates an outage.
-fn is_lost_session(error: &Bound<'_, PyAny>) -> bool {
-    let py = error.py();
-    let code = [intern!(py, "sqlstate"), intern!(py, "pgcode")]
-        .into_iter()
-        .find_map(|name| error.getattr(name).ok());
-    match code.map(|code| code.extract::<Option<String>>()) {
-        Some(Ok(None)) => is_operational(error),
-        Some(Ok(Some(code))) => ["08", "53", "57P"].iter().any(|class| code.starts_with(class)),
-        _ => false,
-    }
-}
-
-/// Whether an `OSError` means that a host is unreachable or that the disk is full. `sqlite3` has a
-/// separate error for a full disk.
-fn is_system_outage(error: &Bound<'_, PyAny>) -> bool {
-    const SQLITE_FULL: i32 = 13;
-    let code = |name| error.getattr(name).ok()?.extract::<i32>().ok();
-    let py = error.py();
-    if error.is_instance_of::<PyOSError>() {
-        let kind = code(intern!(py, "errno")).map(|it| io::Error::from_raw_os_error(it).kind());
-        return matches!(
-            kind,
-            Some(
-                io::ErrorKind::StorageFull
-                    | io::ErrorKind::QuotaExceeded
-                    | io::ErrorKind::HostUnreachable
-                    | io::ErrorKind::NetworkUnreachable
-                    | io::ErrorKind::NetworkDown
-                    | io::ErrorKind::TimedOut
-            )
-        );
-    }
-    code(intern!(py, "sqlite_errorcode")) == Some(SQLITE_FULL)
-}

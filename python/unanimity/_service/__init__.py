@@ -253,10 +253,15 @@ class CoordinationService(AuditedService, ICoordinationService):
         which times still get a run if they pass while no process is running, or while the previous
         run is open. Calling this again with the same `id` changes the definition.
         """
-        from .._workflows.schedules import define, times_of
+        from .._workflows.schedules import check_unambiguous, define, times_of
 
         schedule, times = self.get_schedule(id), times_of(cron, every_seconds, zone)
-        await define(schedule, self._runs().checked(workflow), (args, kwargs), times, missed)
+        known = self._runs().checked(workflow)
+        given = {"id": id, "cron": cron, "every_seconds": every_seconds, "zone": zone}
+        check_unambiguous(
+            known, len(args), given | {"missed": None if missed == "last" else missed}
+        )
+        await define(schedule, known, (args, kwargs), times, missed)
         return schedule
 
     def get_schedule(self, id: str) -> Schedule:

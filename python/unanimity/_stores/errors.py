@@ -9,11 +9,12 @@ from __future__ import annotations
 import logging
 import time
 
+from .._base.error_groups import members_of
 from .._base.log import logger
 from .._exceptions import Permanent
 from .._runtime.steps import AbandonedStep
 
-__all__ = ["log_store_error"]
+__all__ = ["is_permanent", "log_store_error"]
 
 _LOG = logger("unanimity.stores")
 _LOG_INTERVAL_SECONDS = 60.0
@@ -35,6 +36,11 @@ _PROGRAMMING_ERRORS = (
 _logged: dict[tuple[str, str, type[BaseException]], tuple[float, int]] = {}
 
 
+def is_permanent(error: BaseException) -> bool:
+    """Whether an error, or every member of a group, declares that a retry would not help."""
+    return all(isinstance(it, Permanent) for it in members_of(error))
+
+
 def log_store_error(
     owner: str, method: str, coordination_id: str | None, error: BaseException
 ) -> bool:
@@ -42,8 +48,8 @@ def log_store_error(
 
     Returns whether the exception probably indicates a bug in the store's code.
     """
-    is_mistake = isinstance(error, _PROGRAMMING_ERRORS)
-    is_expected = isinstance(error, (Permanent, AbandonedStep))
+    is_mistake = any(isinstance(it, _PROGRAMMING_ERRORS) for it in members_of(error))
+    is_expected = is_permanent(error) or isinstance(error, AbandonedStep)
     if is_expected or not isinstance(error, (Exception, SystemExit)):
         return False
     kind, now = (owner, method, type(error)), time.monotonic()

@@ -17,9 +17,11 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from .._exceptions import ConfigError, Permanent
+from .._base.error_groups import members_of
+from .._exceptions import ConfigError
 from .._runtime import bridge
 from . import OperationResult, is_async, own_method
+from .errors import is_permanent
 from .http_protocol import (
     BODY_BYTES_MAX,
     METHODS,
@@ -169,14 +171,14 @@ class StoreApp:
         try:
             answer = answer_body(method, await _call_method(function, *arguments))
             to_wire(answer)
-        except Permanent as error:
-            name = str(getattr(self.store, "store_name", ""))
-            failed = OperationResult(name, "FAILED", None, str(error), retryable=False)
+        except Exception as error:
+            if not is_permanent(error):
+                return 500, {"error": f"{type(error).__name__}: {error}"}
+            name, text = str(getattr(self.store, "store_name", "")), str(members_of(error)[0])
+            failed = OperationResult(name, "FAILED", None, text, retryable=False)
             if method in ("execute", "compensate"):
                 return 200, answer_body(method, failed)
-            return 500, {"error": str(error)}
-        except Exception as error:
-            return 500, {"error": f"{type(error).__name__}: {error}"}
+            return 500, {"error": text}
         return 200, answer
 
 

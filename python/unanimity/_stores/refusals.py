@@ -8,11 +8,11 @@ transient, so that the change is applied automatically once it is fixed.
 from __future__ import annotations
 
 import json
-import socket
-import ssl
 from collections.abc import Iterator
 from typing import Any
 
+from .._base.error_groups import is_group, members_of
+from .._base.outages import is_outage, is_unanswered
 from .._exceptions import Permanent
 
 __all__ = ["denial_of", "pause_after", "refusal_of", "refusal_of_client", "status_of"]
@@ -26,16 +26,6 @@ _TRANSIENT = _DENIED | _BUSY | {407, 409, 421, 423, 424}
 _GRPC = ("INVALID_ARGUMENT", "OUT_OF_RANGE")
 # Exception class names of DB-API drivers.
 _DRIVER_REJECTIONS = ("DataError", "IntegrityError")
-# The exception class names that clients use when no response arrived, in httpx, requests, urllib3,
-# aiohttp, botocore, redis, kafka and the database drivers.
-_NO_RESPONSE = frozenset(
-    {
-        *("TransportError", "TimeoutException"),
-        *("ConnectionError", "ConnectTimeoutError", "ConnectionTimeoutError"),
-        *("HTTPClientError", "MaxRetryError", "NewConnectionError", "ProtocolError"),
-        *("ClientConnectionError", "OperationalError", "ServiceUnavailable"),
-    }
-)
 _VALIDATION_ERRORS = (TypeError, AssertionError, LookupError, ArithmeticError)
 _CAUSES_MAX = 8
 
@@ -44,7 +34,10 @@ def refusal_of(error: BaseException) -> str | None:
     """Return the message of a permanent rejection, or None if a retry might succeed."""
     if isinstance(error, Permanent):
         return str(error)
-    if any(map(_is_outage, _with_contexts(error))):
+    if is_group(error):
+        messages = [refusal_of(it) for it in members_of(error)]
+        return None if None in messages else messages[0]
+    if _was_not_evaluated(error):
         return None
     for one in _with_causes(error):
         status = status_of(one)
@@ -67,8 +60,7 @@ def refusal_of_client(error: BaseException) -> str | None:
     message = refusal_of(error)
     if message is not None or not isinstance(error, _VALIDATION_ERRORS):
         return message
-    is_outage = any(map(_is_outage, _with_contexts(error)))
-    return None if is_outage else f"{type(error).__name__}: {_message_of(error)}"
+    return None if _was_not_evaluated(error) else f"{type(error).__name__}: {_message_of(error)}"
 
 
 def denial_of(error: BaseException) -> str | None:
@@ -114,14 +106,13 @@ def status_of(error: BaseException) -> int | None:
     return None
 
 
-def _is_outage(error: BaseException) -> bool:
-    """Whether the change was never evaluated: there was no response, or a transient error."""
-    if (status := status_of(error)) is not None:
-        return status in _BUSY or status >= 500
-    # An `ssl.SSLCertVerificationError` is a ValueError too.
-    if isinstance(error, (ConnectionError, TimeoutError, socket.gaierror, ssl.SSLError)):
-        return True
-    return not _NO_RESPONSE.isdisjoint(kind.__name__ for kind in type(error).__mro__)
+def _was_not_evaluated(error: BaseException) -> bool:
+    """Whether there was no response, or a transient error."""
+    for one in _with_contexts(error):
+        status = status_of(one)
+        if is_unanswered(one) if status is None else status in _BUSY or status >= 500:
+            return True
+    return is_outage(error)
 
 
 def _with_contexts(error: BaseException) -> Iterator[BaseException]:

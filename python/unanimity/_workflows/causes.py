@@ -6,11 +6,13 @@ means that its work has failed.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from traceback import walk_tb
 
+from .._base.error_groups import members_of
+from .._base.outages import is_outage
 from .._coordination.attempts import COMMITTED_BEFORE, is_misuse
 from .._exceptions import ConfigError, InvalidUse, ServiceClosed, UnanimityError
-from .outages import is_outage
 
 __all__ = [
     "ABANDONED",
@@ -50,17 +52,15 @@ _TEMPORARY = frozenset(
 
 def is_mistake(error: BaseException) -> bool:
     """Whether an error, or any member of an exception group, is a programming error."""
-    inner = getattr(error, "exceptions", None)
-    if isinstance(inner, tuple):
-        return any(is_mistake(one) for one in inner)
-    return isinstance(error, MISTAKES) or is_misuse(error)
+    return any(isinstance(it, MISTAKES) or is_misuse(it) for it in members_of(error))
 
 
 def uses_foreign_loop(error: BaseException) -> bool:
     """Whether asyncio has rejected a lock, queue or future that belongs to another event loop."""
-    inner = getattr(error, "exceptions", None)
-    if isinstance(inner, tuple):
-        return any(uses_foreign_loop(one) for one in inner)
+    return any(map(_is_foreign_loop_error, members_of(error)))
+
+
+def _is_foreign_loop_error(error: BaseException) -> bool:
     if type(error) is not RuntimeError:
         return False
     # The same error from a step is an ordinary failure. It has no such frame, and no `RunTask`.
@@ -72,19 +72,19 @@ def uses_foreign_loop(error: BaseException) -> bool:
 
 def is_journal_outage(error: BaseException) -> bool:
     """Whether the journal is temporarily unavailable."""
-    return _code_of(error) in _JOURNAL_OUTAGES
+    return _has_code(error, _JOURNAL_OUTAGES)
 
 
 def stops_run(error: BaseException) -> bool:
     """Whether a transaction's error is kept from the function, because it proves no failure."""
-    is_unknown = _code_of(error) in (COMMITTED_BEFORE, _TAKEN_OVER)
+    is_unknown = _has_code(error, (COMMITTED_BEFORE, _TAKEN_OVER))
     return is_unknown or is_mistake(error) or is_journal_outage(error)
 
 
 def is_interruption(error: BaseException) -> bool:
     """Whether this process cannot work on a call right now, for no fault of the call."""
-    is_paused_or_replaced = _code_of(error) in (_PAUSED, _TAKEN_OVER)
-    return is_paused_or_replaced or isinstance(error, ServiceClosed) or is_journal_outage(error)
+    is_closed = any(isinstance(it, ServiceClosed) for it in members_of(error))
+    return is_closed or _has_code(error, (_PAUSED, _TAKEN_OVER)) or is_journal_outage(error)
 
 
 def id_is_taken(call_id: str) -> InvalidUse:
@@ -97,12 +97,17 @@ def id_is_taken(call_id: str) -> InvalidUse:
 
 def is_temporary(error: BaseException) -> bool:
     """Whether a transaction failed only because a store or a lock was unavailable."""
-    code = _code_of(error)
-    if code == "transaction.aborted.no_vote":
+    if any(isinstance(it, ServiceClosed) for it in members_of(error)):
+        return False
+    return any(map(_is_temporary, members_of(error)))
+
+
+def _is_temporary(error: BaseException) -> bool:
+    if _has_code(error, ("transaction.aborted.no_vote",)):
         # A store written in Python can raise any exception.
         return error.__cause__ is None or is_outage(error.__cause__)
-    return code in _TEMPORARY or is_outage(error)
+    return _has_code(error, _TEMPORARY) or is_outage(error)
 
 
-def _code_of(error: BaseException) -> str | None:
-    return error.code if isinstance(error, UnanimityError) else None
+def _has_code(error: BaseException, codes: Container[str]) -> bool:
+    return any(isinstance(it, UnanimityError) and it.code in codes for it in members_of(error))

@@ -383,6 +383,21 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
             configured.policy = self.policy.with_id(id)
         return configured
 
+    def bind_start(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], id: str | None
+    ) -> tuple[str | None, dict[str, Any]]:
+        """Return the run id and the recorded arguments for a start with the keyword `id`."""
+        if id is not None and self.shape.lacks("id", len(args)):
+            if self.run_id is None:
+                raise InvalidRequest(
+                    f"id={id!r} is ambiguous, because {self.name}() has a parameter with that "
+                    f"name; pass the parameter by position, or start {self.name}.options(id=...), "
+                    "which names the run and leaves id= to the parameter"
+                )
+            id, kwargs = None, {**kwargs, "id": id}
+        run_id = self.run_id if id is None else checked_id(id)
+        return run_id, self.shape.bind(args, kwargs, self.name)
+
     def metadata(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Return the labels and options for the request of a run with these arguments."""
         metadata: dict[str, Any] = {LABELS_KEY: self.labels} if self.labels else {}

@@ -24,13 +24,14 @@ from .loop import NeverIdle
 from .mailbox import Message
 from .mismatch import NEVER_IDLE, ReplayMismatch
 from .replay import ReplayAgain, has_raised, replay
-from .run import SHARED_PRIMITIVE, CallWork, Run
+from .run import SHARED_PRIMITIVE, Call, CallWork, Run
 from .values import record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Activation
     from .definitions import WorkflowFunction
     from .runtime import Workflows
+    from .variables import Variables
 
 __all__ = ["Driver", "Scheduler"]
 
@@ -76,7 +77,7 @@ class Driver:
     __slots__ = (
         *("_activation", "_commands", "_is_new", "_is_scheduled", "_jobs", "_now"),
         *("_replaying", "_token", "_workflows"),
-        *("parent_id", "returned", "run", "run_id", "targets", "workflow"),
+        *("parent_id", "returned", "run", "run_id", "targets", "variables", "workflow"),
     )
 
     def __init__(
@@ -88,6 +89,8 @@ class Driver:
         self.run: Run | None = None
         self.targets: dict[str, CallWork] = {}
         """The code of the calls that are open or have a compensation, by path."""
+        self.variables: dict[str, Variables] = {}
+        """The context variables of the open calls, by path. They outlast an eviction."""
         self.returned: list[Any] = []
         """The function's serialized result, until a caller takes it."""
         self._workflows = workflows
@@ -205,8 +208,16 @@ class Driver:
     def _resume_calls(self, run: Run) -> None:
         for path, call in run.calls.items():
             if call.is_started:
-                self.targets[path] = call.work
+                self._offer(call)
                 self._commands.append(("resume", path, call.work.policy))
+
+    def _offer(self, call: Call) -> None:
+        """Keep what the worker needs for the attempts of a call."""
+        self.targets[call.call_path] = call.work
+        if call.variables is None:
+            self.variables.pop(call.call_path, None)
+        else:
+            self.variables[call.call_path] = call.variables
 
     def _deliver(self, run: Run) -> None:
         """Deliver the next job, or else the timers that were due before its event."""
@@ -218,6 +229,7 @@ class Driver:
         kind = self._jobs.popleft()[0]
         if kind == "result":
             call = run.calls.get(job[2])
+            self.variables.pop(job[2], None)
             if call is not None and not (call.is_over or call.future.done()):
                 run.deliver_result(call, self._now, job[3])
                 self._commands.append(("result", self._now, job[2]))
@@ -325,7 +337,7 @@ class Driver:
             # Skip calls that are recorded already, or were abandoned.
             if not (call.is_started or call.future.done()):
                 call.is_started, work = True, call.work
-                self.targets[call.call_path] = work
+                self._offer(call)
                 commands.append(
                     ("schedule", call.call_path, work.policy, call.arguments, work.undoing)
                 )

@@ -89,10 +89,11 @@ def operation_to_start(
     run_id: str,
 ) -> tuple[str, str, dict[str, Any]]:
     """Return the operation with which a transaction starts a run."""
-    arguments = workflow.shape.bind(args, kwargs, workflow.name)
+    chosen, arguments = workflow.bind_start(args, kwargs, run_id)
+    run_id = checked_id(chosen or run_id)
     fields: dict[str, Any] = {
         "workflow": workflow.name,
-        "run": checked_id(run_id),
+        "run": run_id,
         "arguments": arguments,
     }
     if workflow.labels:

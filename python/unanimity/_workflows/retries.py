@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 from math import isfinite
 
+from .._base.error_groups import members_of
 from .._exceptions import ConfigError
 
-__all__ = ["DEFAULT_BACKOFF", "Backoff", "RetryAfter"]
+__all__ = ["DEFAULT_BACKOFF", "Backoff", "RetryAfter", "requested_delay"]
 
 
 def _is_number(value: object) -> bool:
@@ -79,3 +80,8 @@ class RetryAfter(Exception):
 
     def __str__(self) -> str:
         return f"retry after {self.seconds:g} s"
+
+
+def requested_delay(error: BaseException) -> float | None:
+    """Return the delay of a `RetryAfter`, or the longest one in a group. None if there is none."""
+    return max((it.seconds for it in members_of(error) if isinstance(it, RetryAfter)), default=None)

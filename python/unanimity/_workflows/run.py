@@ -36,6 +36,7 @@ from .mismatch import ReplayMismatch
 from .timers import Timers
 from .turns import BLOCKS, TURNS, run_in_turns
 from .values import error_from_record, record_of_error, unchecked_message
+from .variables import Variables, current_variables, keep_from_steps
 from .wait_for import OWN_PIN, PINNED
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ _SETTLING_ROUNDS = 3
 _REFUSED_WITHOUT_YIELD = 10_000
 
 _RUN: ContextVar[Run | None] = ContextVar("unanimity_run", default=None)
+keep_from_steps(_RUN, BLOCKS, TURNS)
 run_here = _RUN.get
 """Returns the run whose function is the caller; None outside a workflow."""
 
@@ -91,6 +93,8 @@ class Call:
     work: CallWork
     """The target: a step, a transaction or a child workflow."""
     blocks: tuple[int, ...] = ()
+    variables: Variables | None = None
+    """The context variables of the calling task, if it has set any."""
     is_started: bool = False
     """Whether the state machine knows the call."""
     is_over: bool = False
@@ -267,7 +271,7 @@ class Run:
             ) from problem
         if at / 1e6 > self.now:
             self.now = at / 1e6
-        call.is_over = True
+        call.is_over, call.variables = True, None
         self.open_calls -= 1
         if options.compensation is None:
             # Without a compensation, the call is no longer needed.
@@ -454,7 +458,7 @@ class Run:
             call_path = f"{scope.path}/{scope.calls}"
         future: asyncio.Future[Any] = asyncio.Future(loop=loop)
         call = self.calls[call_path] = Call(
-            call_path, name, arguments, options, future, work, blocks
+            call_path, name, arguments, options, future, work, blocks, current_variables() or None
         )
         self.open_calls += 1
         if (

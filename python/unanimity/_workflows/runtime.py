@@ -27,7 +27,7 @@ from .definitions import WorkflowFunction
 from .driver import Driver, Scheduler
 from .fingerprint import is_same_definition
 from .handle import WorkflowRun
-from .inbox import Inbox, checked_id, operation_to_send, operation_to_start
+from .inbox import Inbox, operation_to_send, operation_to_start
 from .legacy_messages import is_older_release_running, send_to_older_release
 from .mistakes import Mistakes
 from .store import WorkflowStore
@@ -148,8 +148,8 @@ class Workflows:
     ) -> WorkflowRun[Any]:
         """Start a run, or find the existing one with this id. Returns once it is recorded."""
         known = self.checked(workflow)
-        run_id = (known.run_id or mint()) if run_id is None else checked_id(run_id)
-        arguments = known.shape.bind(args, kwargs, known.name)
+        run_id, arguments = known.bind_start(args, kwargs, run_id)
+        run_id = run_id or mint()
         try:
             await self.start(known.name, arguments, run_id, known.metadata(arguments))
         except InvalidRequest as error:

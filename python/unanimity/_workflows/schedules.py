@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["Schedule", "define", "times_of"]
+__all__ = ["Schedule", "check_unambiguous", "define", "times_of"]
 
 # The id of a run appends a time to that of its schedule.
 _ID_MAX = 72
@@ -98,6 +98,19 @@ def times_of(cron: Any, every_seconds: Any, zone: Any) -> dict[str, Any]:
         return {"every": micros_of(every_seconds, "every_seconds", InvalidRequest)}
     name = "UTC" if zone is None or zone is timezone.utc else getattr(zone, "key", zone)
     return {"cron": {"pattern": checked_text(cron, "cron"), "zone": checked_text(name, "zone")}}
+
+
+def check_unambiguous(
+    workflow: WorkflowFunction[..., Any], positional: int, options: dict[str, Any]
+) -> None:
+    """Reject a given option of the schedule that may be meant for a parameter of the workflow."""
+    for name, value in options.items():
+        # The first parameter receives the time.
+        if value is not None and workflow.shape.lacks(name, 1 + positional):
+            raise InvalidRequest(
+                f"{name}={value!r} is ambiguous, because {workflow.name}() has a parameter with "
+                "that name; pass the parameter by position, or rename it"
+            )
 
 
 async def define(

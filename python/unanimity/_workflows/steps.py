@@ -10,6 +10,8 @@ from copy import copy
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
+from .._base.error_groups import members_of
+from .._base.outages import is_outage
 from .._exceptions import InvalidRequest, Permanent
 from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
@@ -17,8 +19,7 @@ from .._runtime.steps import waiting_for_thread
 from .._values.errors import safe_to_report
 from .causes import is_mistake
 from .definitions import StepFunction
-from .outages import is_outage
-from .retries import RetryAfter
+from .retries import RetryAfter, requested_delay
 from .values import record_of_error
 
 if TYPE_CHECKING:
@@ -132,15 +133,32 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     described = f"{type(error).__name__}: {safe_to_report(error)}"
     if is_mistake(error) and not (is_compensation and workflows.is_closing):
         return worker.hold(task, f"{name} has a bug: {described}", error, is_bug=True)
-    if isinstance(error, RetryAfter):
-        return task.retry_after(error.seconds)
-    if not is_compensation and isinstance(error, (Permanent, *step.options.permanent)):
-        # A permanent error declares that the step had no effect.
-        return _complete(worker, task, {"error": record_of_error(error), "refused": True})
+    outcome = None if is_compensation else _permanent_outcome(error, step.options.permanent)
+    if outcome is not None:
+        return _complete(worker, task, outcome)
+    if (seconds := requested_delay(error)) is not None:
+        return task.retry_after(seconds)
     # During a shutdown, the resources that the step needs may already be closed.
     if not workflows.is_closing:
         summary = f"{name} raised {described}"
         task.failed(record_of_error(error), summary, is_outage(error), workflows.limits[1])
+
+
+def _permanent_outcome(
+    error: Exception, declared: tuple[type[BaseException], ...]
+) -> dict[str, Any] | None:
+    """Return the outcome for an error that must not be retried, or else None."""
+    kinds: tuple[type[BaseException], ...] = (Permanent, *declared)
+    members = members_of(error)
+    failures = [it for it in members if not isinstance(it, RetryAfter)]
+    count = sum(isinstance(it, kinds) for it in failures)
+    if len(failures) == len(members) and (count == len(members) or isinstance(error, kinds)):
+        # A permanent error declares that the step had no effect.
+        return {"error": record_of_error(error), "refused": True}
+    # A task that has failed otherwise may have had an effect, so the step is compensated. A special
+    # kind of group may list alternatives instead, such as fallback models, of which one suffices.
+    is_of_tasks = type(error).__name__ == "ExceptionGroup"
+    return {"error": record_of_error(error)} if count and is_of_tasks else None
 
 
 def _complete(worker: Worker, task: Task, outcome: dict[str, Any]) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import RUN_KEY
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
-from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
+from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._runtime.bridge import in_step_thread
 from .._runtime.cleanup import run_to_completion
 from .._stores import is_async
@@ -26,7 +26,7 @@ from .._values.errors import safe_to_report
 from .causes import ABANDONED, id_is_taken, is_interruption, is_mistake, is_temporary, stops_run
 from .definitions import StepFunction
 from .legacy import committed_at
-from .retries import RetryAfter
+from .retries import requested_delay
 from .transactions import TransactionFunction, add_all
 from .values import record_of_error
 
@@ -116,9 +116,9 @@ async def _run(worker: Worker, task: Task) -> None:
     try:
         if task.attempt == 1 or not await _was_committed(service, task, tries):
             await _until_committed(service, task, tries, attempt)
-    except RetryAfter as request:
-        return task.retry_after(request.seconds)
     except Exception as error:
+        if (seconds := requested_delay(error)) is not None and not is_mistake(error):
+            return task.retry_after(seconds)
         if is_mistake(error) and isinstance(work, TransactionFunction):
             name = f"the compensation of {task.name}()" if is_compensation else f"{task.name}()"
             message = f"{name} has a bug: {type(error).__name__}: {safe_to_report(error)}"
@@ -161,7 +161,7 @@ async def _until_committed(
             if await _has_committed(service, task, tries, attempt):
                 return
         except Exception as error:
-            if isinstance(error, (ServiceClosed, RetryAfter)) or not is_temporary(error):
+            if requested_delay(error) is not None or not is_temporary(error):
                 raise
             await asyncio.sleep(pause)
             pause = min(2 * pause, _OUTAGE_SECONDS[1])

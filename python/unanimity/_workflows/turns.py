@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from queue import SimpleQueue
 from threading import Event, Thread
@@ -38,10 +38,10 @@ class Leaving(BaseException):
 
 @dataclass(frozen=True)
 class _Wanted:
-    """The call that the thread is waiting for, and its enclosing saga blocks."""
+    """The call that the thread is waiting for, and a copy of the thread's context."""
 
     begin: Callable[[], Any]
-    blocks: tuple[int, ...]
+    context: Context
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class _Turns:
                 Event().wait()
             # A generator that is being closed may raise nothing else.
             raise GeneratorExit if sys.exc_info()[0] is GeneratorExit else Leaving
-        self._hand_over(_Wanted(begin, BLOCKS.get()))
+        self._hand_over(_Wanted(begin, copy_context()))
         answer = self._answers.get()
         if answer.error is not None:
             raise answer.error
@@ -122,7 +122,7 @@ class _Turns:
         self._run.threads_working += 1
 
     async def _answer_to(self, wanted: _Wanted) -> _Over:
-        token = BLOCKS.set(wanted.blocks)
+        tokens = [it.set(value) for it, value in wanted.context.items() if it is not TURNS]
         try:
             return _Over(await wanted.begin())
         except (Exception, asyncio.CancelledError) as error:
@@ -130,7 +130,8 @@ class _Turns:
                 raise
             return _Over(error=error)
         finally:
-            BLOCKS.reset(token)
+            for token in tokens:
+                token.var.reset(token)
 
 
 TURNS: ContextVar[_Turns | None] = ContextVar("unanimity_turns", default=None)

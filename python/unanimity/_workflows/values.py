@@ -84,6 +84,13 @@ class Shape:
         """The names of its parameters."""
         return frozenset(self._signature.parameters)
 
+    def lacks(self, name: str, positional: int) -> bool:
+        """Whether the function has this parameter, and the positional arguments do not reach it."""
+        parameter = self._signature.parameters.get(name)
+        if parameter is None or parameter.kind is not Parameter.POSITIONAL_OR_KEYWORD:
+            return parameter is not None and parameter.kind is Parameter.KEYWORD_ONLY
+        return list(self._signature.parameters).index(name) >= positional
+
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
         """Record the arguments of a call of `name`, including the current defaults."""
         named = self._named(args, kwargs)

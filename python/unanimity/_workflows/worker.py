@@ -24,6 +24,7 @@ from .legacy import convert
 from .methods import bind_step, object_at
 from .steps import attempt_step
 from .transaction_attempts import work_on_transaction
+from .variables import set_variables
 
 if TYPE_CHECKING:
     from .._engine import Activation, Task
@@ -125,6 +126,14 @@ class Worker:
         tasks = self._running.setdefault(token, {})
         tasks[call] = step, kind
         # Each task has its own context.
+        driver = self._drivers.get(token)
+        # A compensation may run without the function, so it never gets the function's variables.
+        if (
+            driver is not None
+            and driver.variables
+            and not (task.is_compensation or kind == "child")
+        ):
+            set_variables(driver.variables.get(task.path, []))
         CURRENT.set(step)
         CURRENT_KEY.set(key_of(task.run_id, task.path, task.generation))
         CURRENT_TASK.set((self.workflows, task))

@@ -21,7 +21,7 @@ import requests
 
 import workflow_crashing
 from unanimity import ConfigError, CoordinationService, durable, sync
-from unanimity._workflows.outages import is_outage
+from unanimity._base.outages import is_outage
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.testing import memory_service, skip_time
 from waiting import until

@@ -1,0 +1,62 @@
+"""Passes the context variables of a workflow function to the steps that it calls.
+
+They are not recorded: a replay sets them again. Invariant: nothing that a step sets reaches the
+function, or another attempt.
+"""
+
+from __future__ import annotations
+
+import decimal
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar, copy_context
+from typing import Any, TypeAlias
+
+from .._base.contexts import contextmanager
+
+__all__ = ["Variables", "current_variables", "keep_from_steps", "set_variables", "withholding"]
+
+Variables: TypeAlias = "list[tuple[ContextVar[Any], Any]]"
+
+_WITHHELD: ContextVar[frozenset[ContextVar[Any]]] = ContextVar(
+    "unanimity_withheld", default=frozenset()
+)
+# The variables that make code a part of a workflow function.
+_INTERNAL: set[ContextVar[Any]] = {_WITHHELD}
+
+
+def keep_from_steps(*variables: ContextVar[Any]) -> None:
+    """Declare variables that no step may inherit."""
+    _INTERNAL.update(variables)
+
+
+@contextmanager
+def withholding(variables: Iterable[ContextVar[Any]]) -> Iterator[None]:
+    """Keep variables from the steps that are called in this block."""
+    # The garbage collector may close a coroutine in another context, where a token is invalid.
+    before = _WITHHELD.get()
+    _WITHHELD.set(before.union(variables))
+    try:
+        yield
+    finally:
+        _WITHHELD.set(before)
+
+
+def current_variables() -> Variables:
+    """Return the variables that a step inherits if it is called now."""
+    withheld = _WITHHELD.get()
+    return [
+        (variable, _detached(value))
+        for variable, value in copy_context().items()
+        if variable not in _INTERNAL and variable not in withheld
+    ]
+
+
+def set_variables(variables: Variables) -> None:
+    """Set variables in the context of an attempt."""
+    for variable, value in variables:
+        variable.set(_detached(value))
+
+
+def _detached(value: Any) -> Any:
+    # Programs change `decimal.getcontext()` in place, and so does every rounding.
+    return value.copy() if type(value) is decimal.Context else value
