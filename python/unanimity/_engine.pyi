@@ -46,7 +46,7 @@ __all__ = [
     "draw_steps",
     "draw_waits",
     "files_prepared",
-    "is_cut_off",
+    "copy_value",
     "is_postgres_address",
     "leave_all_to_parent",
     "libpq_address",
@@ -109,7 +109,13 @@ WORKFLOW_KEY: str
 _Answer = TypeVar("_Answer")
 
 def without_secrets(text: str) -> str: ...
-def is_cut_off(error: BaseException) -> bool: ...
+def copy_value(
+    value: Any,
+    copy_object: Callable[[Any, dict[int, Any], int], Any],
+    seen: dict[int, Any] | None = None,
+    depth: int = 0,
+    /,
+) -> Any: ...
 def is_postgres_address(text: str) -> bool: ...
 def libpq_address(text: str, what: str) -> str: ...
 def secrets_in(text: bytes) -> list[bytes]: ...

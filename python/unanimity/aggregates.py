@@ -34,6 +34,7 @@ from ._exceptions import ConfigError, InvalidRequest, InvalidUse, TransactionAbo
 from ._stores.upcasting import SCHEMA_VERSION, latest_version, tagged_data, upcast
 from ._types import CoordinationType
 from ._values.annotations import signature_of
+from ._values.capture import Arguments
 from ._values.compare import is_same
 from ._values.hints import ANY, Hint, hints_of
 from ._values.recording import EVENTS
@@ -352,9 +353,11 @@ class Aggregates(Generic[_Aggregate]):
         If another writer changes the aggregate first, the function is called again with the newer
         state. It must therefore have no side effects other than changing the aggregate.
         """
+        arguments = Arguments(args, named)
         while True:
             aggregate = await self.get(stream_id)
-            result = function(aggregate, *args, **named)
+            positional, keywords = arguments.as_given()
+            result = function(aggregate, *positional, **keywords)
             if inspect.iscoroutine(result):
                 result.close()
                 raise InvalidUse(

@@ -35,6 +35,7 @@ from ._drafts.draft import ServiceDraft
 from ._drafts.in_workflow import Draft, DraftDecision
 from ._drafts.proposal import Proposal
 from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
+from ._values.capture import Arguments
 from ._workflows import fan_out, streams
 from ._workflows.closures import call_closure
 from ._workflows.definitions import (
@@ -335,7 +336,9 @@ def map(
         >>> await (await service.start_workflow(total, ["a", "bb", "ccc"])).result()
         [1, 2, 3]
     """
-    return _in_run("map", fan_out.map_calls, function, list(items), window, return_exceptions)
+    return _in_run(
+        "map", fan_out.map_calls, function, Arguments(tuple(items), {}), window, return_exceptions
+    )
 
 
 def start_child(
@@ -361,7 +364,7 @@ def start_child(
         >>> await (await memory_service(workflows=[double, parent]).start_workflow(parent)).result()
         8
     """
-    return _in_run("start_child", fan_out.start_child, workflow, args, kwargs)
+    return _in_run("start_child", fan_out.start_child, workflow, Arguments(args, kwargs))
 
 
 def continue_as_new(

@@ -85,6 +85,16 @@ pub(crate) fn value_within(
     value_at(object, 0, budget)
 }
 
+/// Whether a value is exactly a str, bytes, a number, a bool or None.
+pub(crate) fn is_scalar(value: &Bound<'_, PyAny>) -> bool {
+    value.is_exact_instance_of::<PyString>()
+        || value.is_exact_instance_of::<PyInt>()
+        || value.is_exact_instance_of::<PyFloat>()
+        || value.is_none()
+        || value.is_exact_instance_of::<PyBool>()
+        || value.is_exact_instance_of::<PyBytes>()
+}
+
 /// How many values are measured before yielding to other threads.
 const MEASURE_YIELD_INTERVAL: usize = 1 << 16;
 /// A list with at least this many values is measured only once, however often it occurs.

@@ -42,6 +42,7 @@ mod store_kinds;
 mod stores;
 mod streams;
 mod traces;
+mod value_copy;
 mod value_json;
 mod wake;
 mod watch;
@@ -70,7 +71,7 @@ fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     once::fill_cells_of_pyo3(module.py())?;
     module.add_function(wrap_pyfunction!(version, module)?)?;
     module.add_function(wrap_pyfunction!(explain::check_request, module)?)?;
-    module.add_function(wrap_pyfunction!(call::is_cut_off, module)?)?;
+    module.add_function(wrap_pyfunction!(value_copy::copy_value, module)?)?;
     module.add("WORKFLOW_KEY", notes::WORKFLOW_KEY)?;
     module.add("RUN_KEY", notes::RUN_KEY)?;
     module.add("LABELS_KEY", notes::LABELS_KEY)?;

@@ -9,7 +9,17 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
-__all__ = ["needed"]
+from .._exceptions import ConfigError
+
+__all__ = ["SUPPORTED", "needed", "unsupported"]
+
+SUPPORTED = {
+    "chroma": "chromadb>=1.0,<2",
+    "langgraph": "langgraph>=1.3.5,<2",
+    "pydantic-ai": "pydantic-ai-slim>=2.82,<3",
+    "staging": "psycopg[binary]>=3.1.8,<4",
+}
+"""The libraries whose private names the package uses, by the extra that declares their versions."""
 
 _EXTRAS = {
     "pandas": "notebook",
@@ -35,3 +45,19 @@ def needed(name: str, caller: str) -> Any:
             f"{caller} requires {name}, which is not installed; run pip install "
             f"'unanimity[{_EXTRAS[name]}]'"
         ) from error
+
+
+def unsupported(extra: str, change: str) -> ConfigError:
+    """Return the error for a library that differs from the supported versions in this way."""
+    from importlib.metadata import PackageNotFoundError, version
+
+    requirement = SUPPORTED[extra]
+    name = requirement.partition(">")[0].partition("[")[0]
+    try:
+        installed = f"{name} {version(name)}"
+    except PackageNotFoundError:
+        installed = f"the installed {name}"
+    return ConfigError(
+        f"unanimity cannot work safely with {installed}: {change}. It supports {requirement}",
+        hint=f"run pip install 'unanimity[{extra}]', or upgrade unanimity if that changes nothing",
+    )

@@ -34,6 +34,7 @@ from .._stores.vectors import (
     plain_json,
     plain_point,
 )
+from .._values.capture import snapshot
 from ..staged import StagedStore
 
 __all__ = ["ChromaStore"]
@@ -309,6 +310,7 @@ class ChromaStore(StagedStore):
                 Chroma filter, whose keys start with `$`, is passed through unchanged.
             among: Restricts the search to these keys. Unlike `where`, it needs no payload.
         """
+        vector, where = snapshot(vector), snapshot(where)
         keys = None if among is None else list(among)
         found: list[Match] = await in_thread(self._nearest, vector, limit, where, keys)
         return found
@@ -386,7 +388,7 @@ def _query_among(
 
 def _dimensions_of(collection: Any) -> int | None:
     """Return the dimensions recorded by the server. An emptied collection keeps them."""
-    known: int | None = getattr(getattr(collection, "_model", None), "dimension", None)
+    known: int | None = collection.get_model().dimension
     if known is None:
         some = collection.peek(1)["embeddings"]
         known = len(some[0]) if len(some) else None

@@ -21,6 +21,7 @@ from .._stores.operations import AddOperation, GraphOperations
 from .._stores.staged_duties import StagedDuties, in_thread, staging_at
 from .._stores.staging import Change, Refused
 from .._stores.vectors import plain_json
+from .._values.capture import snapshot
 
 __all__ = ["FalkorStore"]
 
@@ -113,7 +114,7 @@ class FalkorStore(StagedDuties):
         self, statement: str, parameters: dict[str, Any] | None = None
     ) -> list[list[Any]]:
         """Run a read-only statement against committed data and return its rows."""
-        rows: list[list[Any]] = await in_thread(self._rows, statement, parameters or {})
+        rows: list[list[Any]] = await in_thread(self._rows, statement, snapshot(parameters or {}))
         return rows
 
     def _create_schema(self, statements: Sequence[str]) -> None:

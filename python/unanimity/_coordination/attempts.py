@@ -25,6 +25,7 @@ from .._exceptions import (
     UnanimityError,
 )
 from .._types import CoordinationResult, Outcome
+from .._values.capture import snapshot
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -68,7 +69,7 @@ class Attempts:
         self._service = service
         self._id = checked_text(coordination_id, "coordination_id")
         self._remaining = limit
-        self._options = options
+        self._options = snapshot(options)
         self._number = 1
         self._backoff = _BACKOFF_SECONDS[0]
         self.answer: Any = None

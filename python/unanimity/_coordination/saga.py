@@ -20,6 +20,8 @@ from .._stores.names import StoreName
 from .._stores.operations import OffersOperations, operations_of
 from .._stores.step_functions import StepCall
 from .._types import CoordinationRequest, CoordinationResult, CoordinationType
+from .._values.capture import snapshot
+from .._values.operation_id import OperationId
 from .._values.tags import untagged
 from .._views import saga_picture
 from .._views.model import View
@@ -99,13 +101,13 @@ class Saga(Drawn):
         saga = cls(described.coordination_id)
         for index, operation in enumerate(described.operations):
             known = {"operation_id": f"{saga.coordination_id}:{index}", **operation}
-            saga._operations.append(known)
+            saga._operations.append(snapshot(known))
         return saga
 
     @property
     def operations(self) -> list[dict[str, Any]]:
         """The operations, in the form used by the request."""
-        return [{**operation, "store": str(operation["store"])} for operation in self._operations]
+        return snapshot([{**it, "store": str(it["store"])} for it in self._operations])
 
     @overload
     def step(
@@ -177,11 +179,11 @@ class Saga(Drawn):
             given = dict(fields)
             if not _RESERVED_KEYS.isdisjoint(given):
                 raise self._reserved(name, min(_RESERVED_KEYS.intersection(given)))
-            operation |= given
+            operation |= snapshot(given)
         if after is not None:
             operation["depends_on"] = self._ids(after, name)
         if compensation is not ...:
-            operation["compensation"] = _as_operation(compensation)
+            operation["compensation"] = snapshot(_as_operation(compensation))
         if max_retries is not None:
             operation["max_retries"] = max_retries
         if timeout_seconds is not None:
@@ -268,6 +270,8 @@ class Saga(Drawn):
         undoing: Any = compensation
         if callable(compensation):
             undoing = _compensation_of(store, compensation)
+        if after is not None and not isinstance(after, (str, SagaStep)):
+            after = list(after)
 
         def add(type: str, fields: dict[str, Any]) -> str:
             given = dict(fields)
@@ -282,7 +286,7 @@ class Saga(Drawn):
                 max_retries=max_retries,
                 timeout_seconds=timeout_seconds,
             )
-            return step.operation_id
+            return OperationId(step.operation_id)
 
         offered: _Offered | None = operations_of(store, add)
         if offered is None:
@@ -325,7 +329,7 @@ class Saga(Drawn):
             self.operations,
             timeout_seconds,
             consistency_level,
-            {} if metadata is None else metadata,
+            {} if metadata is None else snapshot(metadata),
         )
 
     def _check_kind(self, call: object, service: object, **_: object) -> None:
@@ -425,7 +429,7 @@ def _compensation_of(store: Any, compensation: Callable[[Any], object]) -> dict[
     called: list[dict[str, Any]] = []
 
     def add(type: str, fields: dict[str, Any]) -> str:
-        called.append({"type": type, **fields})
+        called.append(snapshot({"type": type, **fields}))
         return ""
 
     compensation(operations_of(store, add))

@@ -56,6 +56,7 @@ from .._types import (
     LockType,
     TransactionState,
 )
+from .._values.capture import snapshot
 from .adapters import (
     checked_stores,
     consensus_for_engine,
@@ -561,7 +562,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
                 [],
                 timeout_seconds,
                 consistency_level,
-                {} if metadata is None else metadata,
+                {} if metadata is None else snapshot(metadata),
             ),
             is_new=coordination_id is None,
         )
@@ -859,8 +860,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             coordination_id: CoordinationContext(
                 coordination_id,
                 request.coordination_type,
-                request.participating_stores,
-                request.operations,
+                snapshot(request.participating_stores),
+                snapshot(request.operations),
                 request.timeout_seconds,
                 datetime.fromtimestamp(started_at, timezone.utc),
                 TransactionState(states.get(coordination_id, "initiated")),

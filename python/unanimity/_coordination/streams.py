@@ -17,6 +17,7 @@ from .._base.times import utc_time
 from .._exceptions import InvalidRequest
 from .._stores.upcasting import upcasted
 from .._types import Event
+from .._values.capture import snapshot
 
 if TYPE_CHECKING:
     from .._history.streams import ProjectionRecord, Snapshot
@@ -143,7 +144,7 @@ class EventStreams:
         has a later snapshot.
         """
         checked_text(stream_id, "stream_id")
-        at = _checked_count(version, "version")
+        at, state = _checked_count(version, "version"), snapshot(state)
         now = datetime.now(timezone.utc)
         taken_at = int(now.timestamp()) * 1_000_000 + now.microsecond
         return await self._call_coordinator(

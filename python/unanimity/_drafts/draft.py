@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from .._base.arguments import checked_text
 from .._base.ids import mint
 from .._exceptions import InvalidRequest, InvalidUse
+from .._values.capture import Arguments
 from .._workflows.definitions import StepFunction, WorkflowFunction
 from .._workflows.run import run_here
 from .._workflows.transactions import TransactionFunction, taking_transaction
@@ -64,10 +65,10 @@ class ServiceDraft:
 
     async def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `function(tx, *args, **kwargs)`, record its changes, and return its result."""
-        bound, results = taking_transaction(checked_function(function), [*args], kwargs), []
+        inner, arguments, results = checked_function(function), Arguments(args, kwargs), []
 
         async def call(tx: DraftTransaction) -> None:
-            results.append(await tx.call(bound))
+            results.append(await tx.call(taking_transaction(inner, *arguments.as_given())))
 
         async with self._next_turn():
             await (await self._open()).add(next(self._positions), call)

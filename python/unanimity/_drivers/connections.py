@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
+from .._base.extras import unsupported
 from .._exceptions import InvalidUse
 from .._runtime import bridge
 from .._runtime.cleanup import run_to_completion
@@ -247,7 +248,11 @@ class _Psycopg(OpenConnection):
     def check(self) -> None:
         if self._connection.autocommit:
             raise InvalidUse(_autocommit("autocommit=True"))
-        if getattr(self._connection, "_num_transactions", 0):
+        # psycopg2 has no such blocks, and psycopg has no public way to detect them.
+        blocks = getattr(self._connection, "_num_transactions", None)
+        if blocks is None and hasattr(self._connection, "pgconn"):
+            raise unsupported("staging", "a connection has no attribute _num_transactions")
+        if blocks:
             raise InvalidUse(_OPEN.format(block="its transaction() block"))
         self.was_open = bool(self.is_in_transaction())
 
@@ -264,7 +269,13 @@ class _Psycopg(OpenConnection):
         # psycopg has no public API for sending BEGIN with a query, and psycopg2 cannot do it at
         # all.
         begin = getattr(self._connection, "_get_tx_start_command", None)
-        if begin is None or self.was_open or self._connection.pgconn.pipeline_status:
+        is_known = begin is not None and getattr(self._connection, "_autocommit", None) is False
+        if (
+            begin is None
+            or not is_known
+            or self.was_open
+            or self._connection.pgconn.pipeline_status
+        ):
             return await self.row(query)
         cursor = tuple_cursor(self._connection)
         # Otherwise the driver would send its own BEGIN and wait for the response.

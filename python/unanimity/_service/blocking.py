@@ -587,7 +587,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
                 try:
                     with tries.transaction() as tx:
                         answer = work(tx)
-                        if isawaitable(answer):
+                        if isawaitable(answer) and not isinstance(answer, str):
                             raise TypeError(
                                 f"retry() requires a synchronous function, got {work!r}; define "
                                 "it with `def`"

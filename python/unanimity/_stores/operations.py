@@ -11,13 +11,16 @@ from __future__ import annotations
 import os
 import sys
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, TypeVar
 
+from .._engine import copy_value
 from .._types import CoordinationRequest, CoordinationType
+from .._values.capture import copy_object
+from .._values.operation_id import OperationId
 
 __all__ = [
     "COMMON_FIELDS",
@@ -164,6 +167,27 @@ class SqlOperations(Operations):
             fields["many"] = True
         return self._add(
             "execute", _with(fields, key=key, access=access, operation_id=operation_id)
+        )
+
+    def executemany(
+        self,
+        statement: str,
+        rows: Iterable[Sequence[Any]],
+        *,
+        expect_rows: int | None = None,
+        key: str | None = None,
+        operation_id: str | None = None,
+    ) -> str:
+        """Add a statement that runs once for each row, like `execute` with `many=True`."""
+        # A generator may yield the same list again and again.
+        values = [copy_value(row, copy_object) for row in rows]
+        return self.execute(
+            statement,
+            values,
+            expect_rows=expect_rows,
+            many=True,
+            key=key,
+            operation_id=operation_id,
         )
 
 
@@ -340,14 +364,14 @@ def _with(fields: dict[str, Any], **more: Any) -> dict[str, Any]:
 
 
 def add_to(request: CoordinationRequest, store: str, type: str, fields: dict[str, Any]) -> str:
-    """Add an operation to a request, and return its id."""
+    """Add an operation to a request with the current state of its values, and return its id."""
     # The engine generates the same id for an operation without one.
     number = len(request.operations)
     operation_id = fields.get("operation_id") or f"{request.coordination_id}:{number}"
-    request.operations.append({"store": store, "type": type, **fields})
+    request.operations.append(copy_value({"store": store, "type": type, **fields}, copy_object))
     if store not in request.participating_stores:
         request.participating_stores.append(store)
-    return str(operation_id)
+    return OperationId(operation_id)
 
 
 def operations_of(store: Any, add: AddOperation) -> Any:
@@ -382,7 +406,10 @@ def _names_in(operations: Operations) -> frozenset[str]:
 
 
 def _names_of(owner: object) -> frozenset[str]:
-    return frozenset(name for name in dir(owner) if not name.startswith("_")) - {"add", "fields"}
+    names = frozenset(name for name in dir(owner) if not name.startswith("_")) - {"add", "fields"}
+    is_sql = owner is SqlOperations or isinstance(owner, SqlOperations)
+    # That method adds an operation of the type "execute".
+    return names - {"executemany"} if is_sql else names
 
 
 _names_of_built_in: Callable[[type], frozenset[str]] = cache(_names_of)

@@ -30,6 +30,9 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from .._exceptions import ConfigError
+from .lazy import advice_for, is_mapped, load_columns
+from .operation_id import OperationId
+from .problems import Problem
 from .tags import TAG_NAME, Tagged, from_engine, to_engine
 
 __all__ = ["decode", "encode", "is_registered", "module_of", "register_type"]
@@ -110,13 +113,22 @@ def encode(value: object) -> _Encoded | str | None:
         return found
     if "numpy" in sys.modules and any(kind.__module__ == "numpy" for kind in kinds):
         return _numpy(value)
+    if is_mapped(kinds[0]) and (is_dataclass(value) or hasattr(kinds[0], "model_dump")):
+        try:
+            load_columns(value)
+        except Problem as problem:
+            return str(problem)
     if hasattr(kinds[0], "__pydantic_fields_set__") or hasattr(kinds[0], "__fields_set__"):
         # pydantic 2 and 1.
         dump = getattr(value, "model_dump", None) or value.dict  # type: ignore[attr-defined]
         return None, dump()
     if is_dataclass(value):
         return None, {one.name: getattr(value, one.name) for one in fields(value)}
-    return None
+    # attrs classes and subclasses of built-in types have their state, whatever else they offer.
+    if isinstance(value, (*_PLAIN, tuple)) or hasattr(kinds[0], "__attrs_attrs__"):
+        return None
+    advice = advice_for(kinds[0])
+    return advice and f"has unsupported type {kinds[0].__name__}; {advice}"
 
 
 def is_registered(kind: type) -> bool:
@@ -164,6 +176,13 @@ def _in_zone(detail: str, decoded: Any) -> Any:
             # This machine does not know the time zone, but the offset identifies the same instant.
             return decoded
     return decoded.replace(fold=1) if fold else decoded
+
+
+def _any_timedelta(value: timedelta) -> _Encoded | str:
+    # pandas has durations with nanoseconds.
+    if getattr(value, "nanoseconds", 0):
+        return "has nanoseconds, which timedelta does not support; round it to microseconds"
+    return _timedelta(value)
 
 
 def _timedelta(value: timedelta) -> _Encoded:
@@ -438,7 +457,8 @@ _ENCODERS: dict[type, Callable[[Any], Any]] = {
     datetime: _datetime,
     date: lambda value: ("date", date.isoformat(value)),
     time: lambda value: (_with_zone("time", value), value.isoformat()),
-    timedelta: _timedelta,
+    timedelta: _any_timedelta,
+    OperationId: lambda value: (None, str(value)),
     Enum: _enum,
     PurePath: _path,
     set: lambda value: ("set", list(value)),

@@ -12,11 +12,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from types import BuiltinFunctionType, MemberDescriptorType
-from typing import Any
+from typing import Any, TypeAlias
 
+from .._base.error_groups import is_group
 from . import http_errors, validation_errors
 from .credentials import without_credentials
 from .hints import ANY
+from .lazy import is_lazy_text
 from .limits import check_limits
 from .names import loaded_class, name_of, names_of, short_name, shown, subclasses_named
 from .objects import set_attributes, slots_of
@@ -69,6 +71,9 @@ class _Recorder:
         self._bytes_left -= len(text)
         if id(error) in self._open or len(self._open) >= _DEPTH_MAX or self._errors_left < 0:
             record["args"] = [text]
+            if id(error) in self._open:
+                # How many levels up the error is, as in the `error_list` of Django's errors.
+                record["outer"] = len(self._open) - self._open.index(id(error))
             return record
         self._open.append(id(error))
         try:
@@ -79,7 +84,7 @@ class _Recorder:
 
     def _add_contents(self, error: BaseException, record: dict[str, Any]) -> None:
         arguments, attributes = error.args, _attributes_of(error)
-        if _is_group(error):
+        if is_group(error):
             record["inner"] = [self.record(one) for one in error.exceptions]  # type: ignore[attr-defined]
             arguments = arguments[:1]
         if http_errors.is_http_error(error):
@@ -91,6 +96,11 @@ class _Recorder:
             record["validation"] = validation_errors.parts_of(error, self._argument)
         record["args"] = [self._argument(argument) for argument in arguments]
         state = {}
+        if validation_errors.is_django_error(error):
+            attributes |= validation_errors.django_message(attributes)
+            if isinstance(params := attributes.get("params"), dict):
+                # They only fill in the message, so a string can replace a model.
+                attributes["params"] = {name: self._or_text(it) for name, it in params.items()}
         for name, value in attributes.items():
             with suppress(Problem):
                 state[name] = self._value(value)
@@ -103,12 +113,16 @@ class _Recorder:
 
     def _value(self, value: Any) -> Any:
         try:
+            value = str(value) if is_lazy_text(value) else value
             size = check_limits(value, max(min(self._bytes_left, _VALUE_BYTES_MAX), 1000), 100)
             record = Writer().write(value)
         except Exception as error:
             raise Problem("cannot be recorded") from error
         self._bytes_left -= size
         return record
+
+    def _or_text(self, value: Any) -> Any:
+        return _read_argument(Reader(), self._argument(value))
 
     def _argument(self, value: Any) -> Any:
         try:
@@ -130,6 +144,10 @@ class _Recorder:
 
 # The writer calls `record_of_error` for an error that is nested in another error's values.
 _RECORDER: ContextVar[_Recorder | None] = ContextVar("unanimity_error_recorder", default=None)
+# The errors that are being rebuilt, outermost first, if they could be allocated in advance.
+_OPEN: ContextVar[tuple[BaseException | None, ...]] = ContextVar("unanimity_errors", default=())
+# The loaded classes with the recorded name, and an instance that has no state yet.
+_Found: TypeAlias = "tuple[list[type], BaseException | None]"
 
 
 def record_of_error(error: BaseException) -> dict[str, Any]:
@@ -161,10 +179,6 @@ def _names(kind: type) -> list[str]:
     return [name_of(base) for base in bases if base is kind or base is not BaseException]
 
 
-def _is_group(error: BaseException) -> bool:
-    return any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__)
-
-
 def _encodable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
@@ -177,7 +191,7 @@ def _text_of(error: BaseException) -> str:
         text = _encodable(str(error))
     except Exception:
         text = f"<unprintable {type(error).__name__}>"
-    if not _is_group(error):
+    if not is_group(error):
         return text
     members = error.exceptions  # type: ignore[attr-defined]
     return f"{text}: {'; '.join(_text_of(one) or type(one).__name__ for one in members)}"
@@ -222,8 +236,25 @@ def rebuilt_error(
     record: dict[str, Any], fallback: type[Exception] = Exception, *, stable_sets: bool = False
 ) -> BaseException:
     """Rebuild an error of any class."""
-    reader, text = Reader(stable_sets=stable_sets), record["text"]
-    arguments = [_read_argument(reader, it) for it in record.get("args", [text])]
+    outer, levels = _OPEN.get(), int(record.get("outer", 0))
+    if 0 < levels <= len(outer) and (same := outer[-levels]) is not None:
+        return same
+    exact, blank = _classes_named(record["type"]), None
+    if len(exact) == 1 and "inner" not in record and "validation" not in record:
+        # Its own attributes may refer to it.
+        with suppress(Exception):
+            blank = _allocated(exact[0])
+    token = _OPEN.set((*outer, blank))
+    try:
+        return _rebuilt(record, (exact, blank), fallback, Reader(stable_sets=stable_sets))
+    finally:
+        _OPEN.reset(token)
+
+
+def _rebuilt(
+    record: dict[str, Any], found: _Found, fallback: type[Exception], reader: Reader
+) -> BaseException:
+    arguments = [_read_argument(reader, it) for it in record.get("args", [record["text"]])]
     if "inner" in record:
         arguments.append([rebuilt_error(one, fallback) for one in record["inner"]])
     state = {}
@@ -234,13 +265,15 @@ def rebuilt_error(
     if "validation" in record:
         error = validation_errors.rebuilt(record, lambda it: _read_argument(reader, it))
     if error is None:
-        error = _instance(record, arguments, state, fallback)
+        error = _instance(record, found, arguments, state, fallback)
     else:
         set_attributes(error, state)
     for link in ("cause", "context"):
         if link in record:
+            # A chain of causes must end, so it gets a stub in place of an enclosing error.
+            cause = {name: it for name, it in record[link].items() if name != "outer"}
             # A frozen class rejects an ordinary assignment.
-            vars(BaseException)[f"__{link}__"].__set__(error, rebuilt_error(record[link], fallback))
+            vars(BaseException)[f"__{link}__"].__set__(error, rebuilt_error(cause, fallback))
     return error
 
 
@@ -252,14 +285,18 @@ def _read_argument(reader: Reader, record: Any) -> Any:
 
 
 def _instance(
-    record: dict[str, Any], arguments: list[Any], state: dict[str, Any], fallback: type[Exception]
+    record: dict[str, Any],
+    found: _Found,
+    arguments: list[Any],
+    state: dict[str, Any],
+    fallback: type[Exception],
 ) -> BaseException:
     """Use the class itself if that reproduces the recorded message, and otherwise a subclass."""
-    exact = _classes_named(record["type"])
+    exact, blank = found
     is_current = "format" in record
     if len(exact) == 1:
         with suppress(Exception):
-            error = _filled(exact[0], record, arguments, state)
+            error = _filled(exact[0], record, arguments, state, blank)
             if _text_of(error)[:TEXT_MAX] == record["text"]:
                 return error
     # Earlier releases raised the fallback here, and a run may have caught it.
@@ -319,16 +356,24 @@ def _builtin_base(kind: type) -> Any:
     return next(base for base in kind.__mro__ if base.__module__ == builtins.__name__)
 
 
-def _filled(
-    kind: Any, record: dict[str, Any], arguments: list[Any], state: dict[str, Any]
-) -> BaseException:
+def _allocated(kind: Any, *arguments: Any) -> BaseException:
     # The base that determines the memory layout has to allocate the instance.
     base = kind
     while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
         base = base.__base__
-    error: BaseException = (
-        base.__new__(kind, *arguments) if "inner" in record else base.__new__(kind)
-    )
+    error: BaseException = base.__new__(kind, *arguments)
+    return error
+
+
+def _filled(
+    kind: Any,
+    record: dict[str, Any],
+    arguments: list[Any],
+    state: dict[str, Any],
+    error: BaseException | None = None,
+) -> BaseException:
+    if error is None:
+        error = _allocated(kind, *(arguments if "inner" in record else ()))
     if "format" not in record:
         # Earlier releases did not record what a built-in class derives from its arguments.
         with suppress(Exception):

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from . import encode, is_registered
-from .objects import attributes_of, fields_of, is_model, model_state
+from .objects import fields_of, is_model, model_state, state_of
 from .problems import Problem
 from .tags import SCALARS, Tagged
 
@@ -48,7 +48,7 @@ def parts_of(value: Any) -> Mapping[Any, Any] | Collection[Any] | None:
     fields = None if isinstance(value, BaseException) else fields_of(kind)
     if fields is None:
         return None
-    found = {name: item for name, item in attributes_of(value).items() if name in fields}
+    found = {name: item for name, item in state_of(value).items() if name in fields}
     return {**found, **model_state(value)[1]} if is_model(kind) else found
 
 

@@ -14,6 +14,7 @@ from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
 from .caching import by_class
+from .lazy import PASS_THE_KEY, is_mapped, load_columns, without_relationships
 from .problems import Problem
 
 __all__ = [
@@ -26,6 +27,7 @@ __all__ = [
     "restored",
     "set_attributes",
     "slots_of",
+    "state_of",
 ]
 
 # Internal attributes of `typing`, attrs and pydantic.
@@ -123,6 +125,24 @@ def attributes_of(value: Any) -> dict[str, Any]:
     for name in _skipped(kind).intersection(found):
         del found[name]
     return found
+
+
+def state_of(value: Any) -> dict[str, Any]:
+    """Like `attributes_of`, after loading the fields that the class provides on access."""
+    kind = type(value)
+    if is_mapped(kind):
+        load_columns(value)
+        return without_relationships(value, attributes_of(value))
+    found, declared = attributes_of(value), fields_of(kind) or {}
+    if declared.keys() <= found.keys():
+        return found
+    for name in [name for name in declared if name not in found]:
+        try:
+            getattr(value, name, None)
+        except Exception as error:
+            problem = Problem(f"cannot be loaded: {error!r}; {PASS_THE_KEY}")
+            raise problem.inside(f".{name}") from error
+    return attributes_of(value)
 
 
 @by_class

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-__all__ = ["MissingClass", "Problem"]
+__all__ = ["ADVICE", "MissingClass", "NotRebuilt", "Problem"]
 
+ADVICE = "convert it to a supported type, or call unanimity.register_type() for its class"
 _Self = TypeVar("_Self", bound="Problem")
 # The path of a deeply nested value is shortened in the middle.
 _STEPS_SHOWN = 8
@@ -34,3 +35,7 @@ class Problem(Exception):
 
 class MissingClass(Problem):
     """This process has not loaded a recorded class. Another process may be able to read it."""
+
+
+class NotRebuilt(Problem):
+    """The code of a class has raised an error while an instance was being rebuilt."""

@@ -19,9 +19,9 @@ from .hints import ANY, Hint
 from .mappings import row_of
 from .names import loaded_class, name_of, short_name, shown, subclasses_named
 from .objects import fields_of, restored, set_attributes
-from .problems import MissingClass, Problem
+from .problems import MissingClass, NotRebuilt, Problem
 from .sets import stable
-from .standard import BASES, FACTORIES, LEAVES, base_of
+from .standard import BASES, FACTORIES, LEAVES, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, untagged
 
 __all__ = ["Reader", "WrongClass"]
@@ -116,7 +116,7 @@ class Reader:
             raise
         except Exception as error:
             name = shown(tag.names[0]) if tag.names else tag.kind
-            raise Problem(f"cannot be rebuilt as {name}: {error!r}") from error
+            raise NotRebuilt(f"cannot be rebuilt as {name}: {error!r}") from error
 
     def read_items(self, records: Iterable[Any], hints: tuple[Hint, ...]) -> list[Any]:
         """Rebuild the items of a collection; the last hint applies to all further items."""
@@ -216,6 +216,9 @@ class Reader:
             parts = _in_order(kind, reader.read_fields(fields, hint.fields(kind)))
         else:
             parts = reader.read(plain, hint.contents(kind))
+        if "unlisted" in state:
+            _require(is_struct_sequence(kind), kind)
+            return kind(parts, reader.read_fields(state["unlisted"], {}))
         value = base.build(kind, parts)
         if isinstance(value, defaultdict) and "factory" in state:
             value.default_factory = FACTORIES[state["factory"]]

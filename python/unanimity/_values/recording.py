@@ -19,7 +19,7 @@ from .hints import ANY, Hint
 from .limits import BYTES_MAX, check_limits
 from .names import shown
 from .plain_data import plain_record, plain_value
-from .problems import MissingClass, Problem
+from .problems import ADVICE, MissingClass, NotRebuilt, Problem
 from .tags import SCALARS, Tag, tagged
 from .writer import Writer
 
@@ -54,6 +54,8 @@ def recording(what: str, root: str) -> Iterator[None]:
         yield
     except Problem as problem:
         message = f"{what} cannot be recorded: {problem.describe(root)}"
+        if isinstance(problem, NotRebuilt):
+            message += f"; {ADVICE}"
         raise InvalidRequest(message) from problem.__cause__
     except RecursionError:
         message = f"{what} cannot be recorded: {root} is nested too deeply; use a flatter structure"

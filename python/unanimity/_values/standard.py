@@ -17,7 +17,7 @@ from .caching import by_class
 from .problems import Problem
 from .sets import in_stable_order
 
-__all__ = ["BASES", "FACTORIES", "LEAVES", "Form", "base_of"]
+__all__ = ["BASES", "FACTORIES", "LEAVES", "Form", "base_of", "is_struct_sequence"]
 
 
 class Form(NamedTuple):
@@ -137,3 +137,8 @@ FACTORIES: dict[str, Any] = {
 def base_of(kind: type) -> Form | None:
     """Return the form of the closest supported base class."""
     return next((form for form in BASES.values() if issubclass(kind, form.kind)), None)
+
+
+def is_struct_sequence(kind: type) -> bool:
+    """Whether this is a named tuple that is written in C, such as `time.struct_time`."""
+    return issubclass(kind, tuple) and hasattr(kind, "n_sequence_fields")

@@ -1,4 +1,8 @@
-"""Records pydantic's `ValidationError`, which cannot be subclassed and has no attributes."""
+"""Records the `ValidationError` classes of pydantic and Django.
+
+That of pydantic cannot be subclassed and has no attributes. That of Django translates its message
+when it is used.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-__all__ = ["is_validation_error", "parts_of", "rebuilt"]
+from .lazy import is_lazy_text
+
+__all__ = ["django_message", "is_django_error", "is_validation_error", "parts_of", "rebuilt"]
 
 _ERRORS_MAX = 1000
 
@@ -16,6 +22,29 @@ def is_validation_error(error: BaseException) -> bool:
     """Whether this is a pydantic 2 `ValidationError`."""
     core = sys.modules.get("pydantic_core")
     return core is not None and isinstance(error, core.ValidationError)
+
+
+def is_django_error(error: BaseException) -> bool:
+    """Whether this is Django's `ValidationError`."""
+    module = sys.modules.get("django.core.exceptions")
+    return module is not None and isinstance(error, module.ValidationError)
+
+
+def django_message(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the attribute for a lazy message whose parameters choose its plural form."""
+    message, params = attributes.get("message"), attributes.get("params")
+    if not (is_lazy_text(message) and params):
+        return {}
+    try:
+        text = str(message % params)
+    except Exception:
+        return {}
+    with suppress(Exception):
+        if str(message) % params == text:
+            return {}
+    if isinstance(params, dict):
+        return {"message": text.replace("%", "%%")}
+    return {"message": text, "params": None}
 
 
 def parts_of(error: Any, record: Callable[[Any], Any]) -> dict[str, Any]:

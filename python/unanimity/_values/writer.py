@@ -18,15 +18,17 @@ from uuid import UUID
 
 from . import decode, encode, is_registered, pydantic_types
 from .compare import is_same
-from .hints import ANY
+from .hints import ANY, hint_of
+from .lazy import PASS_THE_KEY, mapped_names
 from .limits import check_limits
 from .mappings import is_row
 from .names import name_of, names_of, shown
-from .objects import attributes_of, fields_of, is_model, model_state
-from .problems import Problem
+from .objects import attributes_of, fields_of, is_model, model_state, state_of
+from .operation_id import OperationId
+from .problems import ADVICE, Problem
 from .reader import Reader
 from .sets import StableFrozenSet, StableSet, in_stable_order
-from .standard import FACTORIES, LEAVES, Form, base_of
+from .standard import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, tagged, untagged
 
 __all__ = ["Writer"]
@@ -89,7 +91,9 @@ class Writer:
         except (Problem, RecursionError, MemoryError):
             raise
         except Exception as error:
-            raise Problem(f"is a {shown(kind)} whose conversion raised {error!r}") from error
+            raise Problem(
+                f"is a {shown(kind)} whose conversion raised {error!r}; {ADVICE}"
+            ) from error
         finally:
             self._open.discard(id(value))
 
@@ -98,6 +102,8 @@ class Writer:
             return self._registered(value)
         if kind in _UNCHANGED:
             return value
+        if kind is OperationId:
+            return self.write(str(value))
         if kind is dict:
             return self._keyed(value)
         if kind in _SETS:
@@ -200,7 +206,15 @@ class Writer:
             check_limits(attributes)
             if attributes:
                 state["attributes"] = self._fields(attributes)
+        elif not self._is_public and base.build(kind, base.parts(value)) != value:
+            raise Problem(
+                f"is a {shown(kind)}, which has more state than a {base.kind.__name__}; convert "
+                "it, or call unanimity.register_type() for it"
+            )
         fields = getattr(kind, "_fields", ()) if base.kind is tuple else ()
+        if is_struct_sequence(kind):
+            # The fields that are not among its items, such as `tm_zone`.
+            state["unlisted"], fields = self._fields(value.__reduce__()[1][1]), ()
         plain = self.write(base.parts(value))
         if self._is_public and isinstance(value, (*_CONSTRUCTED, Decimal)):
             return plain
@@ -227,7 +241,7 @@ class Writer:
 
     def _object(self, value: Any) -> Any:
         kind = type(value)
-        declared, attributes = fields_of(kind) or {}, attributes_of(value)
+        declared, attributes = fields_of(kind) or {}, state_of(value)
         fields = {}
         for name in declared:
             if name in attributes:
@@ -255,7 +269,10 @@ class Writer:
                 state["private"] = {}
         if self._is_public and (is_model(kind) or "absent" in state):
             plain = self._public_form(value, fields, state)
-        return tagged(Tag("object", self._names(kind)), plain, state)
+        record = tagged(Tag("object", self._names(kind)), plain, state)
+        if "absent" in state or "omitted" in state:
+            _check_complete(value, record, state)
+        return record
 
     def _fields(self, values: Mapping[str, Any]) -> dict[str, Any]:
         written = {}
@@ -298,6 +315,24 @@ class Writer:
         if hidden:
             state["fields"] = hidden
         return dump
+
+
+def _check_complete(value: Any, record: Tagged, state: Mapping[str, Any]) -> None:
+    """Reject an object with a column or a readable field that its record cannot reproduce."""
+    kind, mapped = type(value), mapped_names(type(value))
+    lost = [name for name in state.get("omitted", {}).get("attributes", ()) if name in mapped]
+    for name in state.get("absent", ()):
+        found = NotImplemented if name in mapped else getattr(value, name, NotImplemented)
+        if found is not NotImplemented and found is not getattr(kind, name, NotImplemented):
+            with suppress(Exception):
+                if is_same(getattr(Reader().read(record, hint_of(kind)), name), found):
+                    continue
+            lost.append(name)
+    if lost:
+        raise Problem(
+            f"is not part of the state that can be recorded; {PASS_THE_KEY}, or call "
+            "unanimity.register_type() for its class"
+        ).inside(f".{lost[0]}")
 
 
 def _is_plain_key(key: Any) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from inspect import isawaitable
 from typing import Any, Generic, TypeVar, cast
@@ -12,6 +12,7 @@ from .._base.arguments import checked_text
 from .._base.contexts import contextmanager
 from .._base.workflow_names import RUN_KEY
 from .._exceptions import InvalidUse, UnanimityError
+from .._values.capture import Arguments
 from .causes import is_journal_outage, is_mistake
 from .closures import call_closure
 from .definitions import WorkflowFunction
@@ -29,15 +30,14 @@ _START_POLLS = 8
 
 
 async def map_calls(
-    function: Callable[[Any], Any], items: Iterable[Any], window: int | None, keeps_errors: bool
+    function: Callable[[Any], Any], items: Arguments, window: int | None, keeps_errors: bool
 ) -> list[Any]:
     """Call a function for each item, with at most `window` calls open."""
     run = current_run("durable.map()")
     if window is not None and (type(window) is not int or window < 1):
         raise InvalidUse(f"window must be a positive integer, or None for no limit, got {window!r}")
-    # Each item is replaced by its result.
-    results = list(items)
-    remaining = enumerate(results)
+    results: list[Any] = [None] * len(items)
+    remaining = enumerate(items)
 
     async def work() -> None:
         for index, item in remaining:
@@ -151,13 +151,12 @@ def _retrying_outages() -> Iterator[None]:
         raise
 
 
-async def start_child(
-    workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> ChildRun[Any]:
+async def start_child(workflow: Any, arguments: Arguments) -> ChildRun[Any]:
     """Start a child, and return its handle once it can receive messages."""
     run = current_run("durable.start_child()")
     if not isinstance(workflow, WorkflowFunction):
         raise InvalidUse(f"start_child() needs a function with @durable.workflow, got {workflow!r}")
+    args, kwargs = arguments.as_given()
     if "id" in kwargs and "id" not in workflow.shape.names:
         workflow = workflow.options(id=kwargs.pop("id"))
     id = workflow.run_id or f"{run.id[:70]}-{run.random.getrandbits(96):024x}"

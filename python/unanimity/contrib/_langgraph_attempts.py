@@ -20,11 +20,27 @@ from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.tracers.context import register_configure_hook
+from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.errors import GraphBubbleUp, ParentCommand
+from langgraph.runtime import Runtime
 
-__all__ = ["TRACKER", "Attempt", "Outcome", "is_stored_by_step"]
+from ._langgraph_inputs import NodeInputs
 
-_DURABILITY, _RUNTIME = "__pregel_durability", "__pregel_runtime"
+__all__ = [
+    "STATUS_CHANNELS",
+    "TRACKER",
+    "Attempt",
+    "Outcome",
+    "checkpointer_in",
+    "is_of_run",
+    "is_stored_by_step",
+    "own_metadata",
+]
+
+# `_langgraph_check` verifies these names, and the others that LangGraph does not document.
+_DURABILITY = "__pregel_durability"
+STATUS_CHANNELS = ("__error__", "__error_source_node__", "__interrupt__", "__resume__")
+"""A task that has written only to these channels has not finished, and will run again."""
 # Runs that execute no node never report their end, so the oldest entries are evicted.
 _PROGRESS_MAX = 10_000
 # The number of stack frames between the function that starts a run and our callback.
@@ -136,6 +152,7 @@ class Tracker(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
         self._stores: dict[tuple[str, str], int] = {}
         # The running graphs with `durability="exit"`.
         self._stored_at_exit: set[tuple[str, str]] = set()
+        self._inputs: dict[tuple[str, str], NodeInputs] = {}
 
     def __reduce__(self) -> str:
         # A config contains its handlers, and applications copy and pickle configs, so pickle by
@@ -148,22 +165,25 @@ class Tracker(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
         """Record a new attempt, or a run inside one."""
         metadata, parent_id = run.get("metadata") or {}, run.get("parent_run_id")
         if parent_id in self._attempts:
-            metadata = {**metadata, **_own_metadata(parent_id)}
+            metadata = {**metadata, **own_metadata(parent_id)}
         namespace = metadata.get("langgraph_checkpoint_ns")
         if namespace is None or parent_id is None:
             return
         with self.lock:
             attempt = self._attempts.get(parent_id)
-            graph = None
+            graph = kept = None
             if run.get("name") == metadata.get("langgraph_node"):
                 if any(str(tag).startswith("graph:step:") for tag in run.get("tags") or ()):
                     graph = self._graph(parent_id, str(metadata.get("thread_id")), namespace)
+                    kept = self._inputs.get((graph.thread, graph.namespace))
                 elif attempt is not None and namespace.rpartition("|")[0] == attempt.namespace:
                     # A task belongs to the graph of its caller.
                     graph = attempt.graph
             if graph is not None:
                 attempt = self._begin(graph, run["run_id"], namespace)
             self._note(run["run_id"], attempt)
+        if kept is not None:
+            kept.keep(metadata["langgraph_step"], inputs)
 
     def on_tool_start(self, serialized: Any, input_str: Any, **run: Any) -> None:
         """Record a tool call inside an attempt."""
@@ -258,7 +278,7 @@ class Tracker(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
     def note_loaded(self, config: Mapping[str, Any], store: object, checkpoint: str | None) -> None:
         """Record the checkpoint that a graph run starts from, or None if it is unknown."""
         place = config["configurable"]
-        if _RUNTIME not in place:
+        if not is_of_run(place):
             return
         key = str(place["thread_id"]), place.get("checkpoint_ns", "")
         with self.lock:
@@ -269,8 +289,10 @@ class Tracker(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
             self._stores[key] = id(store)
             if not is_stored_by_step(place):
                 self._stored_at_exit.add(key)
-            elif checkpoint is not None:
-                self._progress[key] = max(known, checkpoint)
+            else:
+                self._inputs[key] = NodeInputs()
+                if checkpoint is not None:
+                    self._progress[key] = max(known, checkpoint)
             if len(self._stores) > _PROGRESS_MAX:
                 self._forget(next(iter(self._stores)))
 
@@ -278,6 +300,11 @@ class Tracker(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
         self._progress.pop(key, None)
         self._stores.pop(key, None)
         self._stored_at_exit.discard(key)
+        self._inputs.pop(key, None)
+
+    def inputs_of(self, thread: str, namespace: str) -> NodeInputs:
+        """Return the inputs that were kept for a graph. There are none unless it is running."""
+        return self._inputs.get((thread, namespace)) or NodeInputs()
 
     def will_be_stored(self, attempt: Attempt, thread: str) -> bool:
         """Whether the checkpointer will receive the result of an attempt, or of its owner."""
@@ -301,7 +328,7 @@ class Tracker(BaseCallbackHandler):  # type: ignore[misc, unused-ignore]
         return checkpoint > self._progress.get((thread, namespace), checkpoint)
 
 
-def _own_metadata(parent_id: UUID | None) -> Mapping[str, Any]:
+def own_metadata(parent_id: UUID | None) -> Mapping[str, Any]:
     """Return the metadata of the run whose start the caller is handling.
 
     The tasks of one caller share a callback manager, and each of them overwrites its metadata, so
@@ -318,6 +345,18 @@ def _own_metadata(parent_id: UUID | None) -> Mapping[str, Any]:
             return config.get("metadata") or {}
         frame = frame.f_back
     return {}
+
+
+def is_of_run(place: Mapping[str, Any]) -> bool:
+    """Whether this `configurable` belongs to a graph run, rather than to a call of the program."""
+    return any(isinstance(it, Runtime) for it in place.values())
+
+
+def checkpointer_in(place: Mapping[str, Any]) -> object:
+    """Return the checkpointer of the run with this `configurable`, or None."""
+    # The program's own entries may contain a checkpointer too.
+    own = (it for name, it in place.items() if name.startswith("__"))
+    return next((it for it in own if isinstance(it, BaseCheckpointSaver)), None)
 
 
 def is_stored_by_step(place: Mapping[str, Any]) -> bool:

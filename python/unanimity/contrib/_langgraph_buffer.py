@@ -16,12 +16,11 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from langgraph.config import get_config
-from langgraph.constants import CONFIG_KEY_CHECKPOINTER
 
 from .._audit.conversations import erasure_mark, register_buffer
 from .._base.contexts import asynccontextmanager, contextmanager
 from .._memory.embedding_policy import put_prepared
-from ._langgraph_attempts import TRACKER, Attempt, Outcome, is_stored_by_step
+from ._langgraph_attempts import TRACKER, Attempt, Outcome, checkpointer_in, is_stored_by_step
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
@@ -95,7 +94,7 @@ class WriteBuffer:
         except RuntimeError:
             return None
         place = config.get("configurable") or {}
-        checkpointer = place.get(CONFIG_KEY_CHECKPOINTER)
+        checkpointer = checkpointer_in(place)
         if getattr(checkpointer, "_buffer", None) is not self or not is_stored_by_step(place):
             return None
         with TRACKER.lock:

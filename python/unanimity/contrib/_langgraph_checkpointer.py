@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -29,9 +30,11 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from .._audit.conversations import CHECKPOINT_NOTE, ERASURES, has_table, register_checkpointer
 from .._coordination.internals import TransactionInternals
 from .._exceptions import InvalidRequest, TransactionAborted
+from .._values.capture import snapshot
 from ._either_memory import EitherMemory
-from ._langgraph_attempts import TRACKER, Attempt
+from ._langgraph_attempts import STATUS_CHANNELS, TRACKER, Attempt
 from ._langgraph_buffer import WriteBuffer
+from ._langgraph_check import check_langgraph
 from ._langgraph_history import INHERITED, ChannelHistories
 from ._langgraph_tables import CheckpointTables, Operation
 
@@ -45,8 +48,6 @@ __all__ = ["LangGraphCheckpointer"]
 
 # An alias, because the checkpointer's `list` method shadows the builtin.
 Operations: TypeAlias = list[Operation]
-# A task that has written only to these channels has not finished, and will run again.
-_STATUS_CHANNELS = ("__error__", "__error_source_node__", "__interrupt__", "__resume__")
 
 
 class _Owners:
@@ -66,6 +67,23 @@ class _Owners:
 
     def running(self) -> Collection[str]:
         return TRACKER.running_threads(self.rows)
+
+
+@dataclass(frozen=True)
+class _Serialized:
+    """A checkpoint in its state at the time of the call. The next node may change the original."""
+
+    thread: str
+    namespace: str
+    id: str
+    parent: str | None
+    is_completion: bool
+    """Whether it has the results of the parent's step. A new input replaces that step instead."""
+    row: list[Any]
+    values: list[list[Any]]
+    appended: list[tuple[str, str, int, list[Any]]]
+    """For each `TranscriptChannel`: its name and version, how many messages stay, and the new ones.
+    """
 
 
 class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unused-ignore]
@@ -98,6 +116,7 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         subject: Callable[[str], str | None] | None = None,
     ) -> None:
         """Store checkpoints next to the memory's rows. `serde` is LangGraph's serializer."""
+        check_langgraph()
         super().__init__(serde=serde)
         self._either = EitherMemory(memory)
         self.memory = self._either.memory
@@ -135,7 +154,7 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint."""
-        put = partial(self._put, config, checkpoint, metadata, new_versions)
+        put = partial(self._put, self._serialized(config, checkpoint, metadata, new_versions))
         return self._either.wait("put", put)
 
     async def aput(
@@ -146,57 +165,63 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint."""
-        put = partial(self._put, config, checkpoint, metadata, new_versions)
+        put = partial(self._put, self._serialized(config, checkpoint, metadata, new_versions))
         return await self._either.run("aput", put)
 
-    async def _put(
+    def _serialized(
         self,
         config: RunnableConfig,
         checkpoint: Checkpoint,
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
-    ) -> RunnableConfig:
-        await self._start()
+    ) -> _Serialized:
         thread, namespace = _place(config)
-        parent = get_checkpoint_id(config)
+        id, parent = checkpoint["id"], get_checkpoint_id(config)
         content: dict[str, Any] = {**checkpoint}
         values = content.pop("channel_values")
         noted = get_checkpoint_metadata(config, metadata)
         run = noted.get("run_id")
-        row: Any = [thread, namespace, checkpoint["id"], parent]
-        row.append(None if run is None else str(run))
+        row: Any = [thread, namespace, id, parent, None if run is None else str(run)]
         row += [*self.serde.dumps_typed(content), *self.serde.dumps_typed(noted)]
-        values = await self._without_transcripts(config, values, new_versions)
-        stored = [
-            [thread, namespace, channel, str(version), *self.serde.dumps_typed(values[channel])]
-            for channel, version in new_versions.items()
-            if channel in values
-        ]
-        operations = [*self._tables.put_values(stored), *self._tables.put_checkpoint(row)]
-        # Other sources, such as a new input, replace the step that ran from the parent.
-        completed = parent if metadata.get("source") == "loop" else None
-        change = partial(self._add, operations=operations)
-        await self._buffer.commit_checkpoint(thread, namespace, checkpoint["id"], completed, change)
-        return _config(thread, namespace, checkpoint["id"])
+        stored, appended = [], []
+        with TRACKER.inputs_of(thread, namespace).serializing(metadata.get("step", -1)) as original:
+            for channel, version in new_versions.items():
+                if _is_transcript(value := values.get(channel)):
+                    messages = snapshot(original([entry.value for entry in value.entries]))
+                    appended.append((channel, str(version), value.base, messages))
+                elif channel in values:
+                    place = [thread, namespace, channel, str(version)]
+                    stored.append([*place, *self.serde.dumps_typed(original(value))])
+        is_completion = metadata.get("source") == "loop"
+        return _Serialized(thread, namespace, id, parent, is_completion, row, stored, appended)
 
-    async def _without_transcripts(
-        self, config: RunnableConfig, values: Mapping[str, Any], changed: Collection[str]
-    ) -> dict[str, Any]:
-        """Replace the appended entries of each `TranscriptChannel` with its full message list."""
-        plain = dict(values)
-        for channel in changed:
-            write = values.get(channel)
-            if write is None or type(write).__name__ != "_TranscriptWrite":
-                continue
-            parent = await self._get(config) if write.base else None
+    async def _put(self, checkpoint: _Serialized) -> RunnableConfig:
+        await self._start()
+        place = checkpoint.thread, checkpoint.namespace, checkpoint.id
+        stored = [*checkpoint.values, *await self._transcripts(checkpoint)]
+        operations = [
+            *self._tables.put_values(stored),
+            *self._tables.put_checkpoint(checkpoint.row),
+        ]
+        completed = checkpoint.parent if checkpoint.is_completion else None
+        change = partial(self._add, operations=operations)
+        await self._buffer.commit_checkpoint(*place, completed, change)
+        return _config(*place)
+
+    async def _transcripts(self, checkpoint: _Serialized) -> Sequence[Any]:
+        """Return a row with the full message list of each `TranscriptChannel` that has changed."""
+        place, rows = (checkpoint.thread, checkpoint.namespace), []
+        for channel, version, kept, messages in checkpoint.appended:
+            parent = await self._get(_config(*place, checkpoint.parent or "")) if kept else None
             earlier = parent.checkpoint["channel_values"].get(channel, []) if parent else []
-            if len(earlier) < write.base:
+            if len(earlier) < kept:
                 raise InvalidRequest(
                     f"Cannot append to the channel {channel!r}: the conversation was deleted "
                     "while its graph was running"
                 )
-            plain[channel] = [*earlier[: write.base], *(entry.value for entry in write.entries)]
-        return plain
+            value = self.serde.dumps_typed([*earlier[:kept], *messages])
+            rows.append([*place, channel, version, *value])
+        return rows
 
     def put_writes(
         self,
@@ -207,7 +232,8 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
     ) -> None:
         """Store a task's writes, atomically with the items that it put in the store."""
         with self._claim(config, writes, task_id) as claimed:
-            put = partial(self._put_writes, config, list(writes), task_id, task_path, claimed)
+            operations = self._serialized_writes(config, writes, task_id, task_path)
+            put = partial(self._put_writes, _place(config)[0], operations, claimed)
             self._either.wait("put_writes", put)
 
     async def aput_writes(
@@ -219,25 +245,20 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
     ) -> None:
         """Store a task's writes, atomically with the items that it put in the store."""
         with self._claim(config, writes, task_id) as claimed:
-            put = partial(self._put_writes, config, list(writes), task_id, task_path, claimed)
+            operations = self._serialized_writes(config, writes, task_id, task_path)
+            put = partial(self._put_writes, _place(config)[0], operations, claimed)
             await self._either.run("aput_writes", put)
 
     def _claim(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task: str
     ) -> AbstractContextManager[Sequence[Attempt]]:
-        if all(channel in _STATUS_CHANNELS for channel, _ in writes):
+        if all(channel in STATUS_CHANNELS for channel, _ in writes):
             return nullcontext(())
         return self._buffer.claim(_place(config)[0], task)
 
-    async def _put_writes(
-        self,
-        config: RunnableConfig,
-        writes: Sequence[tuple[str, Any]],
-        task: str,
-        path: str,
-        claimed: Sequence[Attempt],
-    ) -> None:
-        await self._start()
+    def _serialized_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task: str, path: str
+    ) -> Operations:
         thread, namespace = _place(config)
         checkpoint = get_checkpoint_id(config)
         rows = {}
@@ -245,7 +266,12 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
             position = WRITES_IDX_MAP.get(channel, at)
             row = [thread, namespace, checkpoint, task, position, path, channel]
             rows[position] = [*row, *self.serde.dumps_typed(value)]
-        operations = self._tables.put_writes(list(rows.values()))
+        return self._tables.put_writes(list(rows.values()))
+
+    async def _put_writes(
+        self, thread: str, operations: Operations, claimed: Sequence[Attempt]
+    ) -> None:
+        await self._start()
         if operations:
             change = partial(self._add, operations=operations)
             await self._buffer.commit_result(thread, claimed, change)
@@ -419,11 +445,11 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints and writes of the given runs."""
-        self._either.wait("delete_for_runs", partial(self._delete_runs, run_ids))
+        self._either.wait("delete_for_runs", partial(self._delete_runs, [*run_ids]))
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints and writes of the given runs."""
-        await self._either.run("adelete_for_runs", partial(self._delete_runs, run_ids))
+        await self._either.run("adelete_for_runs", partial(self._delete_runs, [*run_ids]))
 
     async def _delete_runs(self, runs: Sequence[str]) -> None:
         await self._start()
@@ -436,11 +462,11 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Keep only each conversation's latest checkpoints, or none with `strategy="delete"`."""
-        self._either.wait("prune", partial(self._prune, thread_ids, strategy))
+        self._either.wait("prune", partial(self._prune, [*thread_ids], strategy))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """Keep only each conversation's latest checkpoints, or none with `strategy="delete"`."""
-        await self._either.run("aprune", partial(self._prune, thread_ids, strategy))
+        await self._either.run("aprune", partial(self._prune, [*thread_ids], strategy))
 
     async def _prune(self, threads: Sequence[str], strategy: str) -> None:
         if strategy not in ("keep_latest", "delete"):
@@ -475,6 +501,12 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         unused = sorted(stored.keys() - used)
         deletes = self._tables.delete_checkpoints(thread, namespace, ids, unused)
         await self._change([*self._tables.put_values(copies), *deletes])
+
+
+def _is_transcript(value: Any) -> bool:
+    """Whether a channel's value is the messages that a step appends to a `TranscriptChannel`."""
+    is_internal = type(value).__module__.startswith("langgraph.")
+    return is_internal and hasattr(value, "transcript_id") and hasattr(value, "entries")
 
 
 def _has_values(metadata: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:

@@ -8,15 +8,17 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
+from .._base.extras import SUPPORTED
+
 __all__ = ["LateClass"]
 
 
 class LateClass:
     """A proxy for a class. It supports calls, subclassing and attribute access."""
 
-    def __init__(self, module: str, name: str) -> None:
-        """Store the name of a sibling module, and the name of the class in it."""
-        self._place = (module, name)
+    def __init__(self, module: str, name: str, extra: str | None = None) -> None:
+        """Store the name of a sibling module, of the class in it, and of the framework's extra."""
+        self._place, self._extra = (module, name), extra
 
     @property
     def __doc__(self) -> str | None:  # type: ignore[override]
@@ -25,7 +27,16 @@ class LateClass:
 
     def _load(self) -> Any:
         module, name = self._place
-        return getattr(import_module(f".{module}", __package__), name)
+        try:
+            return getattr(import_module(f".{module}", __package__), name)
+        except ImportError as error:
+            if self._extra is None:
+                raise
+            raise type(error)(
+                f"{name} requires {SUPPORTED[self._extra]}, but {error}; run pip install "
+                f"'unanimity[{self._extra}]'",
+                name=error.name,
+            ) from error
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return self._load()(*arguments, **keywords)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Mapping
 from concurrent.futures import Executor
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timezone
-from functools import partial
+from functools import cache, lru_cache, partial
 from typing import Any, get_args
 
 from pydantic_ai import Agent, AgentRunResult, RunContext
@@ -31,12 +33,14 @@ from pydantic_ai.messages import AgentStreamEvent, ModelResponseStreamEvent
 from pydantic_ai.models import Model
 
 from .. import durable
+from .._base.extras import unsupported
 from .._exceptions import ConfigError, InvalidUse
 from .._workflows.definitions import step_options
 from .._workflows.keys import CURRENT_TASK
 from .._workflows.queues import check_queue_use
 from .._workflows.run import run_here
-from ._pydantic_ai_steps import MessageWaiter, NotRetryable, StepBackend
+from .._workflows.variables import withholding
+from ._pydantic_ai_steps import MessageWaiter, NotRetryable, StepBackend, finds_tool_functions
 
 __all__ = ["UnanimityDurability"]
 
@@ -100,6 +104,7 @@ class UnanimityDurability(BaseDurabilityCapability[Any]):
         name: str | None = None,
     ) -> None:
         """Validate the options. Raises `ConfigError` for an invalid one."""
+        _check_framework()
         check_queue_use(type(self).__name__, frozenset(), model_queue, None)
         self._options = step_options(max_retries, NotRetryable, backoff)
         self._model_queue, self._stream = model_queue, stream
@@ -161,6 +166,9 @@ class UnanimityDurability(BaseDurabilityCapability[Any]):
             )
         # The workflow's loop ignores the executor, and calls the function immediately.
         with (
+            withholding(
+                [*_variables_of_framework(len(sys.modules)), *_variables_in(self, self.agent)]
+            ),
             Agent.using_thread_executor(Executor()),
             replay_scope(is_replaying=lambda: run.is_replaying or run.is_leaving),
         ):
@@ -181,6 +189,31 @@ class UnanimityDurability(BaseDurabilityCapability[Any]):
         finally:
             if isinstance(stream, AsyncGenerator):
                 await stream.aclose()
+
+
+@cache
+def _check_framework() -> None:
+    """Raise `ConfigError` unless pydantic-ai has the private names that this package uses."""
+    for name in ("_patched", "_records_wrapper_toolset_leaves"):
+        if not hasattr(BaseDurabilityCapability, name):
+            raise unsupported("pydantic-ai", f"BaseDurabilityCapability has no attribute {name}")
+    if not finds_tool_functions():
+        raise unsupported("pydantic-ai", "a tool does not refer to its function as expected")
+
+
+@lru_cache(1)
+def _variables_of_framework(module_count: int) -> list[ContextVar[Any]]:
+    """Return the context variables of pydantic-ai, which tie code to the workflow's event loop.
+
+    They are searched again whenever more modules have been imported.
+    """
+    modules = [it for name, it in list(sys.modules.items()) if name.startswith("pydantic_ai.")]
+    return _variables_in(*modules)
+
+
+def _variables_in(*owners: object) -> list[ContextVar[Any]]:
+    values = (it for owner in owners for it in list(getattr(owner, "__dict__", {}).values()))
+    return [it for it in values if type(it) is ContextVar]
 
 
 def _now() -> datetime:

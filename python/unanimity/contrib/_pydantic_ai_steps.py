@@ -14,6 +14,7 @@ from hashlib import sha256
 from typing import Any, Literal, cast
 
 from pydantic import JsonValue
+from pydantic_ai import FunctionToolset
 from pydantic_ai.durable_exec import (
     DurableOperationId,
     ExternalEventError,
@@ -35,7 +36,7 @@ from .._workflows.definitions import StepFunction, StepOptions, WorkflowFunction
 from .._workflows.keys import CURRENT_TASK
 from .._workflows.transactions import TransactionFunction
 
-__all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "message_for"]
+__all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "finds_tool_functions", "message_for"]
 
 _NAME_MAX = 64
 _RETRY_AFTER_SECONDS_MAX = 3600
@@ -79,12 +80,31 @@ async def _call(name: str, body: Callable[[], Awaitable[object]], config: _Confi
     return await call_closure(_step_name(name), attempt, config.options, code=config.tool_function)
 
 
+def _function_of(tool: object) -> Any:
+    """Return the program's function, if this is the tool of a `FunctionToolset`."""
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    return getattr(schema, "function", None)
+
+
+def finds_tool_functions() -> bool:
+    """Whether `_function_of` works. Otherwise a tool that is a step would lose its compensation."""
+
+    def sample() -> None:
+        """Do nothing."""
+
+    try:
+        toolset = FunctionToolset[Any]([sample], max_retries=0)
+        tool = toolset.tool_for_tool_def(toolset.tools["sample"].tool_def, ctx=cast(Any, None))
+    except (AttributeError, TypeError):
+        return False
+    return _function_of(tool) is sample
+
+
 def _tool_config(
     default: _Config, operation_id: DurableOperationId, tool: object, name: str
 ) -> _Config | Literal[False]:
     """Return False for a tool that records itself, so that the workflow calls it directly."""
-    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    function = getattr(schema, "function", None)
+    function = _function_of(tool)
     if isinstance(operation_id, ToolsetCallToolId) and isinstance(function, _RECORDED):
         return False
     return replace(default, tool_function=function)

@@ -28,6 +28,7 @@ from .._stores import OperationRequest
 from .._stores.outbox import write_intent
 from .._stores.participant import Participant
 from .._types import CoordinationRequest, CoordinationType
+from .._values.capture import snapshot
 
 __all__ = ["TaskStore", "attempt_id", "send_after_commit", "task_request"]
 
@@ -124,7 +125,7 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
     }
     kind = CoordinationType.EVENTUAL_CONSISTENCY
     return CoordinationRequest(
-        f"send-{task_id}", kind, [store], [operation], _TIMEOUT_SECONDS, "eventual"
+        f"send-{task_id}", kind, [store], [snapshot(operation)], _TIMEOUT_SECONDS, "eventual"
     )
 
 

@@ -13,7 +13,9 @@ if TYPE_CHECKING:
     from ._langgraph import LangGraphStore
     from ._langgraph_checkpointer import LangGraphCheckpointer
 else:
-    LangGraphCheckpointer = LateClass("_langgraph_checkpointer", "LangGraphCheckpointer")
-    LangGraphStore = LateClass("_langgraph", "LangGraphStore")
+    LangGraphCheckpointer = LateClass(
+        "_langgraph_checkpointer", "LangGraphCheckpointer", "langgraph"
+    )
+    LangGraphStore = LateClass("_langgraph", "LangGraphStore", "langgraph")
 
 __all__ = ["LangGraphCheckpointer", "LangGraphStore"]

@@ -12,7 +12,7 @@ from ._late import LateClass
 if TYPE_CHECKING:
     from ._pydantic_ai import UnanimityDurability
 else:
-    UnanimityDurability = LateClass("_pydantic_ai", "UnanimityDurability")
+    UnanimityDurability = LateClass("_pydantic_ai", "UnanimityDurability", "pydantic-ai")
 
 __all__ = ["UnanimityDurability", "send_answer"]
 

@@ -1,9 +1,9 @@
 //! Inspects and copies the values of workflows that need no conversion. That is slow in Python.
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
 
-use crate::convert::DEPTH_MAX;
+use crate::convert::{DEPTH_MAX, is_scalar};
 
 /// Copies a value that contains only JSON types, bytes and tuples, converting tuples to lists.
 /// Returns `NotImplemented` for any other value.
@@ -75,13 +75,4 @@ fn copy_at<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Option<Boun
         copy.set_item(index, item)?;
     }
     Ok(Some(copy.into_any()))
-}
-
-fn is_scalar(value: &Bound<'_, PyAny>) -> bool {
-    value.is_exact_instance_of::<PyString>()
-        || value.is_exact_instance_of::<PyInt>()
-        || value.is_exact_instance_of::<PyFloat>()
-        || value.is_none()
-        || value.is_exact_instance_of::<PyBool>()
-        || value.is_exact_instance_of::<PyBytes>()
 }
