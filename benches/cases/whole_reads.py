@@ -116,6 +116,8 @@ class _AnyFacts:
     async def read(self, read: Callable[[], Awaitable[Any]], *_: Any) -> Any:
         return await read()
 
+    search = read
+
 
 def _memory(case: Case) -> Memory:
     rows, vectors = SqliteStore(case.folder / "facts.db"), SqliteStore(case.folder / "vectors.db")
@@ -130,7 +132,7 @@ def _searches(is_whole: bool, has_writers: bool) -> Subject:
     async def measure(case: Case) -> Row:
         memory = _memory(case)
         if not is_whole:
-            memory._whole = _AnyFacts()  # type: ignore[assignment]
+            memory._stores.whole = _AnyFacts()  # type: ignore[assignment]
         async with memory:
             await asyncio.gather(
                 *(memory.remember(f"fact-{n}", "first", _embedding()) for n in range(_FACTS))

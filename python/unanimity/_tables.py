@@ -102,6 +102,12 @@ class Table:
             f"{create} FOR EACH ROW EXECUTE FUNCTION {trigger}()",
         ]
 
+    async def exists(self) -> bool:
+        """Whether this table exists, in SQLite or PostgreSQL."""
+        if self.is_postgres:
+            return bool(await self.fetch("SELECT 1 WHERE to_regclass(?) IS NOT NULL", self.name))
+        return bool(await self.fetch("SELECT 1 FROM sqlite_master WHERE name = ?", self.bare_name))
+
     async def has_column(self, table: str, column: str) -> bool:
         """Whether another table of this database exists and has a column. False in MySQL."""
         if self.is_postgres:

@@ -96,6 +96,8 @@ class ChromaStore(StagedStore):
                 f"client must be a URL, a directory or a chromadb client, got {client!r}"
             )
         self._client = Client(given, lambda: _connect(package, os.fspath(client)), _close)
+        is_local = given is None and "://" not in os.fspath(client)
+        self._folder = os.fspath(client) if is_local else None
         self._name = checked_text(collection, "collection")
         self._types = package.api.types
         self._accepted: dict[Any, int] = {}

@@ -18,6 +18,7 @@ from .._exceptions import ConfigError, InvalidRequest
 from .._stores.operations import AddOperation, GraphOperations
 from .._stores.staged_duties import StagedDuties, in_thread, staging_at
 from .._stores.staging import Change, Refused
+from .._values.capture import snapshot
 from .ladybug_database import shared_database
 from .ladybug_statements import checked_parameters
 
@@ -94,7 +95,7 @@ class LadybugStore(StagedDuties):
         self, statement: str, parameters: dict[str, Any] | None = None
     ) -> list[list[Any]]:
         """Run a read-only statement against committed data and return its rows."""
-        [rows] = await self._fetch_each([(statement, parameters)])
+        [rows] = await self._fetch_each([(statement, snapshot(parameters))])
         return rows
 
     async def _fetch_each(self, queries: Sequence[tuple[str, Any]]) -> list[list[list[Any]]]:

@@ -13,6 +13,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
@@ -26,6 +27,13 @@ __all__ = ["Run", "SharedDatabase", "shared_database"]
 _LOG = logger("unanimity.stores")
 _INCOMPLETE_LOG = re.compile(
     r"wal file is corrupted|corrupted wal|past the end of the file .*\.wal ", re.IGNORECASE
+)
+# Ladybug reserves address space for the largest size that a file may reach. With its default of
+# 8 TiB, a process can open only 15 databases.
+_SIZE_MIN = 64 << 30
+_NO_ADDRESS_SPACE = (
+    "close other databases, or pass the store a ladybug.Database with a smaller max_db_size and "
+    "buffer_pool_size"
 )
 
 Run = Callable[..., list[list[Any]]]
@@ -73,12 +81,18 @@ class SharedDatabase:
         except (RuntimeError, OSError) as error:
             if "Could not set lock" in str(error):
                 raise self._in_use() from error
-            raise StoreError(f"cannot open the Ladybug database {self.path}: {error}") from error
+            raise StoreError(
+                f"cannot open the Ladybug database {self.path}: {error}",
+                hint=_NO_ADDRESS_SPACE if "mmap" in str(error).lower() else None,
+            ) from error
 
     def _recover(self) -> Any:
         """Open the file. By default, Ladybug rejects a log that a kill has left incomplete."""
+        path = Path(self.path)
+        size = max(_SIZE_MIN, 4 << (path.stat().st_size if path.exists() else 0).bit_length())
+        open_database = partial(self._package.Database, self.path, max_db_size=size)
         try:
-            return self._package.Database(self.path)
+            return open_database()
         except RuntimeError as error:
             if not _INCOMPLETE_LOG.search(str(error)):
                 raise
@@ -89,8 +103,8 @@ class SharedDatabase:
                 error,
             )
         # Closing runs a checkpoint, so that no commit is appended to the incomplete record.
-        self._package.Database(self.path, throw_on_wal_replay_failure=False).close()
-        return self._package.Database(self.path)
+        open_database(throw_on_wal_replay_failure=False).close()
+        return open_database()
 
     def release(self, user: object) -> None:
         """Close the file unless it has other users."""

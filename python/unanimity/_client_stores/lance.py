@@ -96,8 +96,9 @@ class LanceStore(StagedStore):
         if distance not in _DISTANCES:
             raise ConfigError(f"distance must be one of {', '.join(_DISTANCES)}, got {distance!r}")
         self._distance, self._columns = distance, _checked_columns(columns or {})
+        self._folder = Path(folder).expanduser().resolve()
         self._table = LanceTable(
-            Path(folder).expanduser().resolve(),
+            self._folder,
             table,
             self._columns.key,
             _checked_retention(keep_versions_seconds),

@@ -161,9 +161,12 @@ class LanceTable:
         is_own = _CREATED_HERE in (table.schema.metadata or {})
         table.optimize(
             cleanup_older_than=self._retention or (_OWN_RETENTION if is_own else _LANCE_RETENTION),
-            compaction_options={
-                "target_rows_per_fragment": _MAJOR_ROWS if is_major else _MINOR_ROWS
-            },
+            compaction_options=(
+                {"target_rows_per_fragment": _largest_fragment(table)}
+                if is_major
+                # Removing the deleted rows of a large fragment would split it into small ones.
+                else {"target_rows_per_fragment": _MINOR_ROWS, "materialize_deletions": False}
+            ),
         )
         self._index_keys(table)
 
@@ -190,7 +193,7 @@ class LanceTable:
                     cleanup_older_than=_NO_RETENTION,
                     delete_unverified=True,
                     compaction_options={
-                        "target_rows_per_fragment": _MINOR_ROWS,
+                        "target_rows_per_fragment": _largest_fragment(table),
                         "materialize_deletions_threshold": 0.0,
                     },
                 )
@@ -222,3 +225,8 @@ class LanceTable:
         if len(table.list_versions()) > 1:
             return [f"older versions of {self._files}. Stop other writers, then erase again"]
         return []
+
+
+def _largest_fragment(table: Any) -> int:
+    """Return a size for compaction that splits no fragment."""
+    return max(_MAJOR_ROWS, int(table.stats()["fragment_stats"]["lengths"]["max"]))

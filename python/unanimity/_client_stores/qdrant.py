@@ -29,6 +29,7 @@ from .._stores.refusals import refusal_of, refusal_of_client, status_of
 from .._stores.staged_duties import in_thread
 from .._stores.staging import RefusedForNow
 from .._stores.vectors import Match, is_same_point, json_bytes, plain_json, plain_point
+from .._values.capture import snapshot
 from ..staged import StagedStore
 from .qdrant_collection import PointRules
 
@@ -103,6 +104,7 @@ class QdrantStore(StagedStore):
                 f"client must be a URL, a directory or a QdrantClient, got {client!r}"
             )
         where = {} if given is not None else _client_options(client)
+        self._folder = where.get("path")
         self._client = Client(
             given,
             lambda: package.QdrantClient(**where, force_disable_check_same_thread=True),
@@ -291,6 +293,7 @@ class QdrantStore(StagedStore):
             among: Restricts the search to these keys. Unlike `where`, it needs neither a payload
                 nor an index.
         """
+        vector, where = snapshot((vector, where))
         if among is not None:
             return await in_thread(self._nearest_among, vector, limit, where, using, list(among))
         return await in_thread(self._nearest, vector, limit, where, using)

@@ -60,8 +60,13 @@ class Reading:
         service: ServiceCore,
         timeout_seconds: float,
         tries_without_locks: int = _TRIES_WITHOUT_LOCKS,
+        exclusive: Collection[str] = (),
     ) -> None:
-        """Set how long to wait for transactions whose commits are being delivered."""
+        """Set how long to wait for transactions whose commits are being delivered.
+
+        The `exclusive` keys are those that writers lock in shared mode.
+        """
+        self._exclusive = exclusive
         self._service = service
         self._timeout = checked_seconds(timeout_seconds, "timeout_seconds")
         self._until = monotonic() + self._timeout
@@ -128,8 +133,12 @@ class Reading:
                 requests.append((store, LockType.SHARED))
             elif keys:
                 requests.append((store, LockType.INTENT_SHARED))
-                names = {_engine.resource_of_key(store, key) for key in keys}
-                requests += [(name, LockType.SHARED) for name in sorted(names)]
+                requests += {
+                    _engine.resource_of_key(store, key): (
+                        LockType.EXCLUSIVE if key in self._exclusive else LockType.SHARED
+                    )
+                    for key in sorted(keys)
+                }.items()
         began = monotonic()
         patience = min(self._lock_timeout, max(0.0, self._until - began))
         try:
@@ -248,9 +257,10 @@ async def read_whole(
     read: Callable[[], Any],
     keys: Keys | Callable[[Any], Named] | None,
     timeout_seconds: float,
+    exclusive: Collection[str] = (),
 ) -> Any:
     """Call `read` until its result is consistent. `keys` may be a function of the result."""
-    reading = Reading(service, timeout_seconds)
+    reading = Reading(service, timeout_seconds, exclusive=exclusive)
     try:
         while True:
             await reading.begin()

@@ -25,6 +25,7 @@ LOCATION = "MemoryFact.id"
 GraphStore = FalkorStore | LadybugStore
 
 _Statement = tuple[str, dict[str, Any]]
+_INTEGER_MAX = 2**31 - 1
 _FACT = "(f:MemoryFact {id: $id})"
 
 
@@ -59,11 +60,11 @@ class FactGraph:
         return _operations(id, self._dialect.delete(id))
 
     async def facts_naming(
-        self, entities: Sequence[str], subject: str | None, limit: int
+        self, entities: Sequence[str], subject: str | None, limit: int | None
     ) -> dict[str, list[str]]:
         """Return the first `limit` facts of each entity that has any, in code point order."""
         names = list(dict.fromkeys(entities))
-        if not names or not limit:
+        if not names or limit == 0:
             return {}
         return await self._dialect.facts_naming(names, subject, limit)
 
@@ -125,16 +126,17 @@ class _Falkor:
         return [(statement, {"key": index_key(id)})]
 
     async def facts_naming(
-        self, names: list[str], subject: str | None, limit: int
+        self, names: list[str], subject: str | None, limit: int | None
     ) -> dict[str, list[str]]:
         condition, parameters = _of_subject(subject)
+        count = min(limit or _INTEGER_MAX, _INTEGER_MAX)
         # One row, because the server may be configured to truncate long results.
         [[found]] = await self._store.fetch(
             "UNWIND $keys AS key MATCH (e:MemoryEntity {key: key}) WITH e "
             f"MATCH (e)<-[:MEMORY_NAMES]-(f) {condition} "
             "WITH e.name AS name, list.sort(collect(f.id))[..$limit] AS ids "
             "RETURN collect([name, ids])",
-            {"keys": list(map(index_key, names)), "limit": min(limit, 2**31 - 1), **parameters},
+            {"keys": list(map(index_key, names)), "limit": count, **parameters},
         )
         return dict(found)
 
@@ -179,12 +181,12 @@ class _Ladybug:
         return [(statement, {}) for statement in statements]
 
     async def facts_naming(
-        self, names: list[str], subject: str | None, limit: int
+        self, names: list[str], subject: str | None, limit: int | None
     ) -> dict[str, list[str]]:
         condition, parameters = _of_subject(subject)
         statement = (
             f"MATCH (:MemoryEntity {{name: $name}})<-[:MEMORY_NAMES]-(f:MemoryFact) {condition} "
-            f"RETURN f.id ORDER BY f.id LIMIT {limit}"
+            f"RETURN f.id ORDER BY f.id{'' if limit is None else f' LIMIT {limit}'}"
         )
         found = await self._store._fetch_each(
             [(statement, {"name": name, **parameters}) for name in names]

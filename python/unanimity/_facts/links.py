@@ -162,18 +162,18 @@ class LinkTable:
         return (await self._first(_STALE, [""], subject, limit)).get("", [])
 
     async def facts_naming(
-        self, entities: Sequence[str], subject: str | None, limit: int
+        self, entities: Sequence[str], subject: str | None, limit: int | None
     ) -> dict[str, list[str]]:
         """Return the first `limit` facts of each entity that has any, in code point order."""
         return await self._first(_ENTITY, entities, subject, limit)
 
     async def _first(
-        self, kind: str, names: Sequence[str], subject: str | None, limit: int
+        self, kind: str, names: Sequence[str], subject: str | None, limit: int | None
     ) -> dict[str, list[str]]:
         ids = (
             f"SELECT link.id FROM {self._name} AS link WHERE kind = '{kind}' "
             f"AND name = wanted.value{'' if subject is None else ' AND subject = ?'} "
-            f"ORDER BY link.id LIMIT {limit}"
+            f"ORDER BY link.id{'' if limit is None else f' LIMIT {limit}'}"
         )
         select = (
             f"SELECT value, to_json(ARRAY({ids}))::text AS ids "

@@ -25,7 +25,7 @@ from .unindexed import unindexed_among
 from .vectors import VectorDatabase, VectorTable
 
 if TYPE_CHECKING:
-    from ..memory import Memory
+    from .core import MemoryCore
 
 __all__ = ["Adoption", "adopt"]
 
@@ -88,25 +88,25 @@ class Adoption(Viewed):
 
 
 async def adopt(
-    memory: Memory, source: str | None, others: Mapping[str, str], *, is_applied: bool
+    core: MemoryCore, source: str | None, others: Mapping[str, str], *, is_applied: bool
 ) -> Adoption:
     """Determine the remaining work, and do it if `is_applied`.
 
     `source` is the payload field that holds a point's row id, if the point's key is not that id.
     `others` gives the locations of the ids in further stores of the memory's service.
     """
-    found = await _Adopter(memory, source).run(others)
+    found = await _Adopter(core, source).run(others)
     if is_applied and not found.report.problems:
         done = await found.apply()
-        found = await _Adopter(memory, source).run(others)
+        found = await _Adopter(core, source).run(others)
         found.report.done = done
     return found.report
 
 
-async def unowned_embeddings(memory: Memory) -> int:
+async def unowned_embeddings(core: MemoryCore) -> int:
     """Count the embeddings whose fact has no row."""
-    reader = _Adopter(memory, None)
-    found = await reader._embedded() - await reader._ids_in(memory._names["rows"])
+    reader = _Adopter(core, None)
+    found = await reader._embedded() - await reader._ids_in(core.stores.names["rows"])
     # Read again, because a fact may have been forgotten between the two reads.
     return len(found & await reader._embedded()) if found else 0
 
@@ -114,8 +114,8 @@ async def unowned_embeddings(memory: Memory) -> int:
 class _Adopter:
     """One scan of the stores."""
 
-    def __init__(self, memory: Memory, source: str | None) -> None:
-        self._memory, self._source = memory, source
+    def __init__(self, core: MemoryCore, source: str | None) -> None:
+        self._core, self._stores, self._source = core, core.stores, source
         self.report = Adoption()
         # Maps the key of each embedding that must move to the id of its row.
         self._moves: dict[str, str] = {}
@@ -124,26 +124,26 @@ class _Adopter:
 
     async def run(self, others: Mapping[str, str]) -> _Adopter:
         """Read all ids."""
-        memory, report = self._memory, self.report
-        if self._source is not None and not isinstance(memory._vectors, VectorDatabase):
+        stores, report = self._stores, self.report
+        if self._source is not None and not isinstance(stores.vectors, VectorDatabase):
             raise InvalidRequest(
                 "an id field can only be used with a vector database; if the embeddings are in a "
                 'SQL table, specify their id column with Memory(keys={"vectors": "TABLE.COLUMN"})'
             )
-        await memory.start()
+        await stores.start()
         ids = await self._rows()
-        if memory._graph is not None and not report.problems:
-            self._unlinked = await GraphComparer(memory).outdated()
+        if stores.graph is not None and not report.problems:
+            self._unlinked = await GraphComparer(self._core).outdated()
             report.to_link = len(self._unlinked)
-        if memory._vectors is not None:
+        if stores.vectors is not None:
             known = await self._embedded()
             report.embeddings = len(known)
             await self._find_moves(ids, known)
             missing = ids - known - set(self._moves.values())
-            self._missing = sorted(missing - await unindexed_among(memory._rows, missing))
+            self._missing = sorted(missing - await unindexed_among(stores.rows, missing))
             report.to_move, report.to_embed = len(self._moves), len(self._missing)
             report.surplus = len(known - ids) - report.to_move
-            if self._missing and memory._embedder is None:
+            if self._missing and stores.embeddings.embedder is None:
                 report.problems.append(
                     "rows without an embedding require an embedding function: Memory(embed=...)"
                 )
@@ -154,7 +154,7 @@ class _Adopter:
 
     async def _rows(self) -> set[str]:
         """Read the row ids, and report rows that a memory cannot use."""
-        table, report = self._memory._rows.table, self.report
+        table, report = self._stores.rows.table, self.report
         select = f"SELECT count(*) AS rows, count(DISTINCT {table.id}) AS ids FROM {table.name}"
         [found] = await table.store.fetch(select)
         report.rows = found["rows"]
@@ -163,25 +163,25 @@ class _Adopter:
                 f"{found['rows'] - found['ids']} rows have a missing or duplicate id in "
                 f"{table.id}; fact ids must be unique"
             )
-        if not table.is_postgres and (column := self._memory._rows.columns.get("metadata")):
+        if not table.is_postgres and (column := self._stores.rows.columns.get("metadata")):
             wrong = f"{column} IS NOT NULL AND NOT json_valid({column})"
             [found] = await table.store.fetch(
                 f"SELECT count(*) AS rows FROM {table.name} WHERE {wrong}"
             )
             if found["rows"]:
                 report.problems.append(f"{found['rows']} rows have invalid JSON in {column}")
-        return await self._ids_in(self._memory._names["rows"])
+        return await self._ids_in(self._stores.names["rows"])
 
     async def _embedded(self) -> set[str]:
         """Read the ids of the embeddings."""
-        vectors = self._memory._vectors
+        vectors = self._stores.vectors
         if isinstance(vectors, VectorTable):
             return await vectors.ids()
-        return await self._ids_in(self._memory._names["vectors"])
+        return await self._ids_in(self._stores.names["vectors"])
 
     async def _ids_in(self, name: str, location: str | None = None) -> set[str]:
-        keys = {name: location or self._memory.keys[name]}
-        [store] = keys_of(self._memory.service.stores, keys, {})
+        keys = {name: location or self._stores.keys[name]}
+        [store] = keys_of(self._stores.service.stores, keys, {})
         return {id async for page in store.pages() for id, _ in page}
 
     async def _find_moves(self, ids: Collection[str], known: Collection[str]) -> None:
@@ -196,32 +196,34 @@ class _Adopter:
                     self._moves[key] = id
 
     async def _points(self, ids: list[str]) -> dict[str, Any]:
-        store = self._memory.service.stores[self._memory._names["vectors"]]
+        store = self._stores.service.stores[self._stores.names["vectors"]]
         points = await asyncio.gather(*[store.get(self._key_of(id)) for id in ids])
         return {id: point for id, point in zip(ids, points, strict=True) if point is not None}
 
     def _key_of(self, id: str) -> str:
-        assert isinstance(self._memory._vectors, VectorDatabase), "checked in run()"
-        return self._memory._vectors.key_of(id)
+        assert isinstance(self._stores.vectors, VectorDatabase), "checked in run()"
+        return self._stores.vectors.key_of(id)
 
     async def apply(self) -> int:
         """Do the remaining work in small transactions, and count the embeddings and nodes."""
         if self._unlinked:
-            await GraphComparer(self._memory).copy(self._unlinked)
+            await GraphComparer(self._core).copy(self._unlinked)
         for some in batches(list(self._moves), _MOVE_BATCH):
             await self._move(some)
-        embedder = self._memory._embedder
+        embedder, model = self._stores.embeddings.embedder, self._stores.embeddings.model
+        if self._missing and model is not None:
+            await model.begin_rebuild()
         for ids in batches(self._missing, _EMBED_BATCH):
             assert embedder is not None, "checked in run()"
             # Run these concurrently, so that they share model calls and coordinations.
             await asyncio.gather(
-                *[self._memory.revise(id, embedding=embedder.of_text) for id in ids]
+                *[self._core.editor.embed_again(id, embedder.of_text) for id in ids]
             )
         return len(self._moves) + len(self._missing) + len(self._unlinked)
 
     async def _move(self, ids: list[str]) -> None:
         """Store embeddings under the keys of their rows, and delete the old keys."""
-        name = self._memory._names["vectors"]
+        name = self._stores.names["vectors"]
 
         async def move(tx: Any) -> None:
             for id, point in (await self._points(ids)).items():
@@ -231,7 +233,7 @@ class _Adopter:
                 tx.add(name, "put", key=new, value=point)
                 tx.add(name, "delete", key=old)
 
-        await self._memory._atomically(move)
+        await self._core.editor.atomically(move)
 
 
 def _value_at(payload: Any, path: str) -> str | None:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, MutableSequence, Set
+from copy import deepcopy
 from math import isfinite
 from operator import index
 from typing import Any
@@ -150,6 +151,17 @@ def check_embedding(embedding: Any, may_have_names: bool) -> None:
             f"the embedding is {_describe(embedding)}; expected a list or an array of finite "
             "numbers"
         )
+
+
+def captured_embedding(embedding: Any) -> Any:
+    """Return a copy of an embedding, whose owner may reuse it. An invalid one is returned as is."""
+    if isinstance(embedding, Mapping):
+        return deepcopy(dict(embedding))
+    if isinstance(embedding, list) or type(embedding).__name__ == "ndarray":
+        return embedding.copy()
+    if hasattr(embedding, "tolist"):
+        return embedding.tolist()
+    return list(embedding) if isinstance(embedding, MutableSequence) else embedding
 
 
 def _is_vector(embedding: Any) -> bool:

@@ -13,52 +13,48 @@ from .._coordination.internals import TransactionInternals
 from .._engine import values_to_json
 from .._facts.change_log import FORMAT
 from .._facts.provenance import document_of
-from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, encoded, links_of
+from .edits import Edit, State, encoded, links_of
 from .rows import Operation
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
-    from ..memory import Memory
+    from .stores import MemoryStores
 
-__all__ = ["ChangeRecord", "embedding_in", "read_overwritten"]
+__all__ = ["ChangeRecord", "read_overwritten"]
 
 Saved = dict[str, Any]
-"""The parts of a fact besides its state: "embedding" and its "location", "versions", "columns"."""
+"""Parts besides the state: "embedding" and its stamp, "since", "versions", "columns"."""
 
 
 async def read_overwritten(
-    memory: Memory, before: Mapping[str, State], edits: Mapping[str, Edit]
+    stores: MemoryStores, before: Mapping[str, State], edits: Mapping[str, Edit]
 ) -> dict[str, Saved]:
     """Read the committed data that these edits destroy."""
     saved: dict[str, Saved] = {id: {} for id in edits}
     existing = [id for id in edits if before[id] is not None]
     deleted = [id for id in existing if edits[id].fact is None]
-    if memory._vectors is not None:
+    if stores.vectors is not None:
         replaced = [*deleted, *(id for id in existing if edits[id].embedding is not None)]
-        stored = await memory._vectors.read(replaced)
+        stored = await stores.vectors.read(replaced)
         for id in replaced:
-            saved[id] = {"embedding": stored.get(id), "location": memory._vector_location}
-    if memory._history is not None:
-        for id, versions in (await memory._history.read_rows(deleted)).items():
+            saved[id] = {"embedding": stored.get(id), **stores.embeddings.stamp}
+    if stores.history is not None:
+        for id, versions in (await stores.history.read_rows(deleted)).items():
             saved[id]["versions"] = versions
-    for id, columns in (await memory._rows.further_columns.read(deleted)).items():
+        updated = [id for id in existing if edits[id].fact and not edits[id].is_indirect]
+        for id, since in (await stores.history.read_since(updated)).items():
+            saved[id]["since"] = since
+    for id, columns in (await stores.rows.further_columns.read(deleted)).items():
         saved[id]["columns"] = columns
     return saved
-
-
-def embedding_in(saved: Mapping[str, Any]) -> Any:
-    """Return the value of `Edit.embedding` that restores a saved embedding."""
-    if "embedding" not in saved:
-        return None
-    return NO_EMBEDDING if saved["embedding"] is None else StoredEmbedding(saved["embedding"])
 
 
 class ChangeRecord:
     """The log's rows for one call or one transaction."""
 
-    def __init__(self, memory: Memory, tx: Transaction | None = None) -> None:
+    def __init__(self, stores: MemoryStores, tx: Transaction | None = None) -> None:
         """Start without rows."""
-        self._memory, self._tx = memory, tx
+        self._stores, self._tx = stores, tx
         self._id, self._time = mint(), datetime.now(timezone.utc)
         self._saved: dict[str, Saved] = {}
         self._first_attempt: dict[str, dict[str, Any]] | None = None
@@ -67,27 +63,28 @@ class ChangeRecord:
         self, before: Mapping[str, State], edits: Mapping[str, Edit]
     ) -> list[Operation]:
         """Return the operations that log these edits, replacing earlier edits of their facts."""
-        log = self._memory._log
+        log = self._stores.log
         if log is None:
             return []
         if repeated := await self._rows_of_first_attempt():
             return [it for id in edits if id in repeated for it in log.write(repeated[id])]
         operations = []
-        for id, saved in (await read_overwritten(self._memory, before, edits)).items():
+        for id, saved in (await read_overwritten(self._stores, before, edits)).items():
             old, new, replaces = before[id], edits[id].fact, id in self._saved
-            if saved or replaces or encoded(old) != encoded(new):
+            has_effect = saved.keys() - {"since"} or (new and new.get("since")) or edits[id].saved
+            if has_effect or replaces or encoded(old) != encoded(new):
                 self._saved[id] = saved | self._saved.get(id, {})
                 operations += log.write(self._row(id, old, new), replaces=replaces)
         return operations
 
     async def _rows_of_first_attempt(self) -> dict[str, dict[str, Any]]:
         """A transaction that is repeated with its id must have the same operations again."""
-        tx, log = self._tx, self._memory._log
+        tx, log = self._tx, self._stores.log
         if tx is None or log is None or TransactionInternals(tx).has_generated_id:
             return {}
         if self._first_attempt is None:
             changes = await log.latest(None, tx.coordination_id, None, 1, with_empty=True)
-            status_of = self._memory.service.get_coordination_status
+            status_of = self._stores.service.get_coordination_status
             # An id is free again once the journal has removed its transaction.
             is_repeat = bool(changes) and await status_of(tx.coordination_id) is not None
             rows = await log.read(changes, with_saved=True) if is_repeat else []

@@ -16,14 +16,14 @@ from .._exceptions import InvalidRequest
 from .._facts.provenance import CHUNK_MARK, document_of
 from .._types import LockType
 from .arguments import check_text, plain_metadata
-from .edits import DELETE, Edit, subjects_of
+from .edits import DELETE, Edit, check_subject_kept, subjects_of
 from .matching import is_unchanged
 from .plan import apply_edits
 from .rows import COLUMNS, Rows
 
 if TYPE_CHECKING:
-    from ..memory import Memory
     from .joined import JoinedTransaction
+    from .stores import MemoryStores
 
 __all__ = ["Chunk", "Document", "DocumentChanges", "facts_of", "sources_of"]
 
@@ -55,19 +55,28 @@ class DocumentChanges:
 class Document:
     """The desired chunks of a source, and the embeddings computed for them."""
 
-    def __init__(self, memory: Memory, source: str, facts: dict[str, dict[str, Any]]) -> None:
+    def __init__(
+        self,
+        stores: MemoryStores,
+        source: str,
+        subject: str | None,
+        facts: dict[str, dict[str, Any]],
+    ) -> None:
         """Store the facts by id, as returned by `facts_of`."""
-        self._memory, self._source, self._facts = memory, source, facts
+        self._stores, self._source, self._subject, self._facts = stores, source, subject, facts
         self._embeddings: dict[str, Any] = {}
 
     async def replace(self, joined: JoinedTransaction) -> DocumentChanges:
         """Add the operations that replace the source's chunks."""
         # The model may be slow, so compute most embeddings before taking any lock.
-        await self._embed(await self._committed())
+        committed = await self._committed()
+        self._check_subject({id: it for id, it in committed.items() if id not in joined.after})
+        await self._embed(committed)
         await joined.lock_documents([self._source], LockType.EXCLUSIVE)
         # Read twice, because a chunk may be changed or erased before it is locked.
         await self._locked_chunks(joined)
         stored = await self._locked_chunks(joined)
+        self._check_subject(stored)
         await self._embed(stored)
         edits = {
             id: Edit(fact, self._embeddings.get(id))
@@ -81,6 +90,10 @@ class Document:
         await apply_edits(joined, edits | dict.fromkeys(gone, DELETE), revised)
         added, unchanged = len(edits) - len(revised), len(self._facts) - len(edits)
         return DocumentChanges(added, len(revised), len(gone), unchanged)
+
+    def _check_subject(self, chunks: Mapping[str, Mapping[str, Any]]) -> None:
+        for chunk in chunks.values():
+            check_subject_kept(f"the document {self._source!r}", chunk, self._subject)
 
     async def _locked_chunks(self, joined: JoinedTransaction) -> dict[str, Mapping[str, Any]]:
         """Return the chunks as the transaction sees them, and lock those that must change."""
@@ -96,26 +109,26 @@ class Document:
 
     async def _committed(self) -> dict[str, dict[str, Any]]:
         """Read the source's stored chunks."""
-        found = await self._memory._rows.find({}, None, None, f"{self._source}{CHUNK_MARK}")
+        found = await self._stores.rows.find({}, None, None, f"{self._source}{CHUNK_MARK}")
         # The name of another source may start with the same prefix.
         own = {id: fact for id, fact in found.items() if document_of(id) == self._source}
-        return await self._memory._with_texts(own)
+        return await self._stores.with_texts(own)
 
     async def _embed(self, stored: Mapping[str, Mapping[str, Any]]) -> None:
         """Compute the embeddings of the new chunks."""
-        memory = self._memory
+        stores = self._stores
         new = [
             id
             for id, fact in self._facts.items()
             if id not in self._embeddings
             and (id not in stored or stored[id]["text"] != fact["text"])
         ]
-        if memory._embedder is None or not new:
+        if stores.embeddings.embedder is None or not new:
             return
-        made = await memory._embedder.of_all([self._facts[id]["text"] for id in new])
+        made = await stores.embeddings.embedder.of_all([self._facts[id]["text"] for id in new])
         for id, embedding in zip(new, made, strict=True):
-            memory._check_embedding(embedding)
-            await memory._check_length(embedding)
+            stores.embeddings.checked(embedding)
+            await stores.embeddings.check_comparable(embedding)
             self._embeddings[id] = embedding
 
 

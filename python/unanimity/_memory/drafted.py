@@ -12,11 +12,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .._audit.draft_tables import SUBJECT, Name
+from .._coordination.internals import TransactionInternals
 from .._drafts.changes import KeyChange
 from .._drafts.recording import Contribution, DraftTransaction, changed_twice
 from .._facts.provenance import digest_of, document_version
 from .._types import LockType
-from .change_record import embedding_in, read_overwritten
+from .change_record import read_overwritten
 from .edits import (
     NO_EMBEDDING,
     Edit,
@@ -27,33 +28,48 @@ from .edits import (
     links_of,
     shown_pair,
 )
+from .embeddings import embedding_in
 from .joined import JoinedTransaction
-from .transitions import Transition, apply_transitions
+from .transitions import Transition, apply_transitions, inverse
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
-    from ..memory import Memory
+    from .stores import MemoryStores
 
-__all__ = ["DraftedChanges", "MemoryDrafts"]
+__all__ = ["DraftedChanges", "MemoryDrafts", "part_of"]
+
+
+def part_of(stores: MemoryStores, tx: Transaction) -> JoinedTransaction:
+    """Return the memory's part of a caller's transaction, which may be that of a draft."""
+    JoinedTransaction.check(tx, stores.service)
+    parts = TransactionInternals(tx).parts
+    if stores not in parts:
+        parts[stores] = (
+            DraftedChanges(stores, tx)
+            if isinstance(tx, DraftTransaction)
+            else JoinedTransaction(stores, tx)
+        )
+    joined: JoinedTransaction = parts[stores]
+    return joined
 
 
 class MemoryDrafts:
     """Applies and inverts the records of one memory. It implements `DraftLayer`."""
 
-    def __init__(self, memory: Memory) -> None:
+    def __init__(self, stores: MemoryStores) -> None:
         """Identify the memory by its stores, all of which the applying process needs."""
-        self._memory = memory
-        self.store = memory._names["rows"]
-        keys = json.dumps(memory.keys, sort_keys=True)
-        self.name = f"Memory({keys}, history={memory._history is not None})"
+        self._stores = stores
+        self.store = stores.names["rows"]
+        keys = json.dumps(stores.keys, sort_keys=True)
+        self.name = f"Memory({keys}, history={stores.history is not None})"
 
     async def start(self) -> None:
         """Start the memory."""
-        await self._memory.start()
+        await self._stores.start()
 
     async def apply(self, tx: Transaction, records: Sequence[Any]) -> list[tuple[str, str]]:
         """Add the recorded edits to a transaction, or return the keys that have changed."""
-        joined, entries = self._memory._part_of(tx), _entries(records)
+        joined, entries = part_of(self._stores, tx), _entries(records)
         documents = {(name, it) for one in records for name, it in one["documents"].items()}
         notes = {(id, digest) for one in records for id, digest in one["notes"].items()}
         await joined.lock_documents({name for name, _ in documents}, LockType.EXCLUSIVE)
@@ -62,22 +78,33 @@ class MemoryDrafts:
         for name, version in documents:
             if document_version(await joined.chunks_of(name)) != version:
                 changed.add(name)
-        transitions = {
-            id: Transition(decoded(it["before"]), _edit_in(it), embedding_in(it["saved"]))
-            for id, it in entries.items()
-        }
-        changed = changed or await apply_transitions(joined, transitions, may_mark_stale=False)
+        if changed:
+            return [(self.store, id) for id in sorted(changed)]
+        embeddings, transitions = self._stores.embeddings, {}
+        await embeddings.refresh()
+        for id, entry in entries.items():
+            before, edit, saved = decoded(entry["before"]), _edit_in(entry), entry["saved"]
+            stamp = _stamp_in(entry, embeddings.stamp)
+            embedding = await embeddings.for_transition(
+                id, before, edit.fact, edit.embedding, stamp
+            )
+            expected = embedding_in(saved) if embeddings.is_current(saved) else None
+            transitions[id] = Transition(before, replace(edit, embedding=embedding), expected)
+        changed = await apply_transitions(joined, transitions, may_mark_stale=False)
         return [(self.store, id) for id in sorted(changed)]
 
     async def invert(self, tx: Transaction, records: Sequence[Any]) -> list[tuple[str, str]]:
         """Add the inverse edits to a transaction, or return the keys that have changed."""
-        transitions = {}
+        embeddings, transitions = self._stores.embeddings, {}
+        await embeddings.refresh()
         for id, entry in _entries(records).items():
-            applied, saved = _edit_in(entry), entry["saved"]
-            inverse = Edit(decoded(entry["before"]), embedding_in(saved), saved=saved)
-            if applied.fact is not None or inverse.fact is not None:
-                transitions[id] = Transition(applied.fact, inverse, applied.embedding)
-        joined = self._memory._part_of(tx)
+            before, applied = decoded(entry["before"]), _edit_in(entry)
+            if applied.fact is not None or before is not None:
+                edit = await inverse(embeddings, id, before, applied.fact, entry["saved"])
+                is_known = embeddings.is_current(_stamp_in(entry, embeddings.stamp))
+                expected = applied.embedding if is_known else None
+                transitions[id] = Transition(applied.fact, edit, expected)
+        joined = part_of(self._stores, tx)
         changed = await apply_transitions(joined, transitions, may_mark_stale=True)
         return [(self.store, id) for id in sorted(changed)]
 
@@ -87,13 +114,15 @@ class DraftedChanges(JoinedTransaction):
 
     is_draft = True
 
-    def __init__(self, memory: Memory, tx: DraftTransaction) -> None:
+    def __init__(self, stores: MemoryStores, tx: DraftTransaction) -> None:
         """Load the earlier additions."""
-        super().__init__(memory, tx)
-        self._layer = MemoryDrafts(memory)
+        super().__init__(stores, tx)
+        self._layer = MemoryDrafts(stores)
         entries = _entries(tx.earlier_records(self._layer.name))
         self._edits = {id: _edit_in(entry) for id, entry in entries.items()}
         self._saved = {id: entry["saved"] for id, entry in entries.items()}
+        own = stores.embeddings.stamp
+        self._stamps = {id: _stamp_in(entry, own) for id, entry in entries.items()}
         self._taken = {id for id, edit in self._edits.items() if not edit.is_indirect}
         self.before |= {id: decoded(entry["before"]) for id, entry in entries.items()}
         self._track(self._edits)
@@ -119,7 +148,11 @@ class DraftedChanges(JoinedTransaction):
 
     async def add(self, edits: Mapping[str, Edit]) -> None:
         """Record edits whose links are final."""
-        for id, saved in (await read_overwritten(self.memory, self.before, edits)).items():
+        history = self.stores.history
+        for id, edit in edits.items():
+            if history and self.state(id) and edit.fact and (since := edit.fact.get("since")):
+                await history.check_since(id, since)
+        for id, saved in (await read_overwritten(self.stores, self.before, edits)).items():
             edit, earlier = edits[id], self._edits.get(id)
             if edit.is_indirect and earlier is not None:
                 # A fact that the caller has changed stays taken, even if its source deletes it.
@@ -135,6 +168,7 @@ class DraftedChanges(JoinedTransaction):
         for id in self._changed:
             old, edit = self.before[id], self._edits[id]
             entries[id] = {"before": encoded(old), "saved": self._saved[id], **_recorded(edit)}
+            entries[id]["stamp"] = self._stamps.get(id, self.stores.embeddings.stamp)
             sides = shown_pair(old, edit.fact, edit.embedding is not None)
             changes.append(KeyChange(self._layer.store, id, *sides))
         notes = {id: _digest(self.before[id]) for id in sorted(self._noted)}
@@ -167,6 +201,12 @@ def _recorded(edit: Edit) -> dict[str, Any]:
     if edit.embedding is NO_EMBEDDING:
         return {**entry, "embedding": None}
     return {**entry, "vector": _plain(edit.embedding)}
+
+
+def _stamp_in(entry: Mapping[str, Any], own: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Earlier releases recorded no stamp. The location is the same, as the layer's name has it."""
+    stamp: Mapping[str, Any] = entry.get("stamp", {"location": own.get("location")})
+    return stamp
 
 
 def _plain(vector: Any) -> Any:

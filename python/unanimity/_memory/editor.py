@@ -7,86 +7,183 @@ edit needs locks that are not known in advance, and gets a transaction of its ow
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
+from datetime import datetime
 from functools import partial
+from random import random
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._audit.records import NOTED_IDS
-from .._exceptions import InvalidRequest, TransactionAborted
+from .._exceptions import DeadlockDetected, InvalidRequest, TransactionAborted
 from .._facts.links import FACT
+from .._facts.marks import NOTED_IDS
 from .._facts.provenance import document_of
+from .arguments import check_id, check_subject, check_text, plain_metadata
+from .callbacks import embedded
 from .change_record import ChangeRecord
-from .edits import DELETE, Edit, State, subjects_of
+from .drafted import part_of
+from .edits import DELETE, Edit, LinkArguments, State, check_subject_kept, subjects_of
 from .grouped import Change, GroupedChanges
+from .history import checked_since
 from .plan import apply_edits
+from .stores import PAUSE_SECONDS, TRIES_MAX
 
 if TYPE_CHECKING:
+    from .._coordination.transaction import Transaction
     from .._types import CoordinationResult
-    from ..memory import Memory
     from .joined import JoinedTransaction
+    from .stores import MemoryStores
 
-__all__ = ["PAUSE_SECONDS", "TRANSIENT_CODES", "TRIES_MAX", "Editor", "Make", "missing"]
+__all__ = ["Editor", "Make", "missing"]
 
 Make = Callable[[Any], Awaitable[Edit | None]]
 """Returns the edit for a fact's current state, or None to leave it unchanged."""
 
-TRIES_MAX = 5
-"""The maximum number of attempts to change or read a fact that is being changed concurrently."""
-PAUSE_SECONDS = 0.02
-TRANSIENT_CODES = ("transaction.aborted.vote", "transaction.aborted.deadlock")
-"""The abort codes that a conflicting change can cause, which are worth a retry."""
+_Answer = TypeVar("_Answer")
+_NO_LINKS = LinkArguments()
+# The abort codes that a conflicting change can cause, which are worth a retry.
+_TRANSIENT_CODES = ("transaction.aborted.vote", "transaction.aborted.deadlock")
 
 
 class Editor:
-    """The write path of a memory that has been started."""
+    """The write path of a memory. Each method that takes `tx` starts the memory if necessary."""
 
-    def __init__(self, memory: Memory) -> None:
-        """Change the stores of `memory`."""
-        self._memory = memory
+    def __init__(self, stores: MemoryStores) -> None:
+        """Change the stores of a memory."""
+        self._stores = stores
         self._groups = GroupedChanges(self._coordinate)
 
-    @property
-    def uses_old_state(self) -> bool:
-        """Whether a change has effects that depend on the state that it replaces."""
-        return self._memory._links is not None or self._memory._log is not None
+    # ---- validating -----------------------------------------------------------------------------
 
-    async def read(
-        self, ids: list[str], *, consistently: bool = False
-    ) -> dict[str, dict[str, Any]]:
-        """Read facts in order to change them."""
-        memory = self._memory
+    def checked_fact(
+        self, id: str, text: str, metadata: Any, subject: str | None, since: datetime | None = None
+    ) -> dict[str, Any]:
+        """Validate and copy the arguments that describe a complete fact."""
+        check_id(id)
+        check_text(text)
+        check_subject(subject)
+        return {
+            "text": text,
+            "metadata": self.checked_metadata(metadata),
+            "subject": subject,
+            "since": checked_since(since, self._stores.history),
+        }
 
-        async def read() -> dict[str, dict[str, Any]]:
-            return await memory._with_texts(await memory._rows.read(ids))
+    def checked_embedding(self, id: str, embedding: Any) -> Any:
+        """Validate and copy the embedding of a complete fact. None is for the memory to compute."""
+        stores = self._stores
+        if embedding is None and stores.vectors is not None and stores.embeddings.embedder is None:
+            raise InvalidRequest(
+                f"the fact {id!r} needs an embedding, because the memory has a vector store; pass "
+                "one, or pass an embedding function to Memory(embed=...)"
+            )
+        return stores.embeddings.checked(embedding)
 
-        if consistently or self.uses_old_state:
-            # A killed process loses its locks before its last change has reached all stores.
-            return await memory._whole.read(read, lambda _: ids)
-        return await read()
+    def checked_metadata(self, metadata: Any) -> dict[str, Any]:
+        """Validate and copy a fact's metadata."""
+        plain = plain_metadata(metadata)
+        if self._stores.expiry is not None:
+            self._stores.expiry.check(plain)
+        return plain
 
-    async def insert(self, id: str, edit: Edit, joined: JoinedTransaction | None) -> None:
-        """Store a new fact."""
-        memory = self._memory
+    # ---- transactions ---------------------------------------------------------------------------
+
+    def part_of(self, tx: Transaction) -> JoinedTransaction:
+        """Return the memory's part of a transaction."""
+        return part_of(self._stores, tx)
+
+    async def join(self, tx: Transaction | None) -> JoinedTransaction | None:
+        """Start the memory, and return its part of the caller's transaction, if there is one."""
+        joined = None if tx is None else self.part_of(tx)
+        await self._stores.start()
+        return joined
+
+    async def atomically(self, work: Callable[[Transaction], Awaitable[_Answer]]) -> _Answer:
+        """Change several facts atomically with `work(tx)`, which is retried after a conflict."""
+        tries, deadline = 0, monotonic() + self._stores.patience
+        while True:
+            try:
+                async with self._stores.service.transaction() as tx:
+                    answer = await work(tx)
+                return answer
+            except (TransactionAborted, DeadlockDetected) as error:
+                # A program that bypasses this journal may have changed a fact.
+                is_deadlock = error.code.endswith(".deadlock")
+                tries += not is_deadlock
+                is_passing = is_deadlock or error.code in _TRANSIENT_CODES
+                if not is_passing or tries == TRIES_MAX or monotonic() > deadline:
+                    raise
+            await asyncio.sleep(PAUSE_SECONDS * (tries + random()))
+
+    async def within(
+        self, tx: Transaction | None, work: Callable[[JoinedTransaction], Awaitable[_Answer]]
+    ) -> _Answer:
+        """Run `work` in the caller's transaction, or else in a separate one."""
+        if (joined := await self.join(tx)) is not None:
+            return await work(joined)
+        return await self.atomically(lambda own: work(self.part_of(own)))
+
+    # ---- changing one fact ----------------------------------------------------------------------
+
+    async def put(
+        self,
+        id: str,
+        fact: Mapping[str, Any],
+        embedding: Any,
+        tx: Transaction | None,
+        embed: Callable[[str], Awaitable[Any]],
+        links: LinkArguments = _NO_LINKS,
+    ) -> None:
+        """Store a validated fact. If `embedding` is None and the text is new, `embed` is called."""
+
+        async def make(old: State) -> Edit:
+            check_subject_kept(f"the fact {id!r}", old, fact["subject"])
+            made = embedding
+            if made is None and (old is None or old["text"] != fact["text"]):
+                made = await embed(fact["text"])
+            await self._stores.embeddings.check_comparable(made)
+            return Edit(fact, made, links)
+
+        await self.change(id, make, tx, (fact["subject"],), derives=bool(links.derived_from))
+
+    async def embed_again(self, id: str, embed: Callable[[str], Any]) -> None:
+        """Replace the embedding of a fact, if that exists."""
+        embeddings = self._stores.embeddings
+
+        async def make(old: State) -> Edit | None:
+            if old is None:
+                return None
+            embedding = embeddings.checked(await embedded(embed, old["text"]))
+            await embeddings.check_comparable(embedding)
+            return Edit({**old, "since": None}, embedding)
+
+        await self.change(id, make, None)
+
+    async def insert(self, id: str, edit: Edit, tx: Transaction | None) -> None:
+        """Store a new fact. Its embedding is computed if the edit has none."""
+        stores, joined = self._stores, await self.join(tx)
+        if edit.embedding is None and edit.fact is not None:
+            edit = replace(edit, embedding=await stores.embeddings.of_text(edit.fact["text"]))
         if joined is not None:
             return await self._insert_in(joined, id, edit)
         if edit.links.derived_from or self._may_change_document(id):
-            return await self._separately(partial(self._insert_in, id=id, edit=edit))
+            return await self.within(None, partial(self._insert_in, id=id, edit=edit))
         # Lock before any other await, so that changes are applied in the order of their calls.
-        with await memory._locked([id], subjects_of(edit.fact), None) as locks:
-            await memory._check_length(edit.embedding)
+        with await stores.locks.acquire(id, subjects_of(edit.fact)) as locks:
+            await stores.embeddings.check_comparable(edit.embedding)
             change = await self._change_of(id, None, edit, locks)
         try:
             await self._groups.run(change)
         except TransactionAborted as error:
-            if error.code in TRANSIENT_CODES and await memory._rows.read([id]):
+            if error.code in _TRANSIENT_CODES and await stores.rows.read([id]):
                 raise _exists(id, error.result) from error
             raise
 
     async def _insert_in(self, joined: JoinedTransaction, id: str, edit: Edit) -> None:
         await joined.read([id], subjects_of(edit.fact))
-        await self._memory._check_length(edit.embedding)
+        await self._stores.embeddings.check_comparable(edit.embedding)
         joined.check_changeable(id)
         if joined.state(id) is not None:
             if not joined.may_be_repeat or id in joined.after:
@@ -96,38 +193,35 @@ class Editor:
             joined.before[id] = None
         await apply_edits(joined, {id: edit})
 
-    async def delete(self, id: str, joined: JoinedTransaction | None) -> None:
+    async def delete(self, id: str, tx: Transaction | None) -> None:
         """Delete a fact, if it exists."""
-        if joined is not None:
+        if (joined := await self.join(tx)) is not None:
             return await self._change_in(joined, id, _deletion, ())
-        if self.uses_old_state:
+        if self._stores.uses_old_state:
             return await self.change(id, _deletion, None)
         subjects = (await self._subject_of(id),)
-        locks = await self._memory._locked([id], subjects, None)
-        await self._groups.run(Change(id, subjects, self._memory._writer.delete(id), locks))
+        locks = await self._stores.locks.acquire(id, subjects)
+        await self._groups.run(Change(id, subjects, self._stores.writer.delete(id), locks))
 
     async def change(
         self,
         id: str,
         make: Make,
-        joined: JoinedTransaction | None,
+        tx: Transaction | None,
         new_subjects: Collection[str | None] = (),
         *,
         derives: bool = False,
     ) -> None:
         """Apply the edit that `make` returns. `derives` tells whether that names sources."""
         change_in = partial(self._change_in, id=id, make=make, subjects=new_subjects)
-        if joined is not None:
+        if (joined := await self.join(tx)) is not None:
             return await change_in(joined)
         involves_others = derives or self._may_change_document(id)
         if involves_others or not await self._change_in_group(id, make, new_subjects):
-            await self._separately(change_in)
+            await self.within(None, change_in)
 
     def _may_change_document(self, id: str) -> bool:
-        return self.uses_old_state and document_of(id) is not None
-
-    async def _separately(self, work: Callable[[JoinedTransaction], Awaitable[None]]) -> None:
-        await self._memory._atomically(lambda tx: work(self._memory._part_of(tx)))
+        return self._stores.uses_old_state and document_of(id) is not None
 
     async def _change_in(
         self, joined: JoinedTransaction, id: str, make: Make, subjects: Collection[str | None]
@@ -141,16 +235,16 @@ class Editor:
         self, id: str, make: Make, new_subjects: Collection[str | None]
     ) -> bool:
         """Commit the edit. Returns False instead if other facts are derived from this one."""
-        memory = self._memory
-        deadline, refusals = monotonic() + memory._patience, 0
+        stores = self._stores
+        deadline, refusals = monotonic() + stores.patience, 0
         while True:
             # Read once to find the subject, then again while holding the locks.
             subject = await self._subject_of(id)
-            with await memory._locked([id], {subject, *new_subjects}, None) as locks:
-                old = (await self.read([id])).get(id)
+            with await stores.locks.acquire(id, {subject, *new_subjects}) as locks:
+                old = (await stores.read_for_change([id])).get(id)
                 if subjects_of(old) != (subject,):
                     continue
-                if memory._links is not None and await memory._links.derived_from(FACT, [id]):
+                if stores.links is not None and await stores.links.derived_from(FACT, [id]):
                     return False
                 if (edit := await make(old)) is None:
                     return True
@@ -161,13 +255,13 @@ class Editor:
             except TransactionAborted as error:
                 # We held the lock, so only a writer that uses another journal can have changed the
                 # fact.
-                is_changed = await memory._read(id) != old
+                is_changed = (await stores.read([id])).get(id) != old
                 refusals += not is_changed
-                if refusals == TRIES_MAX or not (is_changed or error.code in TRANSIENT_CODES):
+                if refusals == TRIES_MAX or not (is_changed or error.code in _TRANSIENT_CODES):
                     raise
                 if monotonic() > deadline:
                     raise TransactionAborted(
-                        f"the fact {id!r} was not changed: for {memory._patience:g} seconds, every "
+                        f"the fact {id!r} was not changed: for {stores.patience:g} seconds, every "
                         "attempt conflicted with a concurrent change",
                         result=error.result,
                         hint=(
@@ -178,25 +272,25 @@ class Editor:
             await asyncio.sleep(PAUSE_SECONDS * refusals)
 
     async def _change_of(self, id: str, old: State, edit: Edit, locks: ExitStack) -> Change:
-        memory = self._memory
-        if memory._links is not None:
+        stores = self._stores
+        if stores.links is not None:
             edit = edit.resolved(old)
-        operations = await memory._writer.write(id, old, edit)
-        if memory._log is not None:
-            operations["rows"] += await ChangeRecord(memory).operations({id: old}, {id: edit})
+        operations = await stores.writer.write(id, old, edit)
+        if stores.log is not None:
+            operations["rows"] += await ChangeRecord(stores).operations({id: old}, {id: edit})
         return Change(id, subjects_of(old, edit.fact), operations, locks.pop_all())
 
     async def _subject_of(self, id: str) -> str | None:
-        return subjects_of((await self._memory._rows.read([id])).get(id))[0]
+        return subjects_of((await self._stores.rows.read([id])).get(id))[0]
 
     async def _coordinate(self, changes: Sequence[Change]) -> None:
         """Run one coordination for a group of changes."""
         noted = {NOTED_IDS: [one for change in changes for one in change.noted]}
-        async with self._memory.service.transaction(metadata=noted) as transaction:
+        async with self._stores.service.transaction(metadata=noted) as transaction:
             for change in changes:
                 for name, operations in change.operations.items():
                     for operation in operations:
-                        transaction.add(self._memory._names[name], **operation)
+                        transaction.add(self._stores.names[name], **operation)
 
 
 async def _deletion(old: State) -> Edit:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Any
 
+from .._exceptions import InvalidRequest
 from .._facts.links import NO_LINKS, Links, Relation
 from .._facts.provenance import STALE, digest_of
 from .matching import is_equal
@@ -53,7 +54,7 @@ class Edit:
     """None keeps the current embedding."""
     links: LinkArguments = field(default_factory=LinkArguments)
     saved: Mapping[str, Any] = field(default_factory=dict)
-    """For a revert: the history and further columns of the deleted fact."""
+    """For a revert: the history and further columns that the reverted change has saved."""
     is_indirect: bool = False
     """Whether a change to a source caused this edit, which then changes only sources or deletes."""
 
@@ -77,6 +78,16 @@ def links_of(fact: State) -> Links:
 def subjects_of(*facts: State) -> tuple[str | None, ...]:
     """Return the distinct subjects, for the journal's note about a change."""
     return tuple(dict.fromkeys(fact["subject"] for fact in facts if fact is not None)) or (None,)
+
+
+def check_subject_kept(what: str, old: State, subject: str | None) -> None:
+    """Reject a write for one subject to the data of another. The message names neither."""
+    if old is not None and None not in (old["subject"], subject) and str(old["subject"]) != subject:
+        raise InvalidRequest(
+            f"{what} belongs to another subject; use a name that is unique across subjects, for "
+            "example with the subject as a prefix, or delete the existing data first",
+            code="memory.other_subject",
+        )
 
 
 def version_of(fact: State) -> str | None:

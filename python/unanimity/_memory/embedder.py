@@ -17,6 +17,7 @@ from .._exceptions import InvalidRequest
 from .._runtime.bridge import in_thread
 from .._stores import is_async
 from .._stores.refusals import pause_after
+from .arguments import captured_embedding
 
 __all__ = ["Embed", "Embedder"]
 
@@ -132,7 +133,8 @@ class Embedder:
                 f"embed returned {given} for a list of {len(texts)} strings; it must return a "
                 "list with one embedding per string"
             )
-        return found
+        # The function may reuse its output for the next call.
+        return list(map(captured_embedding, found))
 
     async def _call_with_backoff(self, embed: Callable[[Any], Any], given: Any) -> Any:
         """Call one of the model's functions, retrying with back-off if it is rate-limited."""

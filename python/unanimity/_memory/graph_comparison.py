@@ -18,7 +18,8 @@ from .._facts.graph import LOCATION
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
-    from ..memory import Memory
+    from .core import MemoryCore
+    from .stores import MemoryStores
 
 __all__ = ["GraphComparer"]
 
@@ -30,10 +31,10 @@ _PATIENCE_SECONDS = 10.0
 class _RowLinks(TableKeys):
     """The rows, with the content that the graph store should have for each."""
 
-    def __init__(self, memory: Memory) -> None:
-        name = memory._names["rows"]
-        super().__init__(name, memory._rows.table.store, memory.keys[name], None)
-        self.content, self._facts = LINKS, memory._rows
+    def __init__(self, stores: MemoryStores) -> None:
+        name = stores.names["rows"]
+        super().__init__(name, stores.rows.table.store, stores.keys[name], None)
+        self.content, self._facts = LINKS, stores.rows
 
     async def pages(self) -> AsyncIterator[list[tuple[str, bytes | None]]]:
         async for page in super().pages():
@@ -48,18 +49,19 @@ class _RowLinks(TableKeys):
 class GraphComparer(Comparer):
     """One comparison of a started memory's graph store."""
 
-    def __init__(self, memory: Memory) -> None:
-        """Compare the graph store of `memory`."""
-        assert memory._graph is not None, "checked by the caller"
-        self._memory, self._graph = memory, memory._graph
-        self._rows = _RowLinks(memory)
-        self._nodes = FactKeys(memory._names["graph"], self._graph.store, LOCATION, LINKS)
+    def __init__(self, core: MemoryCore) -> None:
+        """Compare the graph store of a memory."""
+        stores, self._editor = core.stores, core.editor
+        assert stores.graph is not None, "checked by the caller"
+        self._parts, self._graph = stores, stores.graph
+        self._rows = _RowLinks(stores)
+        self._nodes = FactKeys(stores.names["graph"], self._graph.store, LOCATION, LINKS)
         super().__init__(
-            memory.service,
+            stores.service,
             [self._rows, self._nodes],
             self._rows.name,
             _PATIENCE_SECONDS,
-            memory._whole.read,
+            stores.whole.read,
         )
 
     async def run(self, rebuild: Mapping[str, Rebuild], is_repair: bool, limit: int) -> Comparison:
@@ -68,7 +70,7 @@ class GraphComparer(Comparer):
         report = await super().run(rebuild, is_repair, limit)
         left: set[str] = set()
         if is_repair and unused:
-            async with self._memory.service.transaction() as tx:
+            async with self._parts.service.transaction() as tx:
                 tx.add(name, **self._nodes.delete_unused_entities())
             left = set(await self._nodes.unused_entities())
         for entity in unused:
@@ -118,15 +120,15 @@ class GraphComparer(Comparer):
             await self._copy(ids, [id for id in ids if is_present[id]])
 
     async def _copy(self, ids: list[str], damaged: list[str]) -> None:
-        memory = self._memory
+        stores = self._parts
 
         async def copy(tx: Transaction) -> None:
-            await memory._locked(ids, (), memory._part_of(tx))
-            facts = await memory._whole.read(lambda: memory._rows.read(ids), lambda _: ids)
+            await self._editor.part_of(tx).lock(stores.locks.requests(ids, ()))
+            facts = await stores.whole.read(lambda: stores.rows.read(ids), lambda _: ids)
             operations = self._nodes.delete_all(damaged)
             for id, fact in facts.items():
                 operations += self._graph.write(id, fact["subject"], fact["links"])
             for operation in operations:
                 tx.add(self._nodes.name, **operation)
 
-        await memory._atomically(copy)
+        await self._editor.atomically(copy)

@@ -2,7 +2,7 @@
 
 A second table next to the facts has one row per version. Invariants: a version is stored atomically
 with its change; a trigger deletes a fact's history together with its row, regardless of which
-program deletes the row.
+program deletes the row; the current fact is the latest version.
 """
 
 from __future__ import annotations
@@ -10,13 +10,12 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from .._base.times import sortable_time
 from .._exceptions import InvalidRequest
 from .._tables import Table
-from .matching import is_unchanged
 from .rows import Operation
 
 __all__ = ["FactVersion", "History", "checked_since", "checked_time"]
@@ -64,53 +63,63 @@ class History:
         ]
         return [{"type": "execute", "statement": one} for one in statements]
 
-    def add(
-        self, id: str, new: Mapping[str, Any], old: Mapping[str, Any] | None = None
+    async def write(
+        self,
+        id: str,
+        old: Mapping[str, Any] | None,
+        new: Mapping[str, Any],
+        saved: Mapping[str, Any],
     ) -> list[Operation]:
-        """Return the operations that record a version, if the fact has changed."""
-        since = new.get("since")
-        is_same = old is not None and all(
-            is_unchanged(old[name], new[name]) for name in ("text", "metadata")
-        )
-        if is_same and since is None:
+        """Return the operations for a change. For a revert, `saved` is as in `Edit`."""
+        delete = f"DELETE FROM {self._name} WHERE id = ?"
+        if versions := saved.get("versions"):
+            return [self._table.execute(delete, id), *(self._put([id, *it]) for it in versions)]
+        if old is None:
+            return [self._put(_row(id, sortable_time(new.get("since")), new))]
+        is_same = _content(old) == _content(new)
+        if is_same and new.get("since") is None and not saved.get("since"):
             return []
-        columns, marks = "id, since, text, metadata", self._table.placeholders(4)
-        made = []
-        if old is not None:
-            # The fact may predate its history. If so, record the old version as well.
-            [known] = self._table.placeholders(1, 5)
-            made.append(
-                (
-                    f"INSERT INTO {self._name} ({columns}) SELECT {', '.join(marks)} "
-                    f"WHERE NOT EXISTS (SELECT 1 FROM {self._name} WHERE id = {known})",
-                    [*_row(id, _UNKNOWN, old), id],
-                )
-            )
-        made.append(
-            (
-                f"INSERT INTO {self._name} ({columns}) VALUES ({', '.join(marks)}) "
-                "ON CONFLICT (id, since) DO UPDATE "
-                "SET text = excluded.text, metadata = excluded.metadata",
-                _row(id, sortable_time(since), new),
-            )
+        latest = await self._latest(id)
+        if (since := _reverted_to(new, saved, latest)) is not None:
+            # The reverted version was never true.
+            later = self._table.execute(f"{delete} AND since > ?", id, since)
+            return [later, self._put(_row(id, since, new))]
+        if is_same and new.get("since") is None:
+            return []
+        # The fact may predate its history. If so, record the old version as well.
+        first = [] if latest else [self._put(_row(id, _UNKNOWN, old))]
+        return [*first, self._put(_row(id, _since_after(id, new.get("since"), latest), new))]
+
+    async def check_since(self, id: str, since: datetime) -> None:
+        """Raise if `write` would reject this time for a fact that exists."""
+        _since_after(id, since, await self._latest(id))
+
+    async def _latest(self, id: str) -> list[dict[str, Any]]:
+        """Read the last two versions, newest first."""
+        select = f"SELECT since, text, metadata FROM {self._name} WHERE id = ?"
+        return await self._table.fetch(f"{select} ORDER BY since DESC LIMIT 2", id)
+
+    def _put(self, row: Sequence[Any]) -> Operation:
+        return self._table.execute(
+            f"INSERT INTO {self._name} (id, since, text, metadata) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (id, since) DO UPDATE "
+            "SET text = excluded.text, metadata = excluded.metadata",
+            *row,
         )
-        return [
-            {"type": "execute", "statement": statement, "parameters": parameters}
-            for statement, parameters in made
-        ]
+
+    async def read_since(self, ids: Sequence[str]) -> dict[str, str]:
+        """Read when the current version of each fact took effect, in its stored form."""
+        select = f"SELECT id, max(since) AS since FROM {self._name} WHERE id IN (...) GROUP BY id"
+        rows = await self._table.fetch_among(select, ids)
+        return dict.fromkeys(ids, _UNKNOWN) | {row["id"]: row["since"] for row in rows}
 
     async def read_rows(self, ids: Sequence[str]) -> dict[str, list[list[Any]]]:
-        """Read the versions of these facts in the form that `restore` takes."""
+        """Read the versions of these facts in the form that a revert restores."""
         select = f"SELECT id, since, text, metadata FROM {self._name} WHERE id IN (...)"
         versions: dict[str, list[list[Any]]] = {}
         for id, *row in (it.values() for it in await self._table.fetch_among(select, ids)):
             versions.setdefault(id, []).append(row)
         return versions
-
-    def restore(self, id: str, rows: Sequence[Sequence[Any]]) -> list[Operation]:
-        """Return the operations that store the versions of a deleted fact again."""
-        insert = f"INSERT INTO {self._name} (id, since, text, metadata) VALUES (?, ?, ?, ?)"
-        return [self._table.execute(f"{insert} ON CONFLICT DO NOTHING", id, *row) for row in rows]
 
     async def read(self, id: str) -> list[FactVersion]:
         """Read the versions of a fact, oldest first."""
@@ -148,6 +157,44 @@ def checked_time(time: object, name: str) -> datetime:
             f"{time!r}"
         )
     return time
+
+
+def _since_after(id: str, since: datetime | None, latest: Sequence[Mapping[str, Any]]) -> str:
+    """Return the time of a new version, which must become the latest one."""
+    time, last = sortable_time(since), latest[0]["since"] if latest else _UNKNOWN
+    if since is None and time <= last:
+        # The latest version has a future date, or was written by a machine whose clock is ahead.
+        return sortable_time(datetime.fromisoformat(last) + timedelta(microseconds=1))
+    if time < last:
+        raise InvalidRequest(
+            f"since={time} is before the current version of the fact {id!r}, which has been true "
+            f"since {last}. To replace that version, pass a later time or none; to import older "
+            "versions, store them oldest first",
+            code="memory.older_version",
+        )
+    return time
+
+
+def _reverted_to(
+    fact: Mapping[str, Any], saved: Mapping[str, Any], latest: Sequence[Mapping[str, Any]]
+) -> str | None:
+    """Return the time of the version that a revert makes current again, or None to add one."""
+    if "since" not in saved:
+        return None
+    since: str | None = saved["since"]
+    if len(latest) < 2:
+        return since
+    previous = latest[1]
+    if since is None:
+        # Earlier releases did not save the time.
+        stored = {**previous, "metadata": json.loads(previous["metadata"])}
+        return previous["since"] if _content(stored) == _content(fact) else None
+    # The versions of later changes stay, if those have led back to the same content.
+    return since if previous["since"] <= since else None
+
+
+def _content(fact: Mapping[str, Any]) -> str:
+    return json.dumps([fact["text"], fact["metadata"]], sort_keys=True)
 
 
 def _row(id: str, since: str, fact: Mapping[str, Any]) -> list[Any]:

@@ -12,11 +12,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from .._audit.locks import ERASURE_KEY
-from .._audit.records import NOTED_IDS
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
 from .._exceptions import InvalidRequest
+from .._facts.marks import ERASURE_KEY, NOTED_IDS
 from .._facts.provenance import SourceKey, chunks_of, document_of
 from .._service import CoordinationService
 from .._types import LockType
@@ -24,7 +23,7 @@ from .change_record import ChangeRecord
 from .edits import Edit, State, links_of, subjects_of
 
 if TYPE_CHECKING:
-    from ..memory import Memory
+    from .stores import MemoryStores
 
 __all__ = ["JoinedTransaction"]
 
@@ -34,11 +33,11 @@ class JoinedTransaction:
 
     is_draft = False
 
-    def __init__(self, memory: Memory, tx: Transaction) -> None:
+    def __init__(self, stores: MemoryStores, tx: Transaction) -> None:
         """Start without changes."""
-        self.memory, self._tx = memory, tx
+        self.stores, self._tx = stores, tx
         self._locked: set[tuple[str, LockType]] = set()
-        self._record = ChangeRecord(memory, tx)
+        self._record = ChangeRecord(stores, tx)
         self.before: dict[str, State] = {}
         """The committed state of the facts that were read."""
         self.after: dict[str, State] = {}
@@ -52,6 +51,10 @@ class JoinedTransaction:
         self.planning = asyncio.Lock()
         """Serializes concurrent calls, each of which must see the effects of the others."""
         self._written: set[str] = set()
+        # The subjects of the changed facts, and those whose replacement has been marked.
+        self._subjects: dict[object, None] = {None: None}
+        self._marked: set[object] = set()
+        self._removes = self._adds = False
 
     @staticmethod
     def check(tx: object, service: CoordinationService) -> None:
@@ -76,8 +79,8 @@ class JoinedTransaction:
 
     async def lock(self, requests: Iterable[tuple[str, LockType]]) -> None:
         """Lock resources in the rows store until the transaction ends."""
-        store, patience = self.memory._names["rows"], self.memory._patience
-        for resource, mode in (*self.memory._lock_requests((), ()), *requests):
+        store, patience = self.stores.names["rows"], self.stores.patience
+        for resource, mode in (*self.stores.locks.requests((), ()), *requests):
             if self._locked.isdisjoint({(resource, mode), (resource, LockType.EXCLUSIVE)}):
                 key = resource.removeprefix(f"{store}/")
                 is_shared = mode is LockType.SHARED
@@ -86,11 +89,11 @@ class JoinedTransaction:
 
     async def exclude_erasures(self) -> None:
         """Prevent the erasure of any subject until the transaction ends."""
-        await self.lock([(f"{self.memory._names['rows']}/{ERASURE_KEY}", LockType.SHARED)])
+        await self.lock([(f"{self.stores.names['rows']}/{ERASURE_KEY}", LockType.SHARED)])
 
     async def lock_documents(self, documents: Iterable[str], mode: LockType) -> None:
         """Lock the sets of these documents' chunks."""
-        await self.lock((self.memory._lock_name("source", it), mode) for it in sorted(documents))
+        await self.lock((self.stores.locks.name("source", it), mode) for it in sorted(documents))
 
     async def read(
         self,
@@ -99,18 +102,22 @@ class JoinedTransaction:
         mode: LockType = LockType.EXCLUSIVE,
     ) -> dict[str, State]:
         """Lock facts, their subjects and further `subjects`, and return the facts' states."""
-        memory = self.memory
-        if memory._editor.uses_old_state and mode is LockType.EXCLUSIVE:
+        stores = self.stores
+        if stores.uses_old_state and mode is LockType.EXCLUSIVE:
             # `put_document` takes these locks in the same order.
             await self.lock_documents(set(filter(None, map(document_of, ids))), mode)
-        await self.lock(memory._lock_requests(sorted(ids), subjects, mode))
+        await self.lock(stores.locks.requests(sorted(ids), subjects, mode))
         locked = {None, *subjects}
         while unread := [id for id in ids if id not in self.before]:
-            found = await memory._editor.read(unread, consistently=self.is_draft)
+            found = await (
+                stores.read(unread, consistently=True)
+                if self.is_draft
+                else stores.read_for_change(unread)
+            )
             if unlocked := set(subjects_of(*found.values())) - locked:
-                await self.lock(memory._lock_requests((), unlocked))
+                await self.lock(stores.locks.requests((), unlocked))
                 locked |= unlocked
-                if memory._links is None:
+                if stores.links is None:
                     # The facts may have been erased before their subjects were locked.
                     continue
             for id in unread:
@@ -124,7 +131,7 @@ class JoinedTransaction:
     async def chunks_of(self, document: str) -> set[str]:
         """Return the ids of a document's chunks, including this transaction's changes."""
         changed = self.chunks[document]
-        stored = await chunks_of(self.memory._rows.table, document)
+        stored = await chunks_of(self.stores.rows.table, document)
         return (stored - changed) | {id for id in changed if self.after[id] is not None}
 
     def depend_on(self, ids: Collection[str], document: str | None = None) -> None:
@@ -140,19 +147,25 @@ class JoinedTransaction:
 
     async def add(self, edits: Mapping[str, Edit]) -> None:
         """Add the operations of edits whose links are final."""
-        memory, tx = self.memory, TransactionInternals(self._tx)
-        changes = [await memory._writer.write(id, self.state(id), it) for id, it in edits.items()]
+        stores, tx = self.stores, TransactionInternals(self._tx)
+        changes = [await stores.writer.write(id, self.state(id), it) for id, it in edits.items()]
         changes.append({"rows": await self._record.operations(self.before, edits)})
         for change in changes:
             for name, operations in change.items():
                 for operation in operations:
                     fields = {key: value for key, value in operation.items() if key != "type"}
-                    tx.add(memory._names[name], operation["type"], fields)
-        tx.extend_metadata(
-            NOTED_IDS,
-            [[id, it] for id in edits for it in subjects_of(self.state(id), edits[id].fact)],
-        )
+                    tx.add(stores.names[name], operation["type"], fields)
+        noted = [(id, it) for id in edits for it in subjects_of(self.state(id), edits[id].fact)]
+        tx.extend_metadata(NOTED_IDS, map(list, noted))
+        self._subjects |= dict.fromkeys(subject for _, subject in noted)
+        for id, edit in edits.items():
+            self._removes |= edit.fact is None or self.state(id) is not None
+            self._adds |= edit.fact is not None
         self._track(edits)
+        if self._removes and self._adds and len(self.after) > 1:
+            for subject in [it for it in self._subjects if it not in self._marked]:
+                self._marked.add(subject)
+                stores.whole.mark_replacement(tx, subject)
 
     def _track(self, edits: Mapping[str, Edit]) -> None:
         for id, edit in edits.items():

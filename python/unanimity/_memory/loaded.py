@@ -16,7 +16,7 @@ from .._runtime.bridge import in_thread
 from .._tables import Table
 from .rows import Operation
 
-__all__ = ["LoadedVectors"]
+__all__ = ["LoadedVectors", "cosines_of"]
 
 _BYTES_MAX = 512 << 20
 _CHANGES_KEPT = 10_000
@@ -25,6 +25,13 @@ _IDS_PER_QUERY = 1000
 _NUMBERS_MAX = 1 << 20
 
 Pages = Callable[[], AsyncIterator[tuple[list[str], list[bytes]]]]
+
+
+def cosines_of(numpy: Any, stored: Any, query: Any) -> Any:
+    """Return each row's cosine similarity. Unlike a matrix product, equal rows get equal ones."""
+    stored, query = stored.astype("f8"), numpy.asarray(query, dtype="f8")
+    lengths = numpy.sqrt(numpy.einsum("ij,ij->i", stored, stored)) * numpy.linalg.norm(query)
+    return numpy.einsum("ij,j->i", stored, query) / numpy.where(lengths == 0, 1, lengths)
 
 
 class LoadedVectors:
@@ -90,11 +97,12 @@ class LoadedVectors:
             places = numpy.asarray(sorted(found), dtype=int)
             stored = stored[places]
         scores = stored @ query
-        best = range(len(scores))
+        best = numpy.arange(len(scores))
         if len(scores) > limit:
             best = numpy.argpartition(scores, -limit)[-limit:]
         named = [
-            (float(scores[at]), self._ids[at if places is None else places[at]]) for at in best
+            (float(score), self._ids[at if places is None else places[at]])
+            for at, score in zip(best, cosines_of(numpy, stored[best], embedding), strict=True)
         ]
         return [(id, score) for score, id in sorted(named, reverse=True)]
 

@@ -118,7 +118,7 @@ class Plan:
 
     async def effects(self) -> dict[str, Links | None]:
         """Lock the derived facts that the edits affect, and return their new links."""
-        table = self._joined.memory._links
+        table = self._joined.stores.links
         if table is None:
             return {}
         changed: set[SourceKey] = set()

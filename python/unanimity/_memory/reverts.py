@@ -14,15 +14,13 @@ from .._exceptions import InvalidRequest, StoreError
 from .._facts.change_log import FORMAT, ChangeLog
 from .._views.model import Facts, View
 from .._views.viewed import Viewed, ViewedList
-from .change_record import embedding_in
-from .edits import NO_EMBEDDING, Edit, State, decoded, shown_pair
-from .embedding_policy import embed_prefix
-from .transitions import Transition, apply_transitions
-from .unindexed import is_unindexed
+from .edits import State, decoded, shown_pair
+from .embeddings import embedding_in
+from .transitions import Transition, apply_transitions, inverse
 
 if TYPE_CHECKING:
-    from ..memory import Memory
     from .joined import JoinedTransaction
+    from .stores import MemoryStores
 
 __all__ = ["MemoryChange", "list_changes", "log_of", "revert"]
 
@@ -52,20 +50,20 @@ class MemoryChange(Viewed):
         return self.to_text()
 
 
-def log_of(memory: Memory) -> ChangeLog:
+def log_of(stores: MemoryStores) -> ChangeLog:
     """Return the memory's log, or raise if it has none."""
-    if memory._log is None:
+    if stores.log is None:
         raise InvalidRequest(
             "the memory does not keep a history; create it with Memory(history=True)"
         )
-    return memory._log
+    return stores.log
 
 
 async def list_changes(
-    memory: Memory, name: str | None, transaction: str | None, before: str | None, limit: int
+    stores: MemoryStores, name: str | None, transaction: str | None, before: str | None, limit: int
 ) -> list[MemoryChange]:
     """Read the latest changes, newest first."""
-    log, position = log_of(memory), None
+    log, position = log_of(stores), None
     if before is not None and (position := await log.position_of(before)) is None:
         raise _unknown(before)
     ids = await log.latest(name, transaction, position, limit)
@@ -75,14 +73,15 @@ async def list_changes(
         change = found.setdefault(id, MemoryChange(id, at, []))
         sides = shown_pair(*_states_in(row), row["has_embedding"])
         if any(sides):
-            change.changes.append(KeyChange(memory._names["rows"], row["id"], *sides))
+            change.changes.append(KeyChange(stores.names["rows"], row["id"], *sides))
     return ViewedList(found[id] for id in ids if id in found)
 
 
 async def revert(joined: JoinedTransaction, change: str) -> None:
     """Add the inverse of a change to the transaction."""
-    memory, log = joined.memory, log_of(joined.memory)
+    stores, log = joined.stores, log_of(joined.stores)
     await joined.exclude_erasures()
+    await stores.embeddings.refresh()
     rows = await log.read([change], with_saved=True)
     if not rows or any(row["is_erased"] for row in rows):
         raise _unknown(change)
@@ -94,33 +93,14 @@ async def revert(joined: JoinedTransaction, change: str) -> None:
     transitions = {}
     for row in rows:
         id, (old, new), saved = row["id"], _states_in(row), values_from_json(row["saved"])
-        embedding = await _old_embedding(memory, id, old, new, saved)
-        is_checked = new is not None and (old is None or embedding is not None)
-        is_known = id in later and later[id]["location"] == memory._vector_location
+        edit = await inverse(stores.embeddings, id, old, new, saved)
+        is_checked = new is not None and (old is None or edit.embedding is not None)
+        is_known = id in later and stores.embeddings.is_current(later[id])
         expected = embedding_in(later[id]) if is_checked and is_known else None
-        transitions[id] = Transition(new, Edit(old, embedding, saved=saved), expected)
+        transitions[id] = Transition(new, edit, expected)
     if conflicts := await apply_transitions(joined, transitions, may_mark_stale=True):
-        keys = [(memory._names["rows"], id) for id in sorted(conflicts)]
+        keys = [(stores.names["rows"], id) for id in sorted(conflicts)]
         raise revert_conflict(f"the change {change}", keys)
-
-
-async def _old_embedding(
-    memory: Memory, id: str, old: State, new: State, saved: Mapping[str, Any]
-) -> Any:
-    if old is None or memory._vectors is None:
-        return None
-    if saved.get("location") == memory._vector_location:
-        return embedding_in(saved)
-    if new is not None and new["text"] == old["text"]:
-        return None
-    if is_unindexed(old) or old["text"] is None:
-        return NO_EMBEDDING
-    if memory._embedder is None:
-        raise InvalidRequest(
-            f"the fact {id!r} was changed before the memory had its current vector store; pass "
-            "an embedding function to Memory(embed=...), so that its old text can be embedded"
-        )
-    return await embed_prefix(memory, old["text"])
 
 
 def _states_in(row: Mapping[str, Any]) -> tuple[State, State]:

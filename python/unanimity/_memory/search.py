@@ -1,169 +1,253 @@
 """Searches a memory's facts: semantic, keyword or hybrid search, or a plain listing.
 
-Invariants: the rows decide what matches; a fact is returned only if it has a row and has not
-expired.
+`Memory.recall` and the framework adapters all search through this module, which implements
+docs/reference/memory-search.md. Invariants: the rows decide what matches; a fact is returned only
+if it has a row and has not expired.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 from .._base.forks import cached_property
 from .._base.log import logger
 from .._exceptions import InvalidRequest
+from .expansion import Expansion
 from .matching import has_values
+from .ranking import FUSED_RANKS, Nearest, Rank, fused
+from .stores import PAUSE_SECONDS, Facts, MemoryStores
+from .tokens import terms_of_query
 from .unindexed import unindexed_among
 from .vectors import LIMIT_GROWTH, searchable
-from .words import PostgresWords, SqliteWords, Words, merged, words_in
+from .words import Words
 
-if TYPE_CHECKING:
-    from ..memory import Fact, Memory
-
-__all__ = ["MERGED_MIN", "Search"]
+__all__ = ["Found", "Query", "Search"]
 
 _logger = logger("unanimity.memory")
 
-_Scores = dict[str, float]
-_Facts = dict[str, dict[str, Any]]
-_PAUSE_SECONDS = 0.02
-MERGED_MIN = 50
-"""A hybrid search merges at least this many top results from each ranking."""
+_Ranks = dict[str, Rank]
 # The number of candidates to examine per requested result, before falling back to reading all
 # matching facts.
 _OVERFETCH_FACTOR = 20
+_OVERALL_RANKS = 2 * FUSED_RANKS
+
+
+@dataclass(frozen=True)
+class Query:
+    """What to search for. The first fields are the validated arguments of `Memory.recall`."""
+
+    embedding: Any = None
+    limit: int = 10
+    where: Mapping[str, Any] = field(default_factory=dict)
+    subject: str | None = None
+    words: str | bool = False
+    offset: int = 0
+    hops: int = 0
+    accepts: Callable[[str, Mapping[str, Any]], bool] | None = None
+    """A further filter, which receives an id and the fact."""
+    filters_text: bool = False
+    """Whether `accepts` needs the text, even if that is in a file."""
+    weights: tuple[float, float] = (1.0, 1.0)
+    """The weights of the keywords and of the embedding in a hybrid search."""
+    words_limit: int | None = None
+    """The number of keyword matches that a hybrid search uses. None means all."""
+
+
+class Found(NamedTuple):
+    """One result."""
+
+    id: str
+    fact: dict[str, Any]
+    score: float | None = None
+    similarity: float | None = None
+    hops: int = 0
+    relevance: float = 0.0
+    """What the results are ordered by, highest first: the similarity, or a score from ranks."""
 
 
 class Search:
     """The search operations of a memory."""
 
-    def __init__(self, memory: Memory) -> None:
-        """Search the stores of `memory`."""
-        self._memory = memory
+    def __init__(self, stores: MemoryStores) -> None:
+        """Search these stores."""
+        self.stores = stores
         # The facts without an embedding that a search has already reported.
-        self._reported_missing: set[str] = set()
-        self._has_words = False
+        self.reported_missing: set[str] = set()
 
     @cached_property
     def words(self) -> Words:
-        """The full-text index."""
-        rows = self._memory._rows
-        kind = PostgresWords if rows.table.is_postgres else SqliteWords
-        return kind(rows.table, rows.column("text"))
+        """The keyword index."""
+        return Words(self.stores)
 
-    async def index_words(self) -> None:
-        """Create the full-text index if it does not exist."""
-        if not self._has_words:
-            await self._memory._create("rows", self.words.name, self.words.create())
-            self._has_words = True
+    @cached_property
+    def nearest(self) -> Nearest:
+        """The ranking of the embeddings."""
+        assert self.stores.vectors is not None, "checked by the caller"
+        return Nearest(self.stores.vectors)
 
-    def checked_words(self, words: object, text: object) -> str | None:
-        """Return the keywords to search for. True means the words of the query text."""
+    async def find(self, query: Query) -> list[Found]:
+        """Run a query. If its embedding is a string, that is embedded first."""
+        stores, embedding = self.stores, query.embedding
+        terms = self._terms(query.words, embedding)
+        if isinstance(embedding, str) and stores.embeddings.embedder is not None:
+            embedding = await stores.embeddings.embedder.of_query(embedding)
+        query = replace(query, embedding=stores.embeddings.checked(embedding))
+        await stores.start()
+        await stores.embeddings.check_comparable(query.embedding)
+        if terms:
+            await self.words.prepare()
+        return await stores.whole.search(
+            lambda: _Attempt(self, query, terms).run(), _ids_of, query.subject
+        )
+
+    async def related(self, entity: str, query: Query) -> list[Found]:
+        """Find the first facts that name an entity."""
+
+        async def read() -> list[Found]:
+            expansion = Expansion(self.stores, query.limit, query.where, query.subject)
+            return await _found(self.stores, await expansion.naming([entity]), {})
+
+        return await self.stores.whole.search(read, _ids_of, query.subject)
+
+    async def stale(self, limit: int, subject: str | None) -> list[Found]:
+        """Find the first stale facts."""
+        links = self.stores.required_links("stale()")
+
+        async def listed(wanted: int) -> _Ranks:
+            return dict.fromkeys(await links.stale(subject, wanted), Rank())
+
+        async def read() -> list[Found]:
+            attempt = _Attempt(self, Query(), [])
+            return await attempt.results(await attempt.with_rows(listed, limit))
+
+        return await self.stores.whole.search(read, _ids_of, subject)
+
+    def _terms(self, words: object, text: object) -> list[str]:
+        """Return the terms to search for. True means those of the query text."""
         if words is False or words is None:
-            return None
+            return []
         wanted = text if words is True else words
         if not isinstance(wanted, str):
             raise InvalidRequest(
                 'words=True requires a text query; pass one, or use words="some words"'
             )
-        if self._memory._files is not None:
+        if self.stores.files is not None:
             raise InvalidRequest(
                 "keyword search requires the text to be stored in the rows, but this memory "
                 "stores it in files"
             )
-        if words_in(wanted):
-            return wanted
-        if text is None:
-            raise InvalidRequest(f"the keyword query {wanted!r} contains no words to search for")
+        terms = terms_of_query(wanted)
         # A hybrid search can still use its embedding.
-        return None
+        if not terms and text is None:
+            raise InvalidRequest(f"the keyword query {wanted!r} contains no words to search for")
+        return terms
 
-    async def find(
-        self,
-        embedding: Any,
-        words: str | None,
-        limit: int,
-        where: Mapping[str, Any],
-        subject: str | None,
-        skipped: int,
-    ) -> list[Fact]:
-        """Find the best `limit` facts, and skip the first `skipped` of them."""
-        if words is not None:
-            scores, rows = await self._by_words(words, embedding, limit, where, subject)
-        elif embedding is not None:
-            scores, rows = await self._by_embedding(embedding, limit, where, subject)
+
+class _Attempt:
+    """One attempt at a query. It keeps the rows that it has read."""
+
+    def __init__(self, search: Search, query: Query, terms: list[str]) -> None:
+        self._search, self._stores, self._query, self._terms = search, search.stores, query, terms
+        self._rows: Facts = {}
+        self._is_filtered = bool(query.where or query.accepts or query.subject is not None)
+        self._is_ranked = bool(terms) or query.embedding is not None
+        self._matching_ids: Collection[str] | None = None
+
+    async def run(self) -> list[Found]:
+        query = self._query
+        end = query.offset + query.limit
+        if not self._is_ranked:
+            self._rows = await self._stores.rows.find_valid(query.where, query.subject, end)
+            ranks = dict.fromkeys(self._rows, Rank())
+        elif self._terms:
+            ranks = await self._rank(end, await self._matching())
         else:
-            scores, rows = {}, await self._memory._rows.find_valid(where, subject, limit)
-        page = list(rows)[skipped:limit]
-        facts = await self._memory._with_texts({id: rows[id] for id in page})
-        return [self._memory._fact(id, facts[id], scores.get(id)) for id in page if id in facts]
+            ranks = await self._by_embedding(end)
+        found = await self.results(dict(list(ranks.items())[query.offset :]))
+        for at, it in enumerate(found):
+            is_by_score = self._terms or it.similarity is None
+            found[at] = it._replace(relevance=(it.score if is_by_score else it.similarity) or 0.0)
+        return found + await self._neighbours(found) if query.hops else found
 
-    async def stale(self, limit: int, subject: str | None) -> list[Fact]:
-        """Find the first stale facts."""
-        links = self._memory._required_links("stale()")
+    async def results(self, ranks: _Ranks, hops: int = 0) -> list[Found]:
+        """Complete the ranked facts with their texts and similarities."""
+        embedding = self._query.embedding
+        unmeasured = {id for id, rank in ranks.items() if rank.similarity is None}
+        if embedding is not None and self._terms and unmeasured:
+            found = await self._search.nearest.find(embedding, len(unmeasured), unmeasured)
+            ranks = ranks | {id: Rank(ranks[id].score, it.similarity) for id, it in found.items()}
+        return await _found(self._stores, {id: self._rows[id] for id in ranks}, ranks, hops)
 
-        async def listed(wanted: int) -> _Scores:
-            return dict.fromkeys(await links.stale(subject, wanted), 0.0)
+    async def _neighbours(self, last: list[Found]) -> list[Found]:
+        """Return the facts of each hop, best match first."""
+        query, found = self._query, list[Found]()
+        expansion = Expansion(self._stores, query.limit, query.where, query.subject)
+        overall: _Ranks = {}
+        if self._terms and query.embedding is not None:
+            # Ranks among the neighbours alone would favor facts that match both parts only weakly.
+            overall = await self._rank(_OVERALL_RANKS, await self._matching())
+        for hop in range(1, query.hops + 1):
+            expansion.seen.update(_ids_of(last))
+            entities = expansion.entities_of(it.fact for it in last)
+            if not entities:
+                break
+            ranked: Facts = {}
+            ranks: _Ranks = {}
+            if self._is_ranked:
+                among = await expansion.candidates(entities)
+                if query.where:
+                    among.intersection_update(await self._matching() or ())
+                ranks = {
+                    id: overall[id] for id in [id for id in overall if id in among][: query.limit]
+                }
+                if missing := query.limit - len(ranks):
+                    ranks |= await self._rank(missing, among - ranks.keys())
+                ranked = {id: self._rows[id] for id in ranks}
+            facts = await expansion.naming(entities, ranked)
+            self._rows |= facts
+            similarities = {id: Rank(None, ranks.get(id, Rank()).similarity) for id in facts}
+            last = await self.results(similarities, hop)
+            found += last
+        return found
 
-        facts = await self._memory._with_texts((await self._with_rows(listed, limit))[1])
-        return [self._memory._fact(id, fact) for id, fact in facts.items()]
-
-    async def rank(
-        self, embedding: Any, words: str | None, limit: int, among: Collection[str]
-    ) -> _Scores:
-        """Rank the facts in `among` by embedding, keywords or both, and return the top scores."""
-        if not among:
+    async def _rank(self, limit: int, among: Collection[str] | None) -> _Ranks:
+        """Return the best facts by embedding, keywords or both. None stands for all facts."""
+        query = self._query
+        if among is not None and not among:
             return {}
-        count = limit if words is None else max(limit, MERGED_MIN)
-        rankings: list[Collection[str]] = []
-        if words is not None:
-            rankings.append(await self.words.find(words, count, among))
-        if embedding is not None:
-            assert self._memory._vectors is not None, "checked by the caller"
-            nearest = dict(await self._memory._vectors.nearest(embedding, count, among))
-            if words is None:
-                return nearest
-            rankings.append(nearest)
-        return dict(list(merged(rankings).items())[:limit])
 
-    async def _by_words(
-        self,
-        words: str,
-        embedding: Any,
-        limit: int,
-        where: Mapping[str, Any],
-        subject: str | None,
-    ) -> tuple[_Scores, _Facts]:
-        """Run a keyword search, or a hybrid search if there is an embedding."""
-        among = await self._among(where, subject)
+        async def by_words(wanted: int) -> _Ranks:
+            return dict.fromkeys(await self._search.words.find(self._terms, wanted, among), Rank())
 
-        async def ranked(wanted: int) -> _Scores:
-            return merged([await self.words.find(words, wanted, among)])
+        async def by_meaning(wanted: int) -> _Ranks:
+            fields = searchable(query.where, query.subject)
+            return await self._search.nearest.find(query.embedding, wanted, among, fields)
 
-        if embedding is None:
-            return await self._with_rows(ranked, limit)
-        await self._memory._check_length(embedding)
-        count = max(limit, MERGED_MIN)
-        by_words, rows = await self._with_rows(ranked, count)
-        by_meaning, more = await self._nearest(embedding, count, where, subject)
-        scores = merged([by_words, by_meaning])
-        rows |= more
-        return scores, {id: rows[id] for id in scores}
+        if not self._terms:
+            return await self.with_rows(by_meaning, limit)
+        if query.embedding is None:
+            nearest, scores = {}, fused([await self.with_rows(by_words, limit)], [1.0])
+        else:
+            depth = max(limit, FUSED_RANKS)
+            matches = await self.with_rows(by_words, query.words_limit or depth)
+            nearest = await self.with_rows(by_meaning, depth)
+            scores = fused([matches, nearest], query.weights)
+        best = list(scores)[:limit]
+        return {id: Rank(scores[id], nearest.get(id, Rank()).similarity) for id in best}
 
-    async def _by_embedding(
-        self, embedding: Any, limit: int, where: Mapping[str, Any], subject: str | None
-    ) -> tuple[_Scores, _Facts]:
+    async def _by_embedding(self, limit: int) -> _Ranks:
         """Find the nearest facts, and log a warning if matching facts have no embedding."""
-        await self._memory._check_length(embedding)
-        scores, rows = await self._nearest(embedding, limit, where, subject)
-        if len(scores) < limit and await self._without_embedding(scores, limit, where, subject):
+        ranks = await self._nearest(limit)
+        if len(ranks) < limit and await self._without_embedding(ranks, limit):
             # Stores commit one after the other, so the embedding may appear in a moment.
-            await asyncio.sleep(_PAUSE_SECONDS)
-            scores, rows = await self._nearest(embedding, limit, where, subject)
-            missing = await self._without_embedding(scores, limit, where, subject)
-            if missing:
-                self._reported_missing |= missing
+            await asyncio.sleep(PAUSE_SECONDS)
+            self._matching_ids = None
+            ranks = await self._nearest(limit)
+            if missing := await self._without_embedding(ranks, limit):
+                self._search.reported_missing |= missing
                 _logger.warning(
                     "%d matching facts, such as %r, have no embedding from this model and "
                     "cannot be found; run compare(repair=True, embed=...) to create the missing "
@@ -171,75 +255,71 @@ class Search:
                     len(missing),
                     min(missing),
                 )
-        return scores, rows
+        return ranks
 
-    async def _nearest(
-        self, embedding: Any, limit: int, where: Mapping[str, Any], subject: str | None
-    ) -> tuple[_Scores, _Facts]:
-        """Return the scores and rows of the nearest matching facts."""
-        vectors = self._memory._vectors
-        assert vectors is not None, "checked by the caller"
-        if where and subject is None:
-            quickly = await self.among_nearest(
-                embedding, limit, lambda _, metadata: has_values(metadata, where)
+    async def _nearest(self, limit: int) -> _Ranks:
+        query = self._query
+        if self._is_filtered and query.subject is None:
+            # Most filters match many facts, and then this is much faster than reading all matches.
+            ranks = await self._search.nearest.find(
+                query.embedding, limit * _OVERFETCH_FACTOR, None
             )
-            if quickly is not None:
-                return quickly
-        among, fields = await self._among(where, subject), searchable(where, subject)
+            rows = await self._accepted(await self._stores.rows.read_valid(list(ranks)))
+            if len(rows) >= limit:
+                self._rows |= rows
+                return {id: ranks[id] for id in [id for id in ranks if id in rows][:limit]}
+        return await self._rank(limit, await self._matching())
 
-        async def ranked(wanted: int) -> _Scores:
-            return dict(await vectors.nearest(embedding, wanted, among, fields))
-
-        return ({}, {}) if among is not None and not among else await self._with_rows(ranked, limit)
-
-    async def among_nearest(
-        self, embedding: Any, limit: int, is_match: Callable[[str, Any], bool]
-    ) -> tuple[_Scores, _Facts] | None:
-        """Filter the nearest facts. Returns None if too few of them match.
-
-        Most filters match many facts, and then this is much faster than reading all matches.
-        `is_match` receives an id and the metadata.
-        """
-        vectors = self._memory._vectors
-        assert vectors is not None, "checked by the caller"
-        scores = dict(await vectors.nearest(embedding, limit * _OVERFETCH_FACTOR, None))
-        rows = await self._memory._rows.read_valid(list(scores))
-        found = [id for id in scores if id in rows and is_match(id, rows[id]["metadata"])][:limit]
-        if len(found) < limit:
-            return None
-        return {id: scores[id] for id in found}, {id: rows[id] for id in found}
-
-    async def _among(self, where: Mapping[str, Any], subject: str | None) -> Collection[str] | None:
+    async def _matching(self) -> Collection[str] | None:
         """Return the ids of the matching facts, or None if there is no filter."""
-        if not where and subject is None:
-            return None
-        return await self._memory._rows.find_ids(where, subject)
+        query, rows = self._query, self._stores.rows
+        if self._is_filtered and self._matching_ids is None:
+            self._matching_ids = (
+                await rows.find_ids(query.where, query.subject)
+                if query.accepts is None
+                else await self._accepted(await rows.find_valid(query.where, query.subject, None))
+            )
+        return self._matching_ids
 
-    async def _with_rows(
-        self, ranked: Callable[[int], Awaitable[_Scores]], limit: int
-    ) -> tuple[_Scores, _Facts]:
+    async def _accepted(self, facts: Facts) -> Facts:
+        """Return the facts that pass the filters on the metadata and the text."""
+        query = self._query
+        facts = {id: it for id, it in facts.items() if has_values(it["metadata"], query.where)}
+        if query.filters_text:
+            facts = await self._stores.with_texts(facts)
+        return {
+            id: it for id, it in facts.items() if query.accepts is None or query.accepts(id, it)
+        }
+
+    async def with_rows(self, ranked: Callable[[int], Awaitable[_Ranks]], limit: int) -> _Ranks:
         """Return the best facts that have a row, in rank order.
 
         The ranking may include ids without a row, so the limit is raised until enough have one.
         """
         wanted = limit
         while True:
-            scores = await ranked(wanted)
-            rows = await self._memory._rows.read_valid(list(scores))
-            if len(rows) >= limit or len(scores) < wanted:
-                found = [id for id in scores if id in rows][:limit]
-                return {id: scores[id] for id in found}, {id: rows[id] for id in found}
+            ranks = await ranked(wanted)
+            rows = await self._stores.rows.read_valid(list(ranks))
+            if len(rows) >= limit or len(ranks) < wanted:
+                self._rows |= rows
+                return {id: ranks[id] for id in [id for id in ranks if id in rows][:limit]}
             wanted *= LIMIT_GROWTH
 
-    async def _without_embedding(
-        self,
-        found: Collection[str],
-        limit: int,
-        where: Mapping[str, Any],
-        subject: str | None,
-    ) -> set[str]:
+    async def _without_embedding(self, found: Collection[str], limit: int) -> set[str]:
         """Return the matching facts that the search missed, except those already reported."""
-        ids = await self._memory._rows.find_ids(where, subject, limit + len(self._reported_missing))
-        missing = set(ids) - set(found) - self._reported_missing
-        self._reported_missing |= await unindexed_among(self._memory._rows, missing)
-        return missing - self._reported_missing
+        query, reported = self._query, self._search.reported_missing
+        ids = await self._matching()
+        if ids is None:
+            ids = await self._stores.rows.find_ids(query.where, None, limit + len(reported))
+        missing = set(ids) - set(found) - reported
+        reported |= await unindexed_among(self._stores.rows, missing)
+        return missing - reported
+
+
+async def _found(stores: MemoryStores, rows: Facts, ranks: _Ranks, hops: int = 0) -> list[Found]:
+    facts = await stores.with_texts(rows)
+    return [Found(id, fact, *ranks.get(id, Rank()), hops) for id, fact in facts.items()]
+
+
+def _ids_of(found: list[Found]) -> list[str]:
+    return [it.id for it in found]

@@ -12,10 +12,11 @@ from typing import Any
 from .._facts.provenance import updated
 from .._stores.similarity import is_same_vector
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, is_same_state, links_of, subjects_of
+from .embeddings import Embeddings, embedding_in
 from .joined import JoinedTransaction
 from .plan import Plan
 
-__all__ = ["Transition", "apply_transitions"]
+__all__ = ["Transition", "apply_transitions", "inverse"]
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,14 @@ class Transition:
     edit: Edit
     expected_embedding: Any = None
     """In any form that `Edit.embedding` can have. None is not checked."""
+
+
+async def inverse(
+    embeddings: Embeddings, id: str, old: State, new: State, saved: Mapping[str, Any]
+) -> Edit:
+    """Return the edit that undoes a change from `old` to `new`, given what that has saved."""
+    embedding = await embeddings.for_transition(id, new, old, embedding_in(saved), saved)
+    return Edit(old, embedding, saved={"since": None, **saved})
 
 
 async def apply_transitions(
@@ -52,7 +61,7 @@ async def apply_transitions(
             plan.relink(id, links)
         if not conflicts:
             for edit in plan.edits.values():
-                await joined.memory._check_length(_vector_of(joined, edit.embedding))
+                await joined.stores.embeddings.check_comparable(_vector_of(joined, edit.embedding))
             await joined.add(plan.edits)
         return conflicts
 
@@ -76,7 +85,7 @@ async def _check_sources(plan: Plan, may_mark_stale: bool) -> set[str]:
 async def _changed_embeddings(
     joined: JoinedTransaction, transitions: Mapping[str, Transition]
 ) -> set[str]:
-    vectors = joined.memory._vectors
+    vectors = joined.stores.vectors
     ids = [id for id, it in transitions.items() if it.expected_embedding is not None]
     if vectors is None or not ids:
         return set()
@@ -93,7 +102,7 @@ async def _changed_embeddings(
 
 
 def _vector_of(joined: JoinedTransaction, embedding: Any) -> Any:
-    vectors = joined.memory._vectors
+    vectors = joined.stores.vectors
     if vectors is None or embedding is NO_EMBEDDING:
         return None
     is_stored = isinstance(embedding, StoredEmbedding)

@@ -15,6 +15,7 @@ import json
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from math import hypot
 from typing import Any
 
 from .._base.batches import batches
@@ -23,9 +24,11 @@ from .._exceptions import InvalidRequest
 from .._runtime.bridge import in_thread
 from .._stores.key_pattern import KeyPattern
 from .._stores.pgvector import nearest_rows
+from .._stores.similarity import similarity
 from .._tables import Table
+from ..staged import StagedStore
 from ..stores import PostgresStore, SqlStore
-from .loaded import LoadedVectors
+from .loaded import LoadedVectors, cosines_of
 from .matching import is_scalar, is_unchanged
 from .unindexed import ITEM_KEY
 
@@ -43,12 +46,18 @@ _INDEXED_MAX = 2000
 _AMONG_MAX = 10_000
 # The factor by which the limit grows when a search returns too few facts.
 LIMIT_GROWTH = 4
+# Stores may keep embeddings as 16-bit floats.
+_TOLERANCE = 2e-3
 # Field names that have no special meaning in any vector database.
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_]+")
 
 
 class Vectors(ABC):
     """Embeddings, keyed by fact id."""
+
+    def __init__(self, store: Any, location: str) -> None:
+        """Use the table column or the key pattern `location` in `store`."""
+        self.store, self.location = store, location
 
     @abstractmethod
     async def write(
@@ -107,13 +116,26 @@ class Vectors(ABC):
         Every candidate point that the memory wrote has these `fields`.
         """
 
+    async def similarities(
+        self, embedding: Any, scores: dict[str, float]
+    ) -> tuple[dict[str, float], bool] | None:
+        """Return the cosines of a result of `nearest`, and whether that searches in their order.
+
+        Returns None for sparse vectors and multivectors.
+        """
+        return scores, True
+
+    async def is_empty(self) -> bool:
+        """Whether there are no embeddings."""
+        return await self.length() is None
+
 
 class VectorDatabase(Vectors):
     """A store with a built-in search, whose values are `{"vector": ..., "payload": {...}}`."""
 
     def __init__(self, store: Any, pattern: str) -> None:
         """Use `store`, whose keys follow `pattern`."""
-        self._store = store
+        super().__init__(store, pattern)
         self._pattern = KeyPattern(pattern, "the keys of vectors")
         # A custom store may not support the `among` argument.
         self._takes_keys = "among" in inspect.signature(store.nearest).parameters
@@ -133,7 +155,7 @@ class VectorDatabase(Vectors):
         key, fields = self._pattern.key_of(id), searchable(fact["metadata"], fact["subject"])
         if old is None:
             return [{"type": "put", "key": key, "value": {"vector": embedding, "payload": fields}}]
-        point = await self._store.get(key)
+        point = await self.store.get(key)
         if point is None:
             if embedding is None and ITEM_KEY in fact["metadata"]:
                 # LangGraph items can be stored without an embedding.
@@ -159,7 +181,7 @@ class VectorDatabase(Vectors):
 
     async def read(self, ids: Sequence[str]) -> dict[str, Any]:
         """Read the points."""
-        return await _values(self._store, self._pattern, ids)
+        return await _values(self.store, self._pattern, ids)
 
     def vector_in(self, stored: Any) -> Any:
         """Return a point's vector, or its named vectors."""
@@ -186,10 +208,10 @@ class VectorDatabase(Vectors):
 
     async def length(self) -> int | None:
         """Ask the store, or read one point. Returns None if there are several named vectors."""
-        if (for_ever := getattr(self._store, "_length_for_ever", None)) is not None:
+        if (for_ever := getattr(self.store, "_length_for_ever", None)) is not None:
             length: int | None = await in_thread(for_ever)
             return length
-        point = await _any_value(self._store, self._pattern)
+        point = await _any_value(self.store, self._pattern)
         vector = {} if point is None else point["vector"]
         return None if isinstance(vector, Mapping) else len(vector)
 
@@ -222,6 +244,33 @@ class VectorDatabase(Vectors):
             if self._takes_keys:
                 return await self._search_among(embedding, limit, among)
 
+    async def similarities(
+        self, embedding: Any, scores: dict[str, float]
+    ) -> tuple[dict[str, float], bool] | None:
+        """Read the vectors, because a score may be in any metric."""
+        name, query = (
+            next(iter(embedding.items())) if isinstance(embedding, Mapping) else ("", embedding)
+        )
+        if isinstance(query, Mapping) or hasattr(query[0], "__len__"):
+            return None
+        query = [float(number) for number in query]
+        cosines, is_normalized = {}, True
+        for id, point in (await self.read(list(scores))).items():
+            vector = point["vector"]
+            if (vector := vector.get(name) if isinstance(vector, Mapping) else vector) is not None:
+                cosines[id] = similarity(query, vector)
+                is_normalized &= abs(hypot(*vector) - 1) < _TOLERANCE
+        is_cosine = any(
+            all(abs(sign * scores[id] + shift - it) < _TOLERANCE for id, it in cosines.items())
+            for sign, shift in ((1, 0), (-1, 1))
+        )
+        # For vectors of one length, all usual metrics give the same order.
+        return cosines, is_cosine or is_normalized
+
+    async def is_empty(self) -> bool:
+        """Look for a point, because an empty collection may still have a length."""
+        return await _any_value(self.store, self._pattern) is None
+
     async def _search_among(
         self, embedding: Any, limit: int, among: Collection[str]
     ) -> list[tuple[str, float]]:
@@ -231,9 +280,15 @@ class VectorDatabase(Vectors):
     async def _search(self, embedding: Any, limit: int, **more: Any) -> list[tuple[str, float]]:
         if isinstance(embedding, Mapping):
             [(more["using"], embedding)] = embedding.items()
-        found = await self._store.nearest(embedding, limit=limit, **more)
-        named = ((self._pattern.id_of(match.key), match.score) for match in found)
-        return [(id, score) for id, score in named if id is not None]
+        wanted = limit
+        while True:
+            found = await self.store.nearest(embedding, limit=wanted, **more)
+            named = ((self._pattern.id_of(match.key), match.score) for match in found)
+            # The collection may also hold the points of other programs.
+            own = [(id, score) for id, score in named if id is not None]
+            if len(own) >= limit or len(found) < wanted:
+                return own[:limit]
+            wanted *= LIMIT_GROWTH
 
 
 class ScannedVectors(Vectors):
@@ -249,7 +304,6 @@ class ScannedVectors(Vectors):
         """Return the ids with the highest cosine similarity, nearest first."""
         numpy = load_numpy()
         query = numpy.asarray(embedding, dtype="<f4")
-        query = query / (numpy.linalg.norm(query) or 1)
         best: list[tuple[float, str]] = []
         mismatched: list[str] = []
         async for ids, contents in self._pages():
@@ -263,8 +317,7 @@ class ScannedVectors(Vectors):
                 continue
             data = b"".join(contents[at] for at in chosen)
             stored = numpy.frombuffer(data, dtype="<f4").reshape(len(chosen), len(query))
-            lengths = numpy.linalg.norm(stored, axis=1)
-            scores = stored @ query / numpy.where(lengths == 0, 1, lengths)
+            scores = cosines_of(numpy, stored, query)
             found = ((float(score), ids[at]) for score, at in zip(scores, chosen, strict=True))
             best = heapq.nlargest(limit, [*best, *found])
         if mismatched:
@@ -295,6 +348,7 @@ class VectorTable(ScannedVectors):
 
         With `is_in_rows`, the table also holds the facts' text, so its rows already exist.
         """
+        super().__init__(store, location)
         self._table = Table(store, location, "the keys of vectors")
         self.is_in_rows = is_in_rows
         # The in-memory cache, used only for the memory's own table in SQLite.
@@ -442,13 +496,12 @@ class PostgresVectors(VectorTable):
     def __init__(self, store: PostgresStore, location: str, is_in_rows: bool = False) -> None:
         """Use the table whose id column is `location`."""
         super().__init__(store, location, is_in_rows)
-        self._store = store
         self._name, _, self._key = location.rpartition(".")
         self._columns: dict[str, str] = {}
 
     async def create(self) -> list[Operation]:
         """Return the operations that create the table, and the extension if it is available."""
-        [extension] = await self._store.fetch(self._SELECT_EXTENSION)
+        [extension] = await self.store.fetch(self._SELECT_EXTENSION)
         if not extension["is_there"] and not extension["can_be"]:
             return [self._create("BYTEA NOT NULL")]
         # Embeddings of different lengths cannot be compared, so searches filter on this column.
@@ -459,7 +512,7 @@ class PostgresVectors(VectorTable):
 
     async def _has_vectors(self) -> bool:
         if not self._columns:
-            rows = await self._store.fetch(self._SELECT_COLUMNS, [self._table.name])
+            rows = await self.store.fetch(self._SELECT_COLUMNS, [self._table.name])
             self._columns = {row["name"]: row["type"] for row in rows}
         # The type name is schema-qualified if its schema is not in the search path.
         kind = self._columns.get("embedding", "").rpartition(".")[2]
@@ -482,7 +535,7 @@ class PostgresVectors(VectorTable):
         if not await self._has_vectors():
             return await super().length()
         select = f"SELECT vector_dims(embedding) AS length FROM {self._table.name}"
-        rows = await self._store.fetch(f"{select} {_HAS_EMBEDDING} LIMIT 1")
+        rows = await self.store.fetch(f"{select} {_HAS_EMBEDDING} LIMIT 1")
         return rows[0]["length"] if rows else None
 
     async def nearest(
@@ -499,7 +552,7 @@ class PostgresVectors(VectorTable):
         where: dict[str, Any] = {} if among is None else {self._key: list(among)}
         cast, condition = await self._expression(len(query))
         found = await nearest_rows(
-            self._store.fetch_typed,
+            self.store.fetch_typed,
             self._name,
             query,
             limit,
@@ -529,7 +582,7 @@ class PostgresVectors(VectorTable):
         kind = self._columns["embedding"]
         if length > _INDEXED_MAX:
             half = f"{kind.removesuffix('vector')}halfvec"
-            [index] = await self._store.fetch(self._SELECT_INDEX, [self._table.name, length])
+            [index] = await self.store.fetch(self._SELECT_INDEX, [self._table.name, length])
             kind = half if index["is_there"] else kind
         return f"::{kind}({length})", f"dimensions = {length}"
 
@@ -539,7 +592,7 @@ class PostgresVectors(VectorTable):
             f"SELECT {self._table.id} AS id, dimensions FROM {self._table.name} "
             "ORDER BY dimensions <> $1 LIMIT 1"
         )
-        for row in await self._store.fetch(select, [length]):
+        for row in await self.store.fetch(select, [length]):
             if row["dimensions"] != length:
                 raise InvalidRequest(
                     f"the embedding has {length} dimensions, but the stored embedding of "
@@ -552,7 +605,7 @@ class VectorKeys(ScannedVectors):
 
     def __init__(self, store: Any, pattern: str) -> None:
         """Use `store`, whose keys follow `pattern`."""
-        self._store = store
+        super().__init__(store, pattern)
         self._pattern = KeyPattern(pattern, "the keys of vectors")
 
     async def write(
@@ -569,7 +622,7 @@ class VectorKeys(ScannedVectors):
 
     async def read(self, ids: Sequence[str]) -> dict[str, Any]:
         """Read the embeddings as bytes."""
-        return await _values(self._store, self._pattern, ids)
+        return await _values(self.store, self._pattern, ids)
 
     def delete(self, id: str) -> Operation:
         """Delete the key."""
@@ -577,20 +630,23 @@ class VectorKeys(ScannedVectors):
 
     async def length(self) -> int | None:
         """Return the length of one stored embedding."""
-        content = await _any_value(self._store, self._pattern)
+        content = await _any_value(self.store, self._pattern)
         return None if content is None else len(content) // _FLOAT32_BYTES
 
     async def _pages(self) -> AsyncIterator[tuple[list[str], list[bytes]]]:
-        async for page in self._store.list_keys(self._pattern.prefix):
+        async for page in self.store.list_keys(self._pattern.prefix):
             ids = [id for key in page if (id := self._pattern.id_of(key))]
             contents = await asyncio.gather(
-                *[self._store.get(self._pattern.key_of(id)) for id in ids]
+                *[self.store.get(self._pattern.key_of(id)) for id in ids]
             )
             present = [at for at, content in enumerate(contents) if content is not None]
             yield [ids[at] for at in present], [contents[at] for at in present]
 
 
 async def _values(store: Any, pattern: KeyPattern, ids: Sequence[str]) -> dict[str, Any]:
+    if isinstance(store, StagedStore) and ids:
+        by_key = await in_thread(store._read_each, [pattern.key_of(id) for id in ids])
+        return {id: by_key[key] for id in ids if (key := pattern.key_of(id)) in by_key}
     found: dict[str, Any] = {}
     for some in batches(list(ids), _KEYS_PER_BATCH):
         values = await asyncio.gather(*[store.get(pattern.key_of(id)) for id in some])

@@ -1,15 +1,20 @@
 """Reads facts consistently, so that all parts of a fact come from the same version.
 
-A fact that was not found cannot be seen half-written, so only the ids in the result are checked.
+A change of one fact cannot be seen half-written unless the fact is in the result, and neither can a
+transaction that only adds facts, or only deletes them. But while a transaction *replaces* facts, a
+search could find neither the old ones nor the new ones. Such a transaction therefore lists a mark
+for each of its subjects, which searches check in addition to their results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from .._coordination.internals import Internals
+from .._coordination.internals import Internals, TransactionInternals
 from .._coordination.whole_reads import Named, read_whole
+from .._engine import READ_LOCKS_KEY
+from .._facts.marks import mark_of_replacements
 from .._service import CoordinationService
 from .writer import FactWriter
 
@@ -20,16 +25,21 @@ class ConsistentFactReader:
     """Retries a read while a change to one of its facts is being delivered."""
 
     def __init__(
-        self, service: CoordinationService, stores: Mapping[str, str], writer: FactWriter
+        self,
+        service: CoordinationService,
+        stores: Mapping[str, str],
+        writer: FactWriter,
+        table: str,
     ) -> None:
         """`stores` maps the memory's parts to the names of the service's stores."""
-        self._service, self._stores, self._writer = service, stores, writer
+        self._service, self._stores, self._writer, self._table = service, stores, writer, table
 
     async def read(
         self,
         read: Callable[[], Awaitable[_Answer]],
         ids_of: Callable[[_Answer], Iterable[str]],
         patience: float | None = None,
+        marks: Sequence[str] = (),
     ) -> _Answer:
         """Call `read` until the facts in its result were read consistently.
 
@@ -37,7 +47,7 @@ class ConsistentFactReader:
         """
 
         def keys(answer: _Answer) -> Named:
-            keys: dict[str, list[str] | None] = {}
+            keys: dict[str, list[str] | None] = {self._stores["rows"]: list(marks)}
             for part, names in self._writer.names(list(ids_of(answer))).items():
                 # One store may hold several parts.
                 keys[self._stores[part]] = [*(keys.get(self._stores[part]) or ()), *names]
@@ -45,5 +55,21 @@ class ConsistentFactReader:
 
         if patience is None:
             patience = Internals(self._service).default_timeout
-        answer: _Answer = await read_whole(self._service, read, keys, patience)
+        answer: _Answer = await read_whole(self._service, read, keys, patience, marks)
         return answer
+
+    async def search(
+        self,
+        read: Callable[[], Awaitable[_Answer]],
+        ids_of: Callable[[_Answer], Iterable[str]],
+        subject: str | None = None,
+    ) -> _Answer:
+        """Like `read`, for a function that does not know its ids in advance."""
+        return await self.read(read, ids_of, None, [mark_of_replacements(self._table, subject)])
+
+    def mark_replacement(self, tx: TransactionInternals, subject: object) -> None:
+        """Make the searches for a subject, or those without one, wait for the delivery of `tx`."""
+        store, mark = self._stores["rows"], mark_of_replacements(self._table, subject)
+        tx.add(store, "execute", {"statement": "SELECT 1", "listed_as": mark})
+        # Writers share this lock. A search that they keep interrupting takes it exclusively.
+        tx.extend_metadata(READ_LOCKS_KEY, [[store, mark, True]])

@@ -1,146 +1,203 @@
-"""Keyword search over the text of facts, using the database that stores their rows.
+"""Keyword search: ranks the text of facts by BM25, with an inverted index next to their rows.
 
-SQLite uses an FTS5 index, which triggers maintain; PostgreSQL uses a text search index. Neither
-applies stemming, so both work for any language. Invariant: the index stays in sync with the rows,
-whichever program changes them.
+Writers only mark a text as pending. A search reads the pending texts, and first moves them into the
+index if there are many. Invariants: a result does not depend on which texts are pending; scores are
+integers, so that Python and both databases compute the same ones.
 """
 
 from __future__ import annotations
 
-import re
-from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable
-from itertools import repeat
+import asyncio
+import json
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cache
+from hashlib import blake2b
+from math import log
+from time import monotonic
+from typing import Any
 
-from .._tables import Table
-from .rows import Operation
+from .._base.log import logger
+from .._coordination.internals import TransactionInternals
+from .._exceptions import LockError, TransactionError
+from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWN_PREFIX
+from .._runtime.bridge import in_thread
+from .stores import MemoryStores
+from .tokens import Terms, terms_of_text
+from .word_tables import Entries, PostgresWordTables, SqliteWordTables
 
-__all__ = ["MERGED_SCORE_MAX", "Words", "merged", "words_in"]
+__all__ = ["Words"]
 
-# The factor by which the limit grows when a search returns too few facts.
-_LIMIT_GROWTH = 4
-# The constant k of reciprocal rank fusion. With this value, the top few ranks score nearly the
-# same.
-_RRF_K = 60
-MERGED_SCORE_MAX = 2 / (_RRF_K + 1)
-"""The score of an id that ranks first in both of two rankings."""
-_WORD = re.compile(r"\w+")
+_logger = logger("unanimity.memory")
 
-
-class Words(ABC):
-    """The full-text index of a table."""
-
-    def __init__(self, table: Table, text: str) -> None:
-        """`text` is the quoted name of the column to index."""
-        self._table, self._text = table, text
-        self.name = f"{table.bare_name}_words"
-        """The name of the index."""
-        self._name = table.quoted(self.name)
-
-    @abstractmethod
-    def create(self) -> list[Operation]:
-        """Return the operations that create the index and add the existing rows to it."""
-
-    @abstractmethod
-    async def _best(self, words: str, limit: int) -> list[str]:
-        """Return the ids of the facts that contain any of the words, best first."""
-
-    async def find(self, words: str, limit: int, among: Collection[str] | None) -> list[str]:
-        """Return the ids of the best matches. `among` restricts the candidates."""
-        wanted = limit
-        while True:
-            found = await self._best(words, wanted)
-            matching = found if among is None else [id for id in found if id in among]
-            if len(matching) >= limit or len(found) < wanted:
-                return matching[:limit]
-            wanted *= _LIMIT_GROWTH
+# The usual parameters of BM25.
+_K1, _B = 1.2, 0.75
+_SCALE = 1_000_000
+# With this limit, the product of a weight, a count and the scale fits in 64 bits.
+_COUNT_MAX = 100_000
+_PENDING_MAX, _PENDING_CHARACTERS_MAX = 32, 20_000
+_TEXTS_PER_BATCH = 500
+# A search can do without indexing, so it does not wait long for that.
+_INDEXING_SECONDS, _LOCK_SECONDS, _PAUSE_AFTER_FAILURE_SECONDS = 10, 1.0, 30.0
 
 
-class SqliteWords(Words):
-    """An FTS5 table, with a second table that maps its rowids to fact ids."""
+class Words:
+    """The keyword index of a memory."""
 
-    def create(self) -> list[Operation]:
-        """Create the tables and the triggers."""
-        table, id = self._table, self._table.id
-        ids = table.quoted(f"{self.name}_ids")
-        number = f"(SELECT number FROM {ids} WHERE id = {{}}.{id})"
-        forget = f"DELETE FROM {self._name} WHERE rowid = {number};"
-        # "INSERT OR REPLACE" deletes without firing a trigger, and overrides the conflict handling
-        # inside triggers.
-        add = (
-            f"INSERT INTO {ids} (id) SELECT NEW.{id} WHERE {number.format('NEW')} IS NULL; "
-            f"{forget.format('NEW')} INSERT INTO {self._name} (rowid, text) "
-            f"VALUES ({number.format('NEW')}, NEW.{self._text});"
+    def __init__(self, stores: MemoryStores) -> None:
+        """Index the text in the memory's rows."""
+        self._stores, self._table = stores, stores.rows.table
+        kind = PostgresWordTables if self._table.is_postgres else SqliteWordTables
+        self._tables = tables = kind(self._table, stores.rows.column("text"))
+        self._text = f"CAST(source.{tables.text} AS TEXT)"
+        self._pending = (
+            f"FROM {tables.words} AS entry CROSS JOIN {self._table.name} AS source "
+            f"WHERE entry.words IS NULL AND source.{self._table.id} = entry.row_id"
         )
-        gone = f"{forget.format('OLD')} DELETE FROM {ids} WHERE id = OLD.{id};"
-        events = {
-            "added": ("INSERT", add),
-            "changed": (f"UPDATE OF {id}, {self._text}", f"{gone} {add}"),
-            "deleted": ("DELETE", gone),
-        }
-        statements = [
-            f"CREATE TABLE {ids} (number INTEGER PRIMARY KEY, id NOT NULL UNIQUE)",
-            f"CREATE VIRTUAL TABLE {self._name} USING fts5(text)",
-            f"INSERT INTO {ids} (id) SELECT {id} FROM {table.name}",
-            f"INSERT INTO {self._name} (rowid, text) SELECT number, {self._text} "
-            f"FROM {table.name} JOIN {ids} ON {ids}.id = {table.name}.{id}",
-        ]
-        for name, (event, body) in events.items():
-            trigger = table.quoted(f"{self.name}_{name}")
-            statements.append(
-                f"CREATE TRIGGER {trigger} AFTER {event} ON {table.name} BEGIN {body} END"
+        self._lock = asyncio.Lock()
+        self._exists, self._paused_until = False, 0.0
+
+    # ---- indexing -------------------------------------------------------------------------------
+
+    async def prepare(self) -> None:
+        """Create the index if necessary, and add the pending texts if there are many."""
+        if not self._exists:
+            async with self._lock:
+                if not await self._tables.exist():
+                    await self._stores.create(
+                        "rows", self._tables.exist, await self._tables.create()
+                    )
+                self._exists = True
+        if monotonic() < self._paused_until or not await self._is_behind():
+            return
+        async with self._lock:
+            try:
+                after: int | None = 0
+                while after is not None and monotonic() >= self._paused_until:
+                    after = await self._index_batch(after)
+            except LockError:
+                # An erasure is in progress. The next search tries again.
+                return
+            except TransactionError as error:
+                self._paused_until = monotonic() + _PAUSE_AFTER_FAILURE_SECONDS
+                _logger.warning("cannot update the keyword index, so searches slow down: %s", error)
+
+    async def _is_behind(self) -> bool:
+        rows = await self._table.fetch(
+            f"SELECT length({self._text}) AS size {self._pending} LIMIT {_PENDING_MAX}"
+        )
+        size = sum(row["size"] or 0 for row in rows)
+        return len(rows) == _PENDING_MAX or size > _PENDING_CHARACTERS_MAX
+
+    async def _index_batch(self, after: int) -> int | None:
+        """Index the next pending texts. Returns the last one's number, unless all are done."""
+        store, column = self._stores.names["rows"], self._stores.rows.columns.get("subject")
+        subject = "NULL" if column is None else f"CAST(source.{column} AS TEXT)"
+        async with self._stores.service.transaction(timeout_seconds=_INDEXING_SECONDS) as tx:
+            # The journal gets the terms, so `erase` must wait for this record, and then find it.
+            await tx.lock(store, ERASURE_KEY, shared=True, timeout_seconds=_LOCK_SECONDS)
+            rows = await self._table.fetch(
+                f"SELECT entry.number, entry.id, {self._text} AS text, {subject} AS subject "
+                f"{self._pending} AND entry.number > ? "
+                f"ORDER BY entry.number LIMIT {_TEXTS_PER_BATCH}",
+                after,
             )
-        return [{"type": "execute", "statement": one} for one in statements]
+            noted = [[row["id"], row["subject"]] for row in rows]
+            TransactionInternals(tx).extend_metadata(NOTED_IDS, noted)
+            for operation in self._tables.add(await in_thread(_entries, rows)) if rows else ():
+                tx.add(store, **operation, listed_as=f"{OWN_PREFIX}words")
+        return rows[-1]["number"] if len(rows) == _TEXTS_PER_BATCH else None
 
-    async def _best(self, words: str, limit: int) -> list[str]:
-        ids = self._table.quoted(f"{self.name}_ids")
-        query = " OR ".join(f'"{word}"' for word in words_in(words))
-        rows = await self._table.store.fetch(
-            f"SELECT {ids}.id AS id FROM {self._name} JOIN {ids} ON number = {self._name}.rowid "
-            f"WHERE {self._name} MATCH ? ORDER BY {self._name}.rank LIMIT {limit}",
-            [query],
+    # ---- searching ------------------------------------------------------------------------------
+
+    async def find(
+        self, terms: Sequence[str], limit: int, among: Collection[str] | None
+    ) -> list[str]:
+        """Return the ids of the best matches. `among` restricts the candidates."""
+        tables, terms_of = self._tables, cache(terms_of_text)
+        formula = await self._formula(terms, terms_of)
+        parameters = [json.dumps({_digest(it): weight for it, weight in formula.weights.items()})]
+        condition = ""
+        if among is not None:
+            ids = f"SELECT key FROM {tables.pairs}"
+            condition = f"WHERE number IN (SELECT number FROM {tables.words} WHERE id IN ({ids}))"
+            parameters.append(json.dumps(dict.fromkeys(among)))
+        # One statement, so that each text is either pending or indexed.
+        rows = await self._table.fetch(
+            "SELECT * FROM (SELECT id, score, CAST(NULL AS TEXT) AS text FROM "
+            f"(SELECT number, CAST(sum({formula.sql}) AS BIGINT) AS score "
+            f"FROM {tables.weighted_terms} {condition} GROUP BY number) AS scored "
+            f"JOIN {tables.words} USING (number) ORDER BY score DESC, id LIMIT {limit}) AS best "
+            f"UNION ALL SELECT entry.id, NULL, {self._text} {self._pending}",
+            *parameters,
         )
-        return [str(row["id"]) for row in rows]
+        scores: dict[str, int] = {}
+        for id, score, text in (row.values() for row in rows):
+            if score is None and text and (among is None or id in among):
+                score = formula.score(terms_of(text))
+            if score is not None and id is not None:
+                scores[id] = score
+        return sorted(scores, key=lambda id: (-scores[id], id))[:limit]
 
-
-class PostgresWords(Words):
-    """A PostgreSQL text search index, without language-specific rules."""
-
-    @property
-    def _vector(self) -> str:
-        return f"to_tsvector('simple', coalesce({self._text}, ''))"
-
-    def create(self) -> list[Operation]:
-        """Create the index."""
-        statement = f"CREATE INDEX {self._name} ON {self._table.name} USING gin ({self._vector})"
-        return [{"type": "execute", "statement": statement}]
-
-    async def _best(self, words: str, limit: int) -> list[str]:
-        # Match any of the words rather than all of them.
-        query = "replace(plainto_tsquery('simple', $1)::text, ' & ', ' | ')::tsquery"
-        rows = await self._table.store.fetch(
-            f"SELECT {self._table.id} AS id FROM {self._table.name}, "
-            f"(SELECT {query} AS wanted) AS query WHERE {self._vector} @@ wanted "
-            f"ORDER BY ts_rank({self._vector}, wanted, 1) DESC, {self._table.id} LIMIT {limit}",
-            [" ".join(words_in(words))],
+    async def _formula(self, terms: Sequence[str], terms_of: Callable[[str], Terms]) -> _Formula:
+        """Count the texts, their words, and the texts that have each term."""
+        tables, by_digest = self._tables, {_digest(term): term for term in terms}
+        rows = await self._table.fetch(
+            "SELECT 'all' AS kind, count(words) AS count, "
+            f"coalesce(sum(words), 0) AS value, CAST(NULL AS TEXT) AS text FROM {tables.words} "
+            f"UNION ALL SELECT 'term', (SELECT count(*) FROM {tables.terms} "
+            f"WHERE term = CAST(key AS BIGINT)), CAST(key AS BIGINT), NULL FROM {tables.pairs} "
+            f"UNION ALL SELECT 'pending', 1, 0, {self._text} {self._pending}",
+            json.dumps(dict.fromkeys(by_digest)),
         )
-        return [str(row["id"]) for row in rows]
+        texts, words, spread = 0, 0, dict.fromkeys(terms, 0)
+        for kind, count, value, text in (row.values() for row in rows):
+            if kind == "term":
+                spread[by_digest[value]] += count
+                continue
+            counts, length = terms_of(text or "")
+            texts, words = texts + count, words + value + length
+            for term in spread.keys() & counts.keys():
+                spread[term] += 1
+        return _Formula(texts, words, spread)
 
 
-def words_in(text: str) -> list[str]:
-    """Return the distinct words of a string."""
-    return list(dict.fromkeys(_WORD.findall(text)))
+class _Formula:
+    """BM25 in integer arithmetic, for one query."""
+
+    def __init__(self, texts: int, words: int, spread: Mapping[str, int]) -> None:
+        self.weights = {
+            term: 1 + round(_SCALE * log(1 + (max(texts - count, 0) + 0.5) / (count + 0.5)))
+            for term, count in spread.items()
+        }
+        self._base = round(_SCALE * _K1 * (1 - _B))
+        self._per_word = round(_SCALE * _K1 * _B * texts / (words or 1))
+        scale, per_word = (f"CAST({it} AS BIGINT)" for it in (_SCALE, self._per_word))
+        self.sql = (
+            f"CAST(wanted.value AS BIGINT) * count * {scale} "
+            f"/ (count * {scale} + {self._base} + words * {per_word})"
+        )
+
+    def score(self, terms: Terms) -> int | None:
+        """Return the score of a text, or None if it has none of the terms."""
+        damping = self._base + terms.length * self._per_word
+        parts = [
+            weight * count * _SCALE // (count * _SCALE + damping)
+            for term, weight in self.weights.items()
+            if (count := min(terms.counts[term], _COUNT_MAX))
+        ]
+        return sum(parts) if parts else None
 
 
-def merged(
-    rankings: Iterable[Collection[str]], weights: Iterable[float] | None = None
-) -> dict[str, float]:
-    """Merge rankings by reciprocal rank fusion: ids that rank high in several come first.
+def _digest(term: str) -> int:
+    """Return the stored form of a term, which has no encoding, collation or length."""
+    return int.from_bytes(blake2b(term.encode(), digest_size=8).digest(), "big", signed=True)
 
-    Scores of different kinds are not comparable, but ranks are.
-    """
-    scores: dict[str, float] = {}
-    for ranking, weight in zip(rankings, repeat(1.0) if weights is None else weights, strict=False):
-        for rank, id in enumerate(ranking, 1):
-            scores[id] = scores.get(id, 0.0) + weight / (_RRF_K + rank)
-    return dict(sorted(scores.items(), key=lambda one: -one[1]))
+
+def _entries(rows: Sequence[Mapping[str, Any]]) -> Entries:
+    digest = cache(_digest)
+    entries: Entries = []
+    for row in rows:
+        counts, length = terms_of_text(row["text"] or "")
+        stored = {digest(term): min(count, _COUNT_MAX) for term, count in counts.items()}
+        entries.append((row["number"], length, stored))
+    return entries

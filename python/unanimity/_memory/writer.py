@@ -41,7 +41,7 @@ class FactWriter:
 
     async def write(self, id: str, old: State, edit: Edit) -> Operations:
         """Return the operations of an edit whose links are final."""
-        new, versions = edit.fact, edit.saved.get("versions", ())
+        new = edit.fact
         if new is None:
             return self.delete(id)
         changes: Operations = {"rows": []}
@@ -50,9 +50,7 @@ class FactWriter:
         elif not edit.is_indirect:
             changes = await self._update(id, old, new, edit.embedding)
         if self._history is not None and not edit.is_indirect:
-            changes["rows"] += self._history.restore(id, versions)
-            if old is not None or not versions:
-                changes["rows"] += self._history.add(id, new, old)
+            changes["rows"] += await self._history.write(id, old, new, edit.saved)
         self._add_links(changes, id, old, new)
         return _listed(id, changes)
 

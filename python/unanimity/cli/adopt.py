@@ -41,4 +41,4 @@ async def _adopt(memory: Any, arguments: Namespace, others: dict[str, str]) -> A
     from .._memory.adoption import adopt
 
     async with memory:
-        return await adopt(memory, arguments.id_field, others, is_applied=arguments.apply)
+        return await adopt(memory._core, arguments.id_field, others, is_applied=arguments.apply)

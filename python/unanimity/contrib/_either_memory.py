@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from .._exceptions import InvalidRequest
+from .._memory.core import MemoryCore
 from .._runtime.blocking import ServiceLoop, async_of
 from .._runtime.bridge import in_thread
 from ..memory import Memory
@@ -37,6 +38,8 @@ class EitherMemory:
                 "memory must be a Memory from unanimity.memory or unanimity.sync, got "
                 f"{type(memory).__name__}"
             )
+        self.core: MemoryCore = self.memory._core
+        """The memory's internal interface."""
 
     def wait(self, name: str, work: Callable[[], Coroutine[Any, Any, _Answer]]) -> _Answer:
         """Run async work, and block until it is done. `name` is the name of the calling method."""

@@ -10,7 +10,7 @@ one call are stored or deleted atomically.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
@@ -20,15 +20,16 @@ from langchain_core.embeddings import Embeddings
 from langchain_core.vectorstores import VectorStore
 
 from .._exceptions import InvalidRequest
-from .._memory.arguments import check_subject, checked_limit, plain_metadata
-from .._memory.embedding_policy import embed_prefix, put_prepared
-from .._memory.words import MERGED_SCORE_MAX
+from .._memory.arguments import captured_embedding, check_subject, checked_limit, plain_metadata
+from .._memory.matching import check_filters
+from .._memory.ranking import FUSED_SCORE_MAX
+from .._memory.search import Query
 from ._either_memory import EitherMemory
 from ._langchain_filters import compile_filter, plain_part
 
 if TYPE_CHECKING:
     from .. import sync
-    from ..memory import Fact, Memory
+    from ..memory import Memory
 
 __all__ = ["LangChainStore"]
 
@@ -56,7 +57,7 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
     def __init__(self, memory: Memory | sync.Memory) -> None:
         """Use `memory`, which may also contain other facts."""
         self._either = EitherMemory(memory)
-        self._memory = self._either.memory
+        self._memory, self._core = self._either.memory, self._either.core
 
     @classmethod
     def from_texts(
@@ -77,19 +78,20 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
 
     def add_documents(self, documents: list[Document], **kwargs: Any) -> list[str]:
         """Store documents atomically, replacing any with the same ids."""
-        return self._either.wait("add_documents", partial(self._add, documents, **kwargs))
+        return self._either.wait("add_documents", self._add(documents, **kwargs))
 
     async def aadd_documents(self, documents: list[Document], **kwargs: Any) -> list[str]:
         """Store documents atomically, replacing any with the same ids."""
-        return await self._either.run("aadd_documents", partial(self._add, documents, **kwargs))
+        return await self._either.run("aadd_documents", self._add(documents, **kwargs))
 
-    async def _add(
+    def _add(
         self,
         documents: Sequence[Document],
         ids: Sequence[str | None] | None = None,
         subject: str | None = None,
         **_: object,
-    ) -> list[str]:
+    ) -> Callable[[], Coroutine[Any, Any, list[str]]]:
+        """Copy the documents, and return the function that stores them."""
         # Extra arguments are ignored, because LangChain's index() also passes its batch size.
         given = [document.id for document in documents] if ids is None else ids
         if len(given) != len(documents):
@@ -98,25 +100,21 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
         # If an id is repeated, the last document wins.
         by_id = dict(zip(names, documents, strict=True))
 
-        memory = self._memory
-        facts = {
-            id: memory._checked_fact(id, one.page_content, None, one.metadata, subject)
-            for id, one in by_id.items()
-        }
-        await memory.start()
+        editor, embeddings = self._core.editor, self._core.stores.embeddings
+        facts = {}
+        for id, one in by_id.items():
+            facts[id] = editor.checked_fact(id, one.page_content, one.metadata, subject)
+            editor.checked_embedding(id, None)
 
-        async def put(tx: Any) -> None:
+        async def put(tx: Any) -> list[str]:
             # Let a model failure propagate, because a document without an embedding could not be
             # found.
             await asyncio.gather(
-                *[
-                    put_prepared(memory, id, facts[id], None, tx, embed_prefix)
-                    for id in sorted(facts)
-                ]
+                *[editor.put(id, facts[id], None, tx, embeddings.of_prefix) for id in sorted(facts)]
             )
+            return names
 
-        await self._memory._atomically(put)
-        return names
+        return partial(editor.atomically, put)
 
     def delete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
         """Delete documents atomically. Unknown ids are ignored."""
@@ -124,6 +122,7 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
 
     async def adelete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
         """Delete documents atomically. Unknown ids are ignored."""
+        ids = None if ids is None else list(ids)
         return await self._either.run("adelete", partial(self._delete, ids, kwargs))
 
     async def _delete(self, ids: Sequence[str] | None, options: dict[str, Any]) -> bool:
@@ -137,7 +136,7 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
         async def forget(tx: Any) -> None:
             await asyncio.gather(*[self._memory.forget(id, tx=tx) for id in sorted(set(ids))])
 
-        await self._memory._atomically(forget)
+        await self._core.editor.atomically(forget)
         return True
 
     def get_by_ids(self, ids: Sequence[str], /) -> list[Document]:
@@ -146,11 +145,11 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
 
     async def aget_by_ids(self, ids: Sequence[str], /) -> list[Document]:
         """Return the documents with these ids. Unknown ids are skipped."""
-        return await self._either.run("aget_by_ids", partial(self._get, ids))
+        return await self._either.run("aget_by_ids", partial(self._get, list(ids)))
 
     async def _get(self, ids: Sequence[str]) -> list[Document]:
         found = await asyncio.gather(*map(self._memory.get, dict.fromkeys(ids)))
-        return [_document(fact) for fact in found if fact is not None]
+        return [_document(fact.id, vars(fact)) for fact in found if fact is not None]
 
     # ---- searching ------------------------------------------------------------------------------
 
@@ -206,45 +205,23 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
             if len(where) < len(wanted):
                 is_match = lambda document: has_metadata(document.metadata)  # noqa: E731
 
+        check_subject(subject)
+        check_filters(where)
+        wanted_query = Query(
+            captured_embedding(query),
+            checked_limit(k),
+            where,
+            subject,
+            words,
+            accepts=None if is_match is None else lambda id, fact: is_match(_document(id, fact)),
+            filters_text=callable(filter),
+        )
+
         async def search() -> list[tuple[Document, float]]:
-            if is_match is None:
-                facts = await self._memory.recall(
-                    query, limit=k, where=where, subject=subject, words=words
-                )
-            else:
-                facts = await self._recall_matching(query, k, where, subject, words, is_match)
-            return [(_document(fact), fact.score or 0.0) for fact in facts]
+            found = await self._core.search.find(wanted_query)
+            return [(_document(it.id, it.fact), it.relevance) for it in found]
 
         return search
-
-    async def _recall_matching(
-        self,
-        query: Any,
-        k: int,
-        where: dict[str, Any],
-        subject: str | None,
-        words: str | bool,
-        is_match: Callable[[Document], bool],
-    ) -> list[Fact]:
-        """Search like `Memory.recall`, among the documents that satisfy a predicate."""
-        memory, limit = self._memory, checked_limit(k, "limit")
-        check_subject(subject)
-        named = memory._search.checked_words(words, query)
-        if isinstance(query, str) and memory._embedder is not None:
-            query = await memory._embedder.of_query(query)
-        memory._check_embedding(query)
-        await memory.start()
-        await memory._check_length(query)
-        if named is not None:
-            await memory._search.index_words()
-
-        async def find() -> list[Fact]:
-            rows = await memory._with_texts(await memory._rows.find_valid(where, subject, None))
-            among = {id for id, row in rows.items() if is_match(_document(memory._fact(id, row)))}
-            scores = await memory._search.rank(query, named, limit, among)
-            return [memory._fact(id, rows[id], score) for id, score in scores.items()]
-
-        return await memory._whole.read(find, lambda facts: [fact.id for fact in facts])
 
     def similarity_search_with_relevance_scores(
         self, query: str, k: int = 4, **kwargs: Any
@@ -271,10 +248,10 @@ class LangChainStore(VectorStore):  # type: ignore[misc, unused-ignore]
 
 def _check_threshold(options: dict[str, Any]) -> None:
     threshold = options.get("score_threshold")
-    if options.get("words") and threshold is not None and threshold > MERGED_SCORE_MAX:
+    if options.get("words") and threshold is not None and threshold > FUSED_SCORE_MAX:
         raise InvalidRequest(
             f"score_threshold={threshold} can never be met when words is set, because a hybrid "
-            f"search scores by rank, with a maximum of {MERGED_SCORE_MAX:.3f}. Remove one of the "
+            f"search scores by rank, with a maximum of {FUSED_SCORE_MAX:.3f}. Remove one of the "
             "two options"
         )
 
@@ -283,5 +260,5 @@ def _documents(found: list[tuple[Document, float]]) -> list[Document]:
     return [document for document, _ in found]
 
 
-def _document(fact: Fact) -> Document:
-    return Document(id=fact.id, page_content=fact.text or "", metadata=fact.metadata)
+def _document(id: str, fact: Mapping[str, Any]) -> Document:
+    return Document(id=id, page_content=fact["text"] or "", metadata=fact["metadata"])

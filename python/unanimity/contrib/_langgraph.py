@@ -38,11 +38,12 @@ from langgraph.store.base import (
 from .._audit.conversations import erasure_mark
 from .._exceptions import InvalidRequest
 from .._memory.arguments import check_id
-from .._memory.edits import DELETE, NO_EMBEDDING, Edit
-from .._memory.embedding_policy import try_to_embed
+from .._memory.edits import DELETE, NO_EMBEDDING, Edit, check_subject_kept
 from .._memory.matching import is_scalar
+from .._memory.ranking import by_similarity
 from .._memory.unindexed import ITEM_KEY, is_unindexed
 from .._stores.similarity import similarity
+from .._values.capture import snapshot
 from ._either_memory import EitherMemory
 from ._langgraph_buffer import PreparedItem, WriteBuffer, Writer
 from ._langgraph_filters import check_filter, is_match
@@ -90,20 +91,21 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
     ) -> None:
         """Use `memory`, which may also contain other facts."""
         self._either = EitherMemory(memory)
-        self._memory = self._either.memory
-        self._buffer = WriteBuffer.of(self._memory)
+        core = self._either.core
+        self._stores, self._editor = core.stores, core.editor
+        self._buffer = WriteBuffer.of(core)
         self._fields = ["$"] if fields is None else list(fields)
         self._subject = subject
         self.ttl_config = ttl
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
         """Run a batch of operations. Its puts and deletes are applied atomically."""
-        run = partial(self._run, list(ops), self._buffer.current_writer())
+        run = partial(self._run, list(map(_captured, ops)), self._buffer.current_writer())
         return self._either.wait("batch", run)
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
         """Run a batch of operations. Its puts and deletes are applied atomically."""
-        run = partial(self._run, list(ops), self._buffer.current_writer())
+        run = partial(self._run, list(map(_captured, ops)), self._buffer.current_writer())
         return await self._either.run("abatch", run)
 
     def sweep(self) -> int:
@@ -115,10 +117,10 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         return await self._either.run("asweep", self._sweep)
 
     async def _sweep(self) -> int:
-        await self._memory.start()
+        await self._stores.start()
         expired = [id for id, fact in (await self._facts((), {})).items() if _is_expired(fact)]
         for id in expired:
-            await self._memory._change(id, self._without_expired, None)
+            await self._editor.change(id, self._without_expired, None)
         return len(expired)
 
     async def _without_expired(self, fact: _Fact | None) -> Edit | None:
@@ -129,7 +131,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
     # ---- operations -----------------------------------------------------------------------------
 
     async def _run(self, ops: list[Op], writer: Writer | None) -> list[Result]:
-        await self._memory.start()
+        await self._stores.start()
         # Snapshot the buffer before reading the stores, so that a write committed in between is
         # found in the stores.
         waiting = self._buffer.visible()
@@ -171,9 +173,11 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         own = _description(op, now, old)
         if not text:
             own["is_searched"] = False
-        fact = self._memory._checked_fact(
-            id, text or json.dumps(op.value, default=str), None, {**op.value, _OWN: own}, subject
+        fact = self._editor.checked_fact(
+            id, text or json.dumps(op.value, default=str), {**op.value, _OWN: own}, subject
         )
+        self._editor.checked_embedding(id, None)
+        check_subject_kept(f"the item {op.key!r}", old, subject)
         erasure = None
         if writer is not None and subject is not None:
             erasure = await erasure_mark(self._buffer.rows, subject)
@@ -181,10 +185,10 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             embedding = NO_EMBEDDING
         elif old is not None and old["text"] == text and _is_embedded(old):
             embedding = None if (known := waiting.get(id)) is None else known.embedding
-        elif (embedding := await try_to_embed(self._memory, text)) is NO_EMBEDDING:
+        elif (embedding := await self._stores.embeddings.try_prefix(text)) is NO_EMBEDDING:
             _own(fact)["is_embedded"] = False
         else:
-            await self._memory._check_length(embedding)
+            await self._stores.embeddings.check_comparable(embedding)
         return PreparedItem(fact, embedding, erasure)
 
     def _subject_of(self, namespace: tuple[str, ...]) -> str | None:
@@ -209,7 +213,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         if id in waiting:
             item = waiting[id]
             return None if item is None else item.fact
-        return await self._memory._read_consistently(id)
+        return (await self._stores.read([id], consistently=True)).get(id)
 
     async def _get(self, op: GetOp, waiting: _BufferedItems) -> Item | None:
         id = _id_of(op.namespace, op.key)
@@ -221,7 +225,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
 
     async def _search(self, op: SearchOp, waiting: _BufferedItems) -> list[SearchItem]:
         check_filter(op.filter or {})
-        scored = await self._memory._whole.read(partial(self._find, op, waiting), list)
+        scored = await self._stores.whole.search(partial(self._find, op, waiting), list)
         facts = {id: fact for id, (fact, _) in scored.items()}
         await self._renew(facts, op.refresh_ttl)
         return [SearchItem(**_item(fact), score=score) for fact, score in scored.values()]
@@ -241,7 +245,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         }
         end = op.offset + op.limit
         scores: dict[str, float | None] = {}
-        if op.query and self._memory._embedder is not None and found:
+        if op.query and self._stores.embeddings.embedder is not None and found:
             searched = [id for id, fact in found.items() if not is_unindexed(fact)]
             scores |= await self._nearest(op.query, end, searched, waiting)
             # Items without an embedding come last.
@@ -257,10 +261,10 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         self, query: str, limit: int, ids: Sequence[str], waiting: _BufferedItems
     ) -> dict[str, float]:
         """Return the scores of the items most similar to the query, best first."""
-        memory = self._memory
-        assert memory._embedder is not None and memory._vectors is not None, "checked by the caller"
-        embedding = await memory._embedder.of_query(query)
-        await memory._check_length(embedding)
+        embeddings = self._stores.embeddings
+        assert embeddings.embedder is not None, "checked by the caller"
+        embedding = embeddings.checked(await embeddings.embedder.of_query(query))
+        await embeddings.check_comparable(embedding)
         buffered = {
             id: item.embedding
             for id in ids
@@ -272,8 +276,12 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             if one is not NO_EMBEDDING
         }
         if limit and (stored := {id for id in ids if id not in buffered}):
-            scores |= await memory._vectors.nearest(embedding, limit, stored)
-        return dict(sorted(scores.items(), key=lambda one: -one[1])[:limit])
+            found = await self._either.core.search.nearest.find(embedding, limit, stored)
+            if any(rank.similarity is None for rank in found.values()):
+                # Sparse vectors and multivectors have only the store's score.
+                return {id: rank.score or 0.0 for id, rank in found.items()}
+            scores |= {id: rank.similarity or 0.0 for id, rank in found.items()}
+        return dict(list(by_similarity(scores).items())[:limit])
 
     async def _list_namespaces(
         self, op: ListNamespacesOp, waiting: _BufferedItems
@@ -304,7 +312,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
     ) -> dict[str, _Fact]:
         """Read the facts that are LangGraph items, in a namespace and its descendants."""
         prefix = "".join(f"{label}." for label in namespace)
-        stored = await self._memory._rows.find(where or {}, None, None, prefix)
+        stored = await self._stores.rows.find(where or {}, None, None, prefix)
         found: dict[str, _Fact] = {id: fact for id, fact in stored.items() if id not in waiting}
         for id, item in waiting.items():
             if item is not None and id.startswith(prefix):
@@ -318,7 +326,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             ttl = _own(fact).get("ttl")
             if ttl is None or _own(fact)["expires_at"] > _later(now, ttl * (1 - _REFRESH_FRACTION)):
                 continue
-            await self._memory._change(id, self._with_later_expiry, None)
+            await self._editor.change(id, self._with_later_expiry, None)
 
     async def _with_later_expiry(self, fact: _Fact | None) -> Edit | None:
         # The item may have been deleted or replaced since it was read.
@@ -326,6 +334,13 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
             return None
         renewed = {**fact, "metadata": _renewed(fact["metadata"]), "since": None}
         return Edit(renewed)
+
+
+def _captured(op: Op) -> Op:
+    """Copy the parts of an operation that its caller may change."""
+    if isinstance(op, PutOp):
+        return op._replace(value=snapshot(op.value), index=snapshot(op.index))
+    return op._replace(filter=snapshot(op.filter)) if isinstance(op, SearchOp) else op
 
 
 def _id_of(namespace: Sequence[str], key: str) -> str:

@@ -19,12 +19,11 @@ from langgraph.config import get_config
 
 from .._audit.conversations import erasure_mark, register_buffer
 from .._base.contexts import asynccontextmanager, contextmanager
-from .._memory.embedding_policy import put_prepared
 from ._langgraph_attempts import TRACKER, Attempt, Outcome, checkpointer_in, is_stored_by_step
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction
-    from ..memory import Memory
+    from .._memory.core import MemoryCore
 
 __all__ = ["PreparedItem", "WriteBuffer", "Writer"]
 
@@ -65,10 +64,10 @@ class _Write:
 class WriteBuffer:
     """The uncommitted writes of one memory."""
 
-    def __init__(self, memory: Memory) -> None:
+    def __init__(self, core: MemoryCore) -> None:
         """Create an empty buffer. Use `of` instead of calling this."""
-        self._memory = memory
-        self.rows = memory.service.stores[memory._names["rows"]]
+        self._stores, self._editor = core.stores, core.editor
+        self.rows = core.stores.rows.table.store
         """The store that holds the memory's rows."""
         self._by_id: dict[str, list[_Write]] = {}
         self._by_thread: dict[str, dict[_Write, None]] = {}
@@ -77,12 +76,12 @@ class WriteBuffer:
         register_buffer(self)
 
     @classmethod
-    def of(cls, memory: Memory) -> WriteBuffer:
+    def of(cls, core: MemoryCore) -> WriteBuffer:
         """Return the buffer shared by all stores and checkpointers on a memory."""
         with TRACKER.lock:
-            if cls not in memory._extensions:
-                memory._extensions[cls] = cls(memory)
-            buffer: WriteBuffer = memory._extensions[cls]
+            if cls not in core.extensions:
+                core.extensions[cls] = cls(core)
+            buffer: WriteBuffer = core.extensions[cls]
             return buffer
 
     # ---- for the store --------------------------------------------------------------------------
@@ -151,7 +150,7 @@ class WriteBuffer:
                 # Without an explicit transaction, the write is batched with those of other callers.
                 await self._store(items, None)
             else:
-                await self._memory._atomically(lambda tx: self._store(items, tx))
+                await self._editor.atomically(lambda tx: self._store(items, tx))
             self._drop_through(dict.fromkeys(items, sequence))
 
     # ---- for the checkpointer -------------------------------------------------------------------
@@ -264,7 +263,7 @@ class WriteBuffer:
                 await self._store(await self._without_erased(items, tx), tx)
                 change(tx)
 
-            await self._memory._atomically(work)
+            await self._editor.atomically(work)
             self._drop_through({id: write.sequence for id, write in latest.items()})
         with TRACKER.lock:
             for attempt in attempts:
@@ -279,7 +278,7 @@ class WriteBuffer:
             return dict(items)
         # With these locks held, an erasure has either left its marker already, or will wait and
         # then delete the items.
-        await self._memory._locked(sorted(items), sorted(subjects), self._memory._part_of(tx))
+        await self._editor.part_of(tx).lock(self._stores.locks.requests(sorted(items), subjects))
         marks = {subject: await erasure_mark(self.rows, subject) for subject in subjects}
         return {
             id: item
@@ -293,9 +292,10 @@ class WriteBuffer:
         # Go in id order, so that two transactions cannot deadlock.
         for id in sorted(items):
             if (item := items[id]) is None:
-                await self._memory.forget(id, tx=tx)
+                await self._editor.delete(id, tx)
             else:
-                await put_prepared(self._memory, id, item.fact, item.embedding, tx)
+                embed = self._stores.embeddings.try_prefix
+                await self._editor.put(id, item.fact, item.embedding, tx, embed)
 
     # ---- removing -------------------------------------------------------------------------------
 

@@ -121,10 +121,10 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         self._either = EitherMemory(memory)
         self.memory = self._either.memory
         """The memory. The checkpointer does not touch its other facts."""
-        self._buffer = WriteBuffer.of(self.memory)
+        self._buffer = WriteBuffer.of(self._either.core)
         self._owners = _Owners(self._buffer.rows, subject)
         register_checkpointer(self._owners)
-        self._rows = self.memory._names["rows"]
+        self._rows = self._either.core.stores.names["rows"]
         self._tables = CheckpointTables(self.memory.service.stores[self._rows])
         self._ready: set[str] = set()
 
@@ -281,7 +281,7 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
             self._add(tx, operations)
 
         if operations:
-            await self.memory._atomically(change)
+            await self._either.core.editor.atomically(change)
 
     def _add(self, tx: Any, operations: Operations) -> None:
         request = TransactionInternals(tx).request

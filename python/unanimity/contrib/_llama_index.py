@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -31,8 +32,8 @@ from llama_index.core.vector_stores.utils import (
 )
 
 from .._exceptions import InvalidRequest
-from .._memory.search import MERGED_MIN
-from .._memory.words import merged
+from .._memory.arguments import captured_embedding, checked_limit, plain_metadata
+from .._memory.search import Query
 from ._either_memory import EitherMemory
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 __all__ = ["LlamaIndexStore"]
 
 _Facts = dict[str, dict[str, Any]]
+_NodeParts = tuple[str, str, Any, dict[str, Any]]
 # The keys that LlamaIndex adds to a node's metadata: its document id and its node type.
 _DOCUMENT, _KIND = "ref_doc_id", "_node_type"
 _SEMANTIC_MODES = (VectorStoreQueryMode.DEFAULT, VectorStoreQueryMode.HYBRID)
@@ -88,25 +90,20 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
 
     def add(self, nodes: Sequence[BaseNode], **kwargs: Any) -> list[str]:
         """Store nodes atomically, replacing any with the same ids."""
-        return self._either.wait("add", partial(self._add, nodes))
+        return self._either.wait("add", partial(self._add, list(map(_parts_of, nodes))))
 
     async def async_add(self, nodes: Sequence[BaseNode], **kwargs: Any) -> list[str]:
         """Store nodes atomically, replacing any with the same ids."""
-        return await self._either.run("async_add", partial(self._add, nodes))
+        return await self._either.run("async_add", partial(self._add, list(map(_parts_of, nodes))))
 
-    async def _add(self, nodes: Sequence[BaseNode]) -> list[str]:
-        by_id = {node.node_id: node for node in nodes}
+    async def _add(self, nodes: Sequence[_NodeParts]) -> list[str]:
+        by_id = {parts[0]: parts for parts in nodes}
 
         async def put(tx: Any) -> None:
-            await asyncio.gather(*[self._put(by_id[id], tx) for id in sorted(by_id)])
+            await asyncio.gather(*[self.client.put(*by_id[id], tx=tx) for id in sorted(by_id)])
 
-        await self.client._atomically(put)
-        return [node.node_id for node in nodes]
-
-    async def _put(self, node: BaseNode, tx: Any) -> None:
-        text = node.get_content(metadata_mode=MetadataMode.NONE)
-        metadata = node_to_metadata_dict(node, remove_text=True)
-        await self.client.put(node.node_id, text, node.get_embedding(), metadata, tx=tx)
+        await self._either.core.editor.atomically(put)
+        return [parts[0] for parts in nodes]
 
     def delete(self, ref_doc_id: str, **delete_kwargs: Any) -> None:
         """Atomically delete all nodes of a document."""
@@ -138,7 +135,9 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
         """Atomically delete the nodes that match all the given criteria."""
         _check_no_options("adelete_nodes", delete_kwargs)
         _check_selects(node_ids, filters)
-        await self._either.run("adelete_nodes", partial(self._delete, node_ids, filters))
+        await self._either.run(
+            "adelete_nodes", partial(self._delete, *deepcopy((node_ids, filters)))
+        )
 
     def clear(self) -> None:
         """Atomically delete all nodes. The memory's other facts are kept."""
@@ -159,7 +158,7 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
         async def forget(tx: Any) -> None:
             await asyncio.gather(*[self.client.forget(id, tx=tx) for id in sorted(found)])
 
-        await self.client._atomically(forget)
+        await self._either.core.editor.atomically(forget)
 
     # ---- reading --------------------------------------------------------------------------------
 
@@ -173,93 +172,38 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
         self, node_ids: list[str] | None = None, filters: MetadataFilters | None = None
     ) -> list[BaseNode]:
         """Return the nodes that match all the given criteria."""
-        return await self._either.run("aget_nodes", partial(self._get, node_ids, filters))
+        return await self._either.run(
+            "aget_nodes", partial(self._get, *deepcopy((node_ids, filters)))
+        )
 
     async def _get(
         self, ids: Collection[str] | None, filters: MetadataFilters | None
     ) -> list[BaseNode]:
-        await self.client.start()
+        stores = self._either.core.stores
+        await stores.start()
 
         async def read() -> _Facts:
-            found: _Facts = await self.client._with_texts(await self._matching(ids, filters))
-            return found
+            return await stores.with_texts(await self._matching(ids, filters))
 
-        return [_node(fact) for fact in (await self.client._whole.read(read, list)).values()]
+        return [_node(fact) for fact in (await stores.whole.search(read, list)).values()]
 
     def query(self, query: VectorStoreQuery, **kwargs: Any) -> VectorStoreQueryResult:
         """Return the nodes that best match the query."""
         _check_no_options("query", kwargs)
-        return self._either.wait("query", partial(self._query, query))
+        return self._either.wait("query", partial(self._query, _query_of(query)))
 
     async def aquery(self, query: VectorStoreQuery, **kwargs: Any) -> VectorStoreQueryResult:
         """Return the nodes that best match the query."""
         _check_no_options("aquery", kwargs)
-        return await self._either.run("aquery", partial(self._query, query))
+        return await self._either.run("aquery", partial(self._query, _query_of(query)))
 
-    async def _query(self, query: VectorStoreQuery) -> VectorStoreQueryResult:
-        memory = self.client
-        by_meaning, by_words = query.mode in _SEMANTIC_MODES, query.mode in _KEYWORD_MODES
-        is_complete = (query.query_embedding is not None or not by_meaning) and (
-            query.query_str is not None or not by_words
-        )
-        if not (by_meaning or by_words) or not is_complete:
-            raise InvalidRequest(
-                f"the query's mode {query.mode.value!r} is unsupported, or its required input is "
-                "missing; use 'default' with a query_embedding, 'text_search' with a query_str, "
-                "or 'hybrid' with both"
-            )
-        if by_meaning and by_words and query.alpha is not None and not 0 <= query.alpha <= 1:
-            raise InvalidRequest(f"alpha must be between 0 and 1, got {query.alpha}")
-        if by_meaning:
-            memory._check_embedding(query.query_embedding)
-        await memory.start()
-        embedding = query.query_embedding if by_meaning else None
-        words = memory._search.checked_words(query.query_str, embedding) if by_words else None
-        if words is not None:
-            await memory._search.index_words()
-        found = await memory._whole.read(partial(self._nearest, query, embedding, words), list)
+    async def _query(self, query: Query) -> VectorStoreQueryResult:
+        found = await self._either.core.search.find(query)
         return VectorStoreQueryResult(
-            nodes=[_node(fact) for fact, _ in found.values()],
-            similarities=[score for _, score in found.values()],
-            ids=list(found),
+            nodes=[_node(it.fact) for it in found],
+            similarities=[it.relevance for it in found],
+            ids=[it.id for it in found],
         )
-
-    async def _nearest(
-        self, query: VectorStoreQuery, embedding: Any, words: str | None
-    ) -> dict[str, tuple[dict[str, Any], float]]:
-        """Read the facts that match a query, with their scores."""
-        memory = self.client
-        # An index passes an empty list when the store holds its nodes, so treat that as no filter.
-        ids, documents = query.node_ids or None, query.doc_ids or None
-        limit = query.similarity_top_k
-        if query.mode == VectorStoreQueryMode.HYBRID:
-            limit = query.hybrid_top_k or limit
-        await memory._check_length(embedding)
-        quickly = None
-        if ids is None and words is None:
-            is_match = _filter(query.filters, documents)
-            quickly = await memory._search.among_nearest(embedding, limit, is_match)
-        if quickly is not None:
-            scores, matching = quickly
-        else:
-            matching = await self._matching(ids, query.filters, documents)
-            if embedding is None or words is None:
-                scores = await memory._search.rank(embedding, words, limit, matching)
-            else:
-                scores = await self._hybrid(query, words, limit, matching)
-        found = await memory._with_texts({id: matching[id] for id in scores})
-        return {id: (fact, scores[id]) for id, fact in found.items()}
-
-    async def _hybrid(
-        self, query: VectorStoreQuery, words: str, limit: int, among: Collection[str]
-    ) -> dict[str, float]:
-        """Merge the two rankings. `alpha` is the weight of the embedding ranking."""
-        search, count = self.client._search, max(limit, MERGED_MIN)
-        alpha = 0.5 if query.alpha is None else query.alpha
-        by_words = await search.rank(None, words, query.sparse_top_k or count, among)
-        by_meaning = await search.rank(query.query_embedding, None, count, among)
-        scores = merged([by_words, by_meaning], [2 * (1 - alpha), 2 * alpha])
-        return dict([(id, score) for id, score in scores.items() if score][:limit])
 
     async def _matching(
         self,
@@ -269,32 +213,57 @@ class LlamaIndexStore(BasePydanticVectorStore):  # type: ignore[misc, unused-ign
     ) -> _Facts:
         """Read the nodes that match all the given criteria, keyed by id."""
         await self.client.start()
-        where = {_KIND: {"$ne": None}}
-        if documents is not None:
-            where[_DOCUMENT] = {"$in": list(documents)}  # type: ignore[dict-item]
-        found: _Facts = await self.client._rows.find(where, None, None)
-        is_match = _filter(filters, documents)
-        return {
-            id: fact
-            for id, fact in found.items()
-            if (ids is None or id in ids) and is_match(id, fact["metadata"])
-        }
+        where, is_match = _conditions(ids, filters, documents)
+        found = await self._either.core.stores.rows.find(where, None, None)
+        return {id: fact for id, fact in found.items() if is_match(id, fact)}
 
 
-def _filter(
-    filters: MetadataFilters | None, documents: Collection[str] | None
-) -> Callable[[str, dict[str, Any]], bool]:
-    """Return a predicate on a fact's id and metadata: whether it is a matching node."""
-    has_values = _predicate(filters)
+def _parts_of(node: BaseNode) -> _NodeParts:
+    """Copy a node as the arguments of `Memory.put`."""
+    text = node.get_content(metadata_mode=MetadataMode.NONE)
+    metadata = plain_metadata(node_to_metadata_dict(node, remove_text=True))
+    return node.node_id, text, captured_embedding(node.get_embedding()), metadata
 
-    def is_match(id: str, metadata: dict[str, Any]) -> bool:
-        if metadata.get(_KIND) is None:
-            return False
-        if documents is not None and metadata.get(_DOCUMENT) not in documents:
-            return False
-        return has_values(metadata)
 
-    return is_match
+def _query_of(query: VectorStoreQuery) -> Query:
+    """Validate and copy a query."""
+    by_meaning, by_words = query.mode in _SEMANTIC_MODES, query.mode in _KEYWORD_MODES
+    is_complete = (query.query_embedding is not None or not by_meaning) and (
+        query.query_str is not None or not by_words
+    )
+    if not (by_meaning or by_words) or not is_complete:
+        raise InvalidRequest(
+            f"the query's mode {query.mode.value!r} is unsupported, or its required input is "
+            "missing; use 'default' with a query_embedding, 'text_search' with a query_str, "
+            "or 'hybrid' with both"
+        )
+    if by_meaning and by_words and query.alpha is not None and not 0 <= query.alpha <= 1:
+        raise InvalidRequest(f"alpha must be between 0 and 1, got {query.alpha}")
+    # An index passes an empty list when the store holds its nodes, so treat that as no filter.
+    where, is_match = _conditions(query.node_ids or None, query.filters, query.doc_ids or None)
+    is_hybrid = by_meaning and by_words
+    # `alpha` is the weight of the embedding.
+    alpha = 0.5 if query.alpha is None else query.alpha
+    return Query(
+        captured_embedding(query.query_embedding) if by_meaning else None,
+        checked_limit((is_hybrid and query.hybrid_top_k) or query.similarity_top_k),
+        where,
+        words=(query.query_str or "") if by_words else False,
+        accepts=is_match,
+        weights=(2 * (1 - alpha), 2 * alpha),
+        words_limit=query.sparse_top_k,
+    )
+
+
+def _conditions(
+    ids: Collection[str] | None, filters: MetadataFilters | None, documents: Collection[str] | None
+) -> tuple[dict[str, Any], Callable[[str, Mapping[str, Any]], bool]]:
+    """Return the `where` that selects nodes, and a predicate for the remaining criteria."""
+    where: dict[str, Any] = {_KIND: {"$ne": None}}
+    if documents is not None:
+        where[_DOCUMENT] = {"$in": list(documents)}
+    wanted, has_values = None if ids is None else set(ids), _predicate(deepcopy(filters))
+    return where, lambda id, fact: (wanted is None or id in wanted) and has_values(fact["metadata"])
 
 
 def _predicate(filters: MetadataFilters | None) -> Callable[[Any], bool]:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
-from .._memory.embedding_policy import put_prepared, try_to_embed
+from .._memory.edits import check_subject_kept
 from .._types import LockType
 from ._either_memory import EitherMemory
 
@@ -66,7 +66,7 @@ class MemorySession:
         self.session_id = checked_text(session_id, "session_id")
         self._subject = subject
         self._either = EitherMemory(memory)
-        self._memory = self._either.memory
+        self._stores, self._editor = self._either.core.stores, self._either.core.editor
         self._prefix = f"{session_id}/"
 
     async def get_items(self, limit: int | None = None) -> list[Any]:
@@ -80,7 +80,9 @@ class MemorySession:
     async def add_items(self, items: Sequence[Any]) -> None:
         """Append items atomically."""
         if items:
-            await self._either.run("add_items", partial(self._add_all, list(items)))
+            await self._either.run(
+                "add_items", partial(self._add_all, list(map(self._fact_of, items)))
+            )
 
     async def pop_item(self) -> Any:
         """Remove and return the last item, or return None if there is none."""
@@ -93,29 +95,32 @@ class MemorySession:
     async def _change(self, work: Any) -> Any:
         async def locked(tx: Transaction) -> Any:
             # Serialize writers to this conversation, so that each item gets a unique number.
-            lock = self._memory._lock_name("session", self.session_id)
-            await self._memory._part_of(tx).lock([(lock, LockType.EXCLUSIVE)])
+            lock = self._stores.locks.name("session", self.session_id)
+            await self._editor.part_of(tx).lock([(lock, LockType.EXCLUSIVE)])
             return await work(tx, await self._stored())
 
-        return await self._memory._atomically(locked)
+        return await self._editor.atomically(locked)
 
     async def _stored(self) -> dict[str, dict[str, Any]]:
-        await self._memory.start()
-        found = await self._memory._rows.find({}, None, None, self._prefix)
+        await self._stores.start()
+        found = await self._stores.rows.find({}, None, None, self._prefix)
         # Another session's id may start with the same prefix.
-        return {
+        own = {
             id: fact
             for id, fact in found.items()
             if fact["metadata"].get(_SESSION) == self.session_id
             and (_ITEM in fact["metadata"] or _ESCAPED_ITEM in fact["metadata"])
         }
+        for fact in own.values():
+            check_subject_kept(f"the session {self.session_id!r}", fact, self._subject)
+        return own
 
-    async def _add_all(self, items: list[Any]) -> None:
-        memory = self._memory
-        facts = [self._fact_of(item) for item in items]
-        await memory.start()
+    async def _add_all(self, facts: list[dict[str, Any]]) -> None:
+        embed = self._stores.embeddings.try_prefix
+        self._editor.checked_embedding(self._prefix, None)
+        await self._stores.start()
         # Embed concurrently, so that the items share a model call, and before locking the session.
-        embeddings = await asyncio.gather(*[try_to_embed(memory, fact["text"]) for fact in facts])
+        embeddings = await asyncio.gather(*[embed(fact["text"]) for fact in facts])
 
         async def add(tx: Transaction, stored: Mapping[str, Any]) -> None:
             last = max((int(id.removeprefix(self._prefix)) for id in stored), default=0)
@@ -123,7 +128,7 @@ class MemorySession:
                 zip(facts, embeddings, strict=True), last + 1
             ):
                 id = f"{self._prefix}{number:0{_DIGITS}}"
-                await put_prepared(memory, id, fact, embedding, tx)
+                await self._editor.put(id, fact, embedding, tx, embed)
 
         await self._change(add)
 
@@ -133,18 +138,18 @@ class MemorySession:
             stored = {_ESCAPED_ITEM: json.dumps(item)}
         text = _UNSTORABLE.sub(" ", _text_of(item)[:_TEXT_MAX])
         metadata = {_SESSION: self.session_id, **stored}
-        return self._memory._checked_fact(self._prefix, text, None, metadata, self._subject)
+        return self._editor.checked_fact(self._prefix, text, metadata, self._subject)
 
     async def _pop(self, tx: Transaction, stored: Mapping[str, Any]) -> Any:
         if not stored:
             return None
         last = max(stored)
-        await self._memory.forget(last, tx=tx)
+        await self._editor.delete(last, tx)
         return _item_of(stored[last])
 
     async def _clear(self, tx: Transaction, stored: Mapping[str, Any]) -> None:
         for id in stored:
-            await self._memory.forget(id, tx=tx)
+            await self._editor.delete(id, tx)
 
 
 def _item_of(fact: Mapping[str, Any]) -> Any:

@@ -47,6 +47,7 @@ class Memory(BlockingContext, async_class=_Memory):
         history: bool = False,
         expiry: str | None = None,
         graph: Any = None,
+        embedding_model: str | None = None,
     ) -> None:
         """Validate the arguments. Nothing is opened until first use."""
         super().__init__(
@@ -62,6 +63,7 @@ class Memory(BlockingContext, async_class=_Memory):
             history=history,
             expiry=expiry,
             graph=graph,
+            embedding_model=embedding_model,
         )
 
     service = Attribute["CoordinationService"]()

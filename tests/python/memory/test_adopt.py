@@ -158,11 +158,13 @@ def test_other_stores_of_the_service_are_compared(tmp_path: Path) -> None:
                 tx.on(stores["graph"]).execute("INSERT INTO edges VALUES ('1'), ('3'), ('4')")
             for id in ("1", "2"):
                 await memory.remember(id, "text", [1, 0])
-            found = await adoption.adopt(memory, None, {"graph": "edges.note"}, is_applied=True)
+            found = await adoption.adopt(
+                memory._core, None, {"graph": "edges.note"}, is_applied=True
+            )
             assert found.others == {"graph": (3, 1, 2)} and found.is_complete
             assert "graph" in str(found)
             with pytest.raises(InvalidRequest, match="only be used with a vector database"):
-                await adoption.adopt(memory, "note_id", {}, is_applied=False)
+                await adoption.adopt(memory._core, "note_id", {}, is_applied=False)
 
     asyncio.run(main())
 
@@ -183,9 +185,9 @@ def test_a_table_can_have_the_embeddings_beside_the_texts(tmp_path: Path) -> Non
             Memory(notes, notes, **options)
         memory = Memory(notes, notes, keys={"rows": "notes.nr"}, columns=columns, **options)
         async with memory:
-            shown = await adoption.adopt(memory, None, {}, is_applied=False)
+            shown = await adoption.adopt(memory._core, None, {}, is_applied=False)
             assert (shown.to_embed, shown.embeddings) == (2, 0)
-            assert (await adoption.adopt(memory, None, {}, is_applied=True)).is_complete
+            assert (await adoption.adopt(memory._core, None, {}, is_applied=True)).is_complete
             await memory.remember("7", "a boat on the sea")
             await memory.put("1", "more tea")
             assert [fact.id for fact in await memory.recall("x" * 17)] == ["7", "1", "2"]

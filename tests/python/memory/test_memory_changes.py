@@ -123,7 +123,7 @@ def test_a_fact_is_put_in_place_of_another(
         model = Model()
         stores = parts(tmp_path, postgres)
         async with Memory(**stores, journal="memory:", embed=model.embed) as memory:
-            await memory.put("1", "tea", metadata={"n": 1}, subject="ann")
+            await memory.put("1", "tea", metadata={"n": 1})
             await memory.put("1", "tea", metadata={"n": 2}, subject="bob")
             assert await memory.get("1") == Fact("1", "tea", {"n": 2}, "bob")
             await memory.put("1", "sea")

@@ -50,12 +50,12 @@ def test_a_document_is_replaced_and_only_what_is_new_is_embedded(
             await memory.forget("note")
             model.texts.clear()
             first = [("one", {"page": 1}), ("two", {"page": 2}), "x"]
-            changes = await memory.put_document("a", first, metadata={"by": "ann"}, subject="ann")
+            changes = await memory.put_document("a", first, metadata={"by": "ann"}, subject="bob")
             assert changes == DocumentChanges(added=2, changed=1, deleted=2, unchanged=0)
             assert sorted(model.texts) == ["one", "two"]
             assert await texts("a") == ["one", "two", "x"]
             model.texts.clear()
-            changes = await memory.put_document("a", first, metadata={"by": "ann"}, subject="ann")
+            changes = await memory.put_document("a", first, metadata={"by": "ann"}, subject="bob")
             assert changes == DocumentChanges(added=0, changed=0, deleted=0, unchanged=3)
             # A chunk that moves to another page keeps its embedding.
             moved = [("two", {"page": 3}), ("three", {"page": 4})]

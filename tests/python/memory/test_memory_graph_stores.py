@@ -112,15 +112,15 @@ def test_adopt_copies_the_links_of_existing_rows(store: Any, tmp_path: Path) -> 
         async with memory_in(tmp_path, True) as memory:
             await fill(memory)
         async with memory_in(tmp_path, store) as memory:
-            plan = await adopt(memory, None, {}, is_applied=False)
+            plan = await adopt(memory._core, None, {}, is_applied=False)
             assert (plan.to_link, plan.is_complete) == (3, False)
-            done = await adopt(memory, None, {}, is_applied=True)
+            done = await adopt(memory._core, None, {}, is_applied=True)
             assert (done.done, done.is_complete) == (3, True)
             assert [it.id for it in await memory.recall(words="Ann", hops=1)] == ["job", "office"]
         async with memory_in(tmp_path, True) as memory:
             await memory.revise("job", relations=[("Annika", "at", "Initech")])
         async with memory_in(tmp_path, store) as memory:
-            assert (await adopt(memory, None, {}, is_applied=True)).done == 1
+            assert (await adopt(memory._core, None, {}, is_applied=True)).done == 1
             assert [it.id for it in await memory.related("Acme")] == ["office"]
             assert await memory.compare()
 

@@ -38,13 +38,13 @@ def test_searches_see_what_any_process_has_changed(
     async def check(memory: Any) -> None:
         query, among = vector(), [f"{n}" for n in range(0, 30, 3)]
         for wanted in (None, among):
-            found = await memory._vectors.nearest(query, 7, wanted)
-            read = await ScannedVectors.nearest(memory._vectors, query, 7, wanted)
+            found = await memory._stores.vectors.nearest(query, 7, wanted)
+            read = await ScannedVectors.nearest(memory._stores.vectors, query, 7, wanted)
             assert [id for id, _ in found] == [id for id, _ in read]
             assert [score for _, score in found] == pytest.approx(
                 [score for _, score in read], abs=1e-6
             )
-        assert len(memory._vectors.loaded._ids) == len(await memory.recall(limit=100))
+        assert len(memory._stores.vectors.loaded._ids) == len(await memory.recall(limit=100))
 
     async def main() -> None:
         async with memory_in(tmp_path) as one, memory_in(tmp_path) as other:
@@ -77,7 +77,7 @@ def test_embeddings_of_several_lengths_and_large_tables_stay_on_disk(
             monkeypatch.setattr(loaded, "_BYTES_MAX", 40)
             await memory.remember("5", "text", [1.0, 5])
             assert [fact.id for fact in await memory.recall([1, 9], limit=2)] == ["5", "4"]
-            vectors: Any = memory._vectors
+            vectors: Any = memory._stores.vectors
             assert vectors.loaded._ids == []
 
     asyncio.run(main())

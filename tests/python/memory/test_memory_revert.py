@@ -140,6 +140,8 @@ async def test_a_repeated_transaction_is_logged_once_and_pruning_removes_it():
 
 async def test_erase_removes_the_persons_versions_of_a_fact_that_remains(memory):
     for text, subject in (("first", "eve"), ("secret", "ann"), ("last", "bob")):
+        # A fact can pass from one subject to another only by having none in between.
+        await memory.put("1", text)
         await memory.put("1", text, subject=subject)
     await memory.erase("ann")
     await memory.erase("eve")

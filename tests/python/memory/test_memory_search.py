@@ -145,9 +145,9 @@ def test_the_history_says_what_was_true_when(
         async with Memory(**parts_again(stores), **options) as memory:
             before = datetime.now(timezone.utc)
             await memory.revise("old", "after it")
-            await memory.remember("home", "Ann lives in Rome", subject="ann")
+            await memory.remember("home", "Ann lived in Paris", since=may, subject="ann")
+            await memory.put("home", "Ann lives in Rome", subject="ann")
             await memory.put("home", "Ann lives in Oslo", subject="ann")
-            await memory.put("home", "Ann lived in Paris", since=may, subject="ann")
             await memory.revise("home", metadata={"seen": 1})
             await memory.revise("home", embedding=[1, 2, 3])
             [unknown, later] = await memory.history("old")
@@ -158,7 +158,7 @@ def test_the_history_says_what_was_true_when(
                 ("Ann lived in Paris", {}),
                 ("Ann lives in Rome", {}),
                 ("Ann lives in Oslo", {}),
-                ("Ann lived in Paris", {"seen": 1}),
+                ("Ann lives in Oslo", {"seen": 1}),
             ]
             assert versions[0].since == may
             with pytest.raises(TransactionAborted):

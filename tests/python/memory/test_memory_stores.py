@@ -250,9 +250,9 @@ def test_a_hosted_qdrant_that_refuses_unindexed_filters_finds_all(tmp_path: Path
         async with Memory(SqliteStore(tmp_path / "rows.db"), store, journal="memory:") as memory:
             facts = range(30)
             await asyncio.gather(
-                *[memory.remember(f"{n}", f"fact {n}", [n, 0], subject="ann") for n in facts]
+                *[memory.remember(f"{n}", f"fact {n}", [n, 20], subject="ann") for n in facts]
             )
-            found = await memory.recall([20, 0], limit=3, subject="ann")
+            found = await memory.recall([20, 20], limit=3, subject="ann")
             assert found[0].id == "20" and {fact.id for fact in found[1:]} == {"19", "21"}
             assert len(await memory.recall([20, 0], limit=99, subject="ann")) == 30
             with pytest.raises(InvalidRequest) as refused:

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from itertools import zip_longest
 from typing import Any
 
 from memory_model_operations import (
@@ -141,7 +140,12 @@ class Transaction:
             raise Failure(errors)
 
     def put(self, id: str, **fields: Any) -> None:
+        self._check_subject({id: self.facts[id]} if id in self.facts else {}, fields.get("subject"))
         self._store(id, Item("", {}), fields)
+
+    def _check_subject(self, old: Facts, subject: str | None) -> None:
+        if subject and any(item.subject not in (None, subject) for item in old.values()):
+            raise Failure({INVALID})
 
     def revise(self, id: str, **fields: Any) -> None:
         if id not in self.facts:
@@ -154,6 +158,7 @@ class Transaction:
     def put_document(self, source: str, chunks: list[str], subject: str | None) -> None:
         self.read.add(source)
         old = named(self.facts, source)
+        self._check_subject(old, subject)
         new: dict[str, Item | None] = dict.fromkeys(old)
         for text in chunks:
             id = f"{source}#{sha256(text.encode()).hexdigest()[:32]}"
@@ -404,13 +409,10 @@ class Model:
     def _recall(
         self, facts: Facts, matching: list[str], search: Search
     ) -> Iterator[tuple[str, int]]:
-        """A fact that was already found, or fails `where`, still uses its entity's turn."""
-        last = sorted(matching, key=self.scores().get, reverse=True)[: search.limit]
-        found = set(last)
+        ranked = sorted(matching, key=lambda id: (-round(self.scores()[id], 6), id))
+        last = ranked[: search.limit]
         for hop in range(search.hops + 1):
             yield from ((id, hop) for id in last)
-            entities = dict.fromkeys(name for id in last for name in facts[id].entities)
-            lists = [[id for id in facts if name in facts[id].entities] for name in entities]
-            in_turns = dict.fromkeys(id for turn in zip_longest(*lists) for id in turn)
-            last = [id for id in in_turns if id in matching and id not in found][: search.limit]
-            found.update(last)
+            entities = {name for id in last for name in facts[id].entities}
+            ranked = [id for id in ranked if id not in last]
+            last = [id for id in ranked if entities & set(facts[id].entities)][: search.limit]

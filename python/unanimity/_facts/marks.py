@@ -1,0 +1,28 @@
+"""The locks and notes by which a memory's writes, its searches and `erase` find each other."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+__all__ = ["ERASURE_KEY", "NOTED_IDS", "OWN_PREFIX", "lock_of_subject", "mark_of_replacements"]
+
+NOTED_IDS = "unanimity_ids"
+"""The metadata key under which `Memory` records the ids that it changed, each with its subject."""
+OWN_PREFIX = ".unanimity/"
+"""Begins the names that are not those of facts. They sort first, and so are locked first."""
+ERASURE_KEY = f"{OWN_PREFIX}erasure"
+"""A key of a SQL store that is locked, shared, by work that may involve several subjects."""
+
+
+def lock_of_subject(store: str, subject: str) -> str:
+    """Return the name of the lock that a `Memory` holds, shared, while it writes a subject's data.
+
+    `store` contains the table that maps ids to subjects. The name does not reveal the subject.
+    """
+    return f"{store}/subject/{sha256(subject.encode()).hexdigest()}"
+
+
+def mark_of_replacements(table: str, subject: object) -> str:
+    """Return the name that is listed while a subject's facts are replaced. None means anyone's."""
+    scope = table if subject is None else f"{table} {subject}"
+    return f"{OWN_PREFIX}replacing/{sha256(scope.encode()).hexdigest()[:32]}"
