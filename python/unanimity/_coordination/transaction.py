@@ -101,7 +101,8 @@ class Transaction:
         return operation_id
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> str:
-        self._check_not_finished()
+        if self._has_ended:
+            self._check_not_finished()
         return add_to(self._request, store, type, fields)
 
     def start_workflow(self, workflow: Workflow, /, *args: Any, id: str, **kwargs: Any) -> None:
@@ -274,7 +275,8 @@ class Transaction:
             )
             return
         self.result = await self._service.coordinate_transaction(self._request)
-        self.result.raise_for_state()
+        if not self.result.success:
+            self.result.raise_for_state()
 
     async def _coordinate(self, enlisted: EnlistedTransaction) -> None:
         """Run the transaction. Returns only once the connection is released, even if cancelled."""

@@ -14,7 +14,6 @@ from .._base.module_names import keep_module_name
 from .._exceptions import InvalidRequest
 from .._runtime.blocking import async_of
 from .in_use import live_services
-from .operations import operations_of
 
 __all__ = ["StoreName", "name_in", "offered_by"]
 
@@ -80,8 +79,9 @@ def offered_by(
     stores: Mapping[str, Any], store: object, add: Callable[[str, str, dict[str, Any]], str]
 ) -> Any:
     """Return a store's operations as methods that call `add` with the store's name."""
-    name = name_in(stores, store)
-    offered = operations_of(stores[name], partial(add, name))
+    name = store if type(store) is str and store in stores else name_in(stores, store)
+    offer = getattr(stores[name], "operations_for", None)
+    offered = None if offer is None else offer(partial(add, name))
     if offered is None:
         raise InvalidRequest(
             f"the store '{name}' does not provide its operations as methods; use add({name!r}, "

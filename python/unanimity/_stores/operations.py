@@ -21,6 +21,7 @@ from .._engine import copy_value
 from .._types import CoordinationRequest, CoordinationType
 from .._values.capture import copy_object
 from .._values.operation_id import OperationId
+from .._values.tags import SCALARS
 
 __all__ = [
     "COMMON_FIELDS",
@@ -62,6 +63,7 @@ AddOperation = Callable[[str, dict[str, Any]], str]
 """Adds an operation with the given type and fields, and returns its id."""
 
 _Offered = TypeVar("_Offered", covariant=True)
+_type_of, _are_scalars = type, SCALARS.issuperset
 _EVENT_SOURCING_TYPES = (CoordinationType.EVENT_SOURCING, CoordinationType.EVENT_SOURCING.value)
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH120
 
@@ -165,9 +167,9 @@ class SqlOperations(Operations):
             fields["expect_rows"] = expect_rows
         if many:
             fields["many"] = True
-        return self._add(
-            "execute", _with(fields, key=key, access=access, operation_id=operation_id)
-        )
+        if (key, access, operation_id) != (None, None, None):
+            _with(fields, key=key, access=access, operation_id=operation_id)
+        return self._add("execute", fields)
 
     def executemany(
         self,
@@ -233,7 +235,10 @@ class KeyValueOperations(_KeyOperations):
 
     def put(self, key: str, value: Any, *, operation_id: str | None = None) -> str:
         """Set the value of a key."""
-        return self._add("put", _with({"key": key, "value": value}, operation_id=operation_id))
+        fields = {"key": key, "value": value}
+        if operation_id is not None:
+            fields["operation_id"] = operation_id
+        return self._add("put", fields)
 
 
 class FileOperations(_KeyOperations):
@@ -243,7 +248,10 @@ class FileOperations(_KeyOperations):
 
     def put(self, key: str, value: str | bytes, *, operation_id: str | None = None) -> str:
         """Write a file. A str is encoded as UTF-8."""
-        return self._add("put", _with({"key": key, "value": value}, operation_id=operation_id))
+        fields = {"key": key, "value": value}
+        if operation_id is not None:
+            fields["operation_id"] = operation_id
+        return self._add("put", fields)
 
 
 class RedisOperations(_KeyOperations):
@@ -366,11 +374,13 @@ def _with(fields: dict[str, Any], **more: Any) -> dict[str, Any]:
 def add_to(request: CoordinationRequest, store: str, type: str, fields: dict[str, Any]) -> str:
     """Add an operation to a request with the current state of its values, and return its id."""
     # The engine generates the same id for an operation without one.
-    number = len(request.operations)
-    operation_id = fields.get("operation_id") or f"{request.coordination_id}:{number}"
-    request.operations.append(copy_value({"store": store, "type": type, **fields}, copy_object))
-    if store not in request.participating_stores:
-        request.participating_stores.append(store)
+    operations, stores = request.operations, request.participating_stores
+    operation_id = fields.get("operation_id") or f"{request.coordination_id}:{len(operations)}"
+    operation = {"store": store, "type": type, **fields}
+    is_immutable = _are_scalars(map(_type_of, fields.values()))
+    operations.append(operation if is_immutable else copy_value(operation, copy_object))
+    if store not in stores:
+        stores.append(store)
     return OperationId(operation_id)
 
 
