@@ -2,6 +2,7 @@
 //! migrations.
 
 mod address;
+mod confirm;
 mod connection;
 pub(crate) mod consensus_log;
 pub mod copy;
@@ -11,12 +12,15 @@ pub mod migration;
 pub mod one_sync;
 mod own_session;
 mod server;
+mod session;
 mod stream;
 mod syntax;
 mod tls;
 mod version;
 
 pub use self::address::{for_libpq, is_address};
+pub use self::confirm::{confirm_visible_sql, test_write_sql};
 pub use self::connection::{Connection, ConnectionOptions, ServerError, SynchronousCommit};
 pub use self::own_session::check_own_session;
 pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, drive};
+pub use self::session::{NEW_SESSION_ID, Reconnection, Scope, Session};

@@ -48,12 +48,13 @@ impl From<ServerError> for QueryError {
 
 pub(super) type Connection = postgres::Connection<QueryError>;
 
+pub(super) type Session = postgres::Session<QueryError>;
+
 /// Opens a connection and creates any missing tables. Notifications from the server wake the
 /// members.
-pub(super) async fn connect(inner: &Arc<SharedBus>) -> Result<Connection, QueryError> {
+pub(super) async fn connect(inner: &Arc<SharedBus>) -> Result<Session, QueryError> {
     let notified = Arc::clone(inner);
-    let connection =
-        Connection::open_to_listen(&inner.server, &OPTIONS, move |_| notified.notified()).await?;
+    let connection = Session::open(&inner.server, &OPTIONS, move |_| notified.notified()).await?;
     let migration = migrate_schema(&connection.client, &inner.server.label, &BUS);
     let late = |_| QueryError::Unavailable("the server is not responding".to_owned());
     let migrated = timeout(OPTIONS.answer_timeout, migration).await.map_err(late)?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 
-use super::connection::{Connection, QueryError, connect};
+use super::connection::{Connection, QueryError, Session, connect};
 use super::shared::{Publish, SharedBus};
 use crate::events::EventBusError;
 
@@ -24,7 +24,7 @@ const PUBLISH: &str = "SELECT unanimity_bus_publish($1, $2, $3, $4)";
 
 /// Publishes until the bus is closed and the queue is empty.
 pub(super) async fn run(inner: Arc<SharedBus>) {
-    let mut connection: Option<(Connection, Statement)> = None;
+    let mut connection: Option<(Session, Statement)> = None;
     let mut backoff = BACKOFF_MIN;
     loop {
         if !inner.has_publishes() {
@@ -54,7 +54,7 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
     }
 }
 
-async fn open(inner: &Arc<SharedBus>) -> Result<(Connection, Statement), QueryError> {
+async fn open(inner: &Arc<SharedBus>) -> Result<(Session, Statement), QueryError> {
     let connection = connect(inner).await?;
     let statement = connection.prepare(PUBLISH).await?;
     inner.connection_succeeded();

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::Statement;
 
-use super::connection::{Connection, QueryError, connect};
+use super::connection::{self, Connection, QueryError, connect};
 use super::poll;
 use super::request;
 use super::shared::SharedBus;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
+use crate::db::postgres::{NEW_SESSION_ID, Reconnection};
 use crate::events::member::Member;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// How often the session sends a heartbeat, checks other sessions, and deletes expired events.
@@ -38,11 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETAIN_BATCHES: usize = 5;
 const RETAIN_BATCH: i32 = 2_000;
 
-const BEGIN: &str = "INSERT INTO bus_sessions DEFAULT VALUES RETURNING session_id";
 const HEARTBEAT: &str =
     "UPDATE bus_sessions SET beat = beat + 1 WHERE session_id = $1 RETURNING beat";
-const LOCK: &str = "SELECT pg_try_advisory_lock(\
-     hashtextextended('unanimity_bus_session ' || $1::bigint, 0))";
 /// The lock is released at the end of the statement.
 const OTHERS: &str = "SELECT session_id, beat, pg_try_advisory_xact_lock(\
      hashtextextended('unanimity_bus_session ' || session_id, 0)) \
@@ -65,7 +62,6 @@ struct Session {
 
 /// The state of one connection.
 struct Heartbeat {
-    is_locked: bool,
     sent_at: Option<Instant>,
     polled_at: Instant,
     /// The heartbeat counter of each other session, and when it last changed.
@@ -82,7 +78,7 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
         cursor: 0,
         late_groups: PendingAddition::new(&LATE_GROUPS),
     };
-    let mut backoff = BACKOFF_MIN;
+    let mut reconnection = Reconnection::new(BACKOFF_MAX);
     loop {
         let began = Instant::now();
         match session.serve_connection().await {
@@ -90,14 +86,12 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
             Err(error) => inner.connection_failed(error),
         }
         if began.elapsed() > BACKOFF_MAX {
-            backoff = BACKOFF_MIN;
+            reconnection.reset();
         }
-        tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
-            () = inner.closing() => return,
+        if !reconnection.wait(inner.closing()).await {
+            return;
         }
         session.release_if_expired();
-        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -105,22 +99,18 @@ impl Session {
     /// Serves one connection. Returns `Ok` when the bus is closed.
     async fn serve_connection(&mut self) -> Result<(), QueryError> {
         let inner = self.inner.clone();
-        let connection = self.open().await?;
+        let mut connection = self.open().await?;
         self.add_late_groups(&connection).await?;
         let id = self.establish(&connection).await?;
-        connection.batch_execute("LISTEN unanimity_bus").await?;
+        connection.listen("unanimity_bus").await?;
         let statement = connection.prepare(poll::POLL).await?;
         inner.connection_succeeded();
         // Poll once, for events that were published before `LISTEN`.
         inner.wake();
-        let mut heartbeat = Heartbeat {
-            is_locked: false,
-            sent_at: None,
-            polled_at: Instant::now(),
-            others: HashMap::new(),
-        };
+        let mut heartbeat =
+            Heartbeat { sent_at: None, polled_at: Instant::now(), others: HashMap::new() };
         loop {
-            self.run_due(&connection, &statement, id, &mut heartbeat).await?;
+            self.run_due(&mut connection, &statement, id, &mut heartbeat).await?;
             tokio::select! {
                 () = inner.work_ready.notified() => {}
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
@@ -139,7 +129,7 @@ impl Session {
     }
 
     /// Opens a connection. Releases all claims if that takes too long.
-    async fn open(&mut self) -> Result<Connection, QueryError> {
+    async fn open(&mut self) -> Result<connection::Session, QueryError> {
         let inner = self.inner.clone();
         let opening = connect(&inner);
         tokio::pin!(opening);
@@ -160,7 +150,7 @@ impl Session {
     /// Runs the heartbeat, poll and requests that are due.
     async fn run_due(
         &mut self,
-        connection: &Connection,
+        connection: &mut connection::Session,
         statement: &Statement,
         id: i64,
         heartbeat: &mut Heartbeat,
@@ -168,6 +158,7 @@ impl Session {
         let inner = self.inner.clone();
         if heartbeat.sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
             heartbeat.sent_at = Some(Instant::now());
+            connection.hold(&format!("unanimity_bus_session {id}")).await?;
             self.send_heartbeat(connection, id, heartbeat).await?;
         }
         let is_woken = inner.take_woken();
@@ -208,7 +199,11 @@ impl Session {
             self.has_released = false;
             return Ok(id);
         }
-        let rows = connection.query(BEGIN, &[]).await?;
+        let begin = format!(
+            "INSERT INTO bus_sessions (session_id) OVERRIDING SYSTEM VALUE \
+             VALUES ({NEW_SESSION_ID}) RETURNING session_id"
+        );
+        let rows = connection.query(&begin, &[]).await?;
         let missing = || QueryError::Unavailable("the server did not create a session".to_owned());
         let id: i64 = rows.first().ok_or_else(missing)?.get(0);
         for member in self.inner.members() {
@@ -286,11 +281,6 @@ impl Session {
         id: i64,
         heartbeat: &mut Heartbeat,
     ) -> Result<(), QueryError> {
-        if !heartbeat.is_locked {
-            // The server may not have noticed yet that the previous connection is gone.
-            let rows = connection.query(LOCK, &[&id]).await?;
-            heartbeat.is_locked = rows.first().is_some_and(|row| row.get(0));
-        }
         if connection.query(HEARTBEAT, &[&id]).await?.is_empty() {
             let message = "its session was terminated by another process".to_owned();
             return Err(QueryError::Unavailable(message));

@@ -44,22 +44,34 @@ impl From<ServerError> for QueryError {
 
 pub(super) type Connection = postgres::Connection<QueryError>;
 
+pub(super) type Session = postgres::Session<QueryError>;
+
 pub(super) async fn connect(inner: &Arc<Inner>) -> Result<Connection, QueryError> {
-    connect_to_listen(inner, |_| {}).await
+    let connection = Connection::open(&inner.server, &options(inner)).await?;
+    raise_tokens(&connection).await;
+    Ok(connection)
 }
 
 /// Like [`connect`], but passes the server's notifications to `notified`.
 pub(super) async fn connect_to_listen(
     inner: &Arc<Inner>,
     notified: impl FnMut(Notification) + Send + 'static,
-) -> Result<Connection, QueryError> {
-    let options = ConnectionOptions {
+) -> Result<Session, QueryError> {
+    let session = Session::open(&inner.server, &options(inner), notified).await?;
+    raise_tokens(&session).await;
+    Ok(session)
+}
+
+fn options(inner: &Inner) -> ConnectionOptions {
+    ConnectionOptions {
         answer_timeout: inner.options.session_timeout / 2,
         synchronous_commit: SynchronousCommit::On,
         // The tables are small and change constantly. An index scan also marks dead rows.
         forces_indexes: true,
-    };
-    let connection = Connection::open_to_listen(&inner.server, &options, notified).await?;
+    }
+}
+
+async fn raise_tokens(connection: &Connection) {
     if let Err(QueryError::Refused(why) | QueryError::Unavailable(why)) =
         connection.batch_execute(RAISE_TOKENS).await
     {
@@ -70,5 +82,4 @@ pub(super) async fn connect_to_listen(
              lock_fencing_token_seq"
         );
     }
-    Ok(connection)
 }

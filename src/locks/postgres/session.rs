@@ -16,27 +16,23 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_postgres::Row;
 
 use super::command::{Command, micros, timestamp, wait_number};
-use super::connection::{Connection, QueryError, connect_to_listen};
+use super::connection::{Connection, QueryError, Session, connect_to_listen};
 use super::heartbeat;
 use super::shared::Inner;
 use super::state::{Effect, EndReason, Stage, State};
 use crate::base::sync::lock;
 use crate::db::DbError;
 use crate::db::postgres::migration::{LOCK_FUNCTIONS, PendingAddition, migrate};
+use crate::db::postgres::{NEW_SESSION_ID, Reconnection};
 use crate::db::process;
 use crate::locks::{LockId, RequesterId};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Limits how long a request waits for the next attempt after an outage.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The cost of reconciliation grows with the number of rows, so the next run is delayed by this
 /// multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
 
-const BEGIN: &str = "INSERT INTO lock_sessions (machine, process, timeout_us) VALUES ($1, $2, $3) \
-     RETURNING session_id, heartbeat_at";
-const LOCK: &str = "SELECT pg_try_advisory_lock(\
-     hashtextextended('unanimity_lock_session ' || $1::bigint, 0))";
 const END: &str = "SELECT * FROM unanimity_lock_end($1)";
 const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.lock_id, d.holder_id \
         FROM distributed_locks d WHERE d.session_id = $1 \
@@ -45,21 +41,19 @@ const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.loc
 
 /// Maintains a session until the manager's tasks are stopped, then returns the connection, if any.
 pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
-    let mut backoff = BACKOFF_MIN;
+    let mut reconnection = Reconnection::new(BACKOFF_MAX);
     let mut functions = PendingAddition::new(&LOCK_FUNCTIONS);
     loop {
-        match serve_connection(inner, &mut functions, &mut backoff).await {
+        match serve_connection(inner, &mut functions, &mut reconnection).await {
             Ok(connection) => return Some(connection),
             Err(error) => {
                 inner.connection_failed(error, None);
                 inner.disconnected();
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
-            () = inner.stopping() => return None,
+        if !reconnection.wait(inner.stopping()).await {
+            return None;
         }
-        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -67,23 +61,22 @@ pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
 async fn serve_connection(
     inner: &Arc<Inner>,
     functions: &mut PendingAddition,
-    backoff: &mut Duration,
+    reconnection: &mut Reconnection,
 ) -> Result<Arc<Connection>, QueryError> {
     let (notifications, mut received) = unbounded_channel();
     let connecting = connect_to_listen(inner, move |notification| {
         // Sending fails only while the connection is being closed.
         let _ = notifications.send(notification.payload().to_owned());
     });
-    let connection = tokio::select! {
-        connection = connecting => Arc::new(connection?),
+    let mut connection = tokio::select! {
+        connection = connecting => connection?,
         () = inner.stopping() => {
             return Err(QueryError::Unavailable("the lock manager is closed".to_owned()));
         }
     };
     set_up(inner, functions, &connection).await?;
     let session = establish(inner, &connection).await?;
-    *backoff = BACKOFF_MIN;
-    let mut is_locked = false;
+    reconnection.reset();
     let interval = inner.options.session_timeout / 5;
     let mut next_reconcile = Instant::now();
     loop {
@@ -91,11 +84,7 @@ async fn serve_connection(
             notification = next(&mut received) => inner.notified(session, &notification?),
             () = tokio::time::sleep_until(next_reconcile.into()) => {
                 let began = Instant::now();
-                if !is_locked {
-                    let rows = connection.query(LOCK, &[&session]).await?;
-                    // The server may not have noticed yet that the previous connection is gone.
-                    is_locked = rows.first().is_some_and(|row| row.get(0));
-                }
+                connection.hold(&format!("unanimity_lock_session {session}")).await?;
                 reconcile(inner, &connection, session).await?;
                 add_functions(inner, functions, &connection).await?;
                 next_reconcile = Instant::now() + interval.max(began.elapsed() * PAUSE_FACTOR);
@@ -103,7 +92,7 @@ async fn serve_connection(
             () = inner.session_ends(session) => {
                 return Err(QueryError::Unavailable("the lock session expired".to_owned()));
             }
-            () = inner.stopping() => return Ok(connection),
+            () = inner.stopping() => return Ok(Arc::clone(&connection)),
         }
     }
 }
@@ -143,9 +132,9 @@ async fn add_functions(
 }
 
 /// Resumes the current session or starts a new one, and returns its id.
-async fn establish(inner: &Arc<Inner>, connection: &Arc<Connection>) -> Result<i64, QueryError> {
+async fn establish(inner: &Arc<Inner>, connection: &Session) -> Result<i64, QueryError> {
     if let Some(session) = inner.session_id() {
-        connection.batch_execute(&format!("LISTEN unanimity_lock_{session}")).await?;
+        connection.listen(&format!("unanimity_lock_{session}")).await?;
         if heartbeat::send(inner, connection, session).await.is_ok() {
             *lock(&inner.session_connection) = Arc::downgrade(connection);
             return Ok(session);
@@ -158,13 +147,18 @@ async fn establish(inner: &Arc<Inner>, connection: &Arc<Connection>) -> Result<i
     }
     let sent = Instant::now();
     let timeout = micros(inner.options.session_timeout);
+    let begin = format!(
+        "INSERT INTO lock_sessions (session_id, machine, process, timeout_us) \
+         OVERRIDING SYSTEM VALUE VALUES ({NEW_SESSION_ID}, $1, $2, $3) \
+         RETURNING session_id, heartbeat_at"
+    );
     let rows =
-        connection.query(BEGIN, &[&process::machine(), &process::process(), &timeout]).await?;
+        connection.query(&begin, &[&process::machine(), &process::process(), &timeout]).await?;
     let row = rows.first().ok_or_else(|| {
         QueryError::Unavailable("the server did not create a lock session".to_owned())
     })?;
     let session = row.get(0);
-    connection.batch_execute(&format!("LISTEN unanimity_lock_{session}")).await?;
+    connection.listen(&format!("unanimity_lock_{session}")).await?;
     *lock(&inner.session_connection) = Arc::downgrade(connection);
     inner.begin_session(heartbeat::valid_session(inner, row, sent));
     Ok(session)

@@ -4,7 +4,7 @@
 
 use tokio_postgres::Client;
 
-use crate::db::postgres::describe;
+use crate::db::postgres::{confirm_visible_sql, describe};
 use crate::model::ids::CoordinationId;
 use crate::participants::last_resource::ABORTS_KEPT;
 use crate::participants::sql::pool::Purpose;
@@ -36,11 +36,16 @@ pub(super) const DURABLY: &str = "SELECT set_config('synchronous_commit', 'on', 
                        WHERE current_setting('synchronous_commit') = 'off'";
 
 /// Returns SQL that runs `insert` unless the row exists, and then `select`. Under READ COMMITTED,
-/// `select` sees the result of any transaction that the insert waited for.
+/// `select` sees the result of any transaction that the insert waited for. The commit confirms an
+/// existing row too.
 pub(super) fn insert_once(insert: &str, select: &str) -> String {
+    let confirm = confirm_visible_sql(
+        "INSERT INTO unanimity_decisions VALUES ('', pg_backend_pid(), 'ABORT', '', '')",
+    );
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;SET LOCAL lock_timeout = 1000;\
-         {DURABLY};{insert} ON CONFLICT (cluster_id, coordination_id) DO NOTHING;{select};COMMIT"
+         {DURABLY};{insert} ON CONFLICT (cluster_id, coordination_id) DO NOTHING;{confirm};\
+         {select};COMMIT"
     )
 }
 

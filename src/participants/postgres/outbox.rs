@@ -8,16 +8,16 @@
 //! Invariant: all locks are released when the connection closes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join4;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{AsyncMessage, Client, Error, Row, Statement};
+use tokio_postgres::{Client, Error, Row, Statement};
 
-use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{
-    self, ConnectionDriver, ServerError, check_own_session, describe, one_sync,
+    self, ConnectionOptions, Scope, ServerError, Session, SynchronousCommit, check_own_session,
+    describe, one_sync,
 };
 use crate::participants::outbox::table::{
     BATCH_SIZE, ClaimedRows, OutboxDatabase, OutboxRow, OutboxSession, RowFilter, Settlement,
@@ -56,7 +56,7 @@ CREATE TRIGGER unanimity_outbox_wake AFTER INSERT OR UPDATE ON unanimity_outbox
 const LOCK_BATCH: &str = "SELECT position, id, coordination_type, participating_stores::text, \
      operations::text, timeout_seconds, consistency_level, metadata::text, \
      refused IS NULL AND written_at < now() - interval '5 seconds', \
-     pg_try_advisory_xact_lock(hashtextextended('unanimity_outbox ' || position, 0)) \
+     pg_try_advisory_xact_lock(hashtextextended('{lock} ' || position, 0)) \
      FROM (SELECT * FROM unanimity_outbox WHERE (refused IS NULL OR refused LIKE 'waits: %' \
      OR refused LIKE 'not begun%') \
      AND position > $2 AND position <> ALL ($3) \
@@ -73,15 +73,20 @@ const LOCK_UNCLAIMED: &str = "SELECT position, id, coordination_type, participat
 
 /// Keeps rows claimed after the batch's transaction ends.
 const KEEP: &str = "SELECT \
-     pg_advisory_lock(hashtextextended('unanimity_outbox ' || position, 0)) \
+     pg_advisory_lock(hashtextextended('{lock} ' || position, 0)) \
      FROM unnest($1::int8[]) AS position";
 const RELEASE_KEPT: &str = "SELECT \
-     pg_advisory_unlock(hashtextextended('unanimity_outbox ' || position, 0)) \
+     pg_advisory_unlock(hashtextextended('{lock} ' || position, 0)) \
      FROM unnest($1::int8[]) AS position";
 const DELETE: &str = "DELETE FROM unanimity_outbox WHERE position = ANY ($1)";
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// Replans each execution, because an empty table may soon have many rows.
-const LISTEN: &str = "SET plan_cache_mode = force_custom_plan;LISTEN unanimity_outbox";
+const REPLAN: &str = "SET plan_cache_mode = force_custom_plan";
+const OPTIONS: ConnectionOptions = ConnectionOptions {
+    answer_timeout: Duration::from_secs(15),
+    synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
+    forces_indexes: false,
+};
 
 impl PostgresStore {
     /// Submits the rows of this database's `unanimity_outbox` table to the sink, and creates the
@@ -112,33 +117,38 @@ impl OutboxDatabase for PostgresOutbox {
     async fn open(&self, woken: &Arc<Notify>) -> Result<PostgresSession, String> {
         let server = &self.pool.connector.server;
         let unreachable = |error: ServerError| server.unreachable(&self.name, &error);
-        let connected = server.connect_to_cancel().await;
-        let (client, connection, canceller) = connected.map_err(unreachable)?;
-        let driver = spawn_boxed(listen(connection, Arc::clone(woken)));
-        // Wrap it now, so that the connection is closed even if the setup below fails.
-        let driver = Driver(driver);
-        check_own_session(server, &client, &canceller).await.map_err(unreachable)?;
-        let prepared = Prepared::set_up(&client).await.map_err(|error| describe(&error))?;
-        Ok(PostgresSession { client, _driver: driver, prepared, is_in_batch: false })
+        let waker = Waker(Arc::clone(woken));
+        let session = Session::open(server, &OPTIONS, move |_| waker.wake()).await;
+        let session = session.map_err(unreachable)?;
+        set_up(&session.client).await.map_err(|error| describe(&error))?;
+        let scope = session.scope_of("unanimity_outbox").await.map_err(unreachable)?;
+        session.listen("unanimity_outbox").await.map_err(unreachable)?;
+        let prepared = Prepared::new(&session.client, &scope).await;
+        let prepared = prepared.map_err(|error| describe(&error))?;
+        Ok(PostgresSession { session, prepared, is_in_batch: false })
     }
 }
 
 /// A connection that serves the outbox.
 struct PostgresSession {
-    client: Client,
-    _driver: Driver,
+    session: Session<ServerError>,
     prepared: Prepared,
     /// Whether a batch's transaction is open.
     is_in_batch: bool,
 }
 
-/// The task that drives the connection.
-struct Driver(JoinHandle<()>);
+/// Wakes the worker on each notification, and when the connection closes.
+struct Waker(Arc<Notify>);
 
-impl Drop for Driver {
+impl Waker {
+    fn wake(&self) {
+        self.0.notify_one();
+    }
+}
+
+impl Drop for Waker {
     fn drop(&mut self) {
-        // This closes the connection even if the server is unresponsive.
-        self.0.abort();
+        self.wake();
     }
 }
 
@@ -154,17 +164,17 @@ struct Prepared {
 }
 
 impl Prepared {
-    /// Creates the table if it is missing, starts listening, and prepares the statements.
-    async fn set_up(client: &Client) -> Result<Self, Error> {
-        set_up(client).await?;
-        client.batch_execute(LISTEN).await?;
+    async fn new(client: &Client, scope: &Scope) -> Result<Self, Error> {
+        client.batch_execute(REPLAN).await?;
+        // The positions of rows repeat in other schemas.
+        let scoped = |sql: &str| sql.replace("{lock}", &scope.name("unanimity_outbox"));
         Ok(Self {
             begin: client.prepare(BEGIN).await?,
-            lock_batch: client.prepare(LOCK_BATCH).await?,
+            lock_batch: client.prepare(&scoped(LOCK_BATCH)).await?,
             lock_unclaimed: client.prepare(LOCK_UNCLAIMED).await?,
             delete: client.prepare(DELETE).await?,
-            keep: client.prepare(KEEP).await?,
-            release_kept: client.prepare(RELEASE_KEPT).await?,
+            keep: client.prepare(&scoped(KEEP)).await?,
+            release_kept: client.prepare(&scoped(RELEASE_KEPT)).await?,
             commit: client.prepare("COMMIT").await?,
         })
     }
@@ -173,7 +183,11 @@ impl Prepared {
 impl OutboxSession for PostgresSession {
     async fn has_changes(&mut self) -> Result<bool, String> {
         // Either a notification woke the worker, or a scan is due.
-        if self.client.is_closed() { Err("the connection was closed".to_owned()) } else { Ok(true) }
+        if self.session.client.is_closed() {
+            Err("the connection was closed".to_owned())
+        } else {
+            Ok(true)
+        }
     }
 
     async fn claim(&mut self, wanted: RowFilter<'_>) -> Result<ClaimedRows, String> {
@@ -211,10 +225,10 @@ impl PostgresSession {
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, Error> {
         let (_, begun, rows, synced) = join4(
-            self.client.batch_execute(one_sync::BEGIN),
-            self.client.execute(&self.prepared.begin, &[]),
-            self.client.query(query, parameters),
-            self.client.batch_execute(one_sync::END),
+            self.session.client.batch_execute(one_sync::BEGIN),
+            self.session.client.execute(&self.prepared.begin, &[]),
+            self.session.client.query(query, parameters),
+            self.session.client.batch_execute(one_sync::END),
         )
         .await;
         begun?;
@@ -226,23 +240,23 @@ impl PostgresSession {
         let Settlement { accepted, explained, kept, released } = settlement;
         for (position, reason) in explained {
             let text = "UPDATE unanimity_outbox SET refused = $2 WHERE position = $1";
-            self.client.execute(text, &[position, reason]).await?;
+            self.session.client.execute(text, &[position, reason]).await?;
         }
         let Prepared { delete, keep, release_kept, commit, .. } = &self.prepared;
         if !self.is_in_batch {
             if !accepted.is_empty() {
-                self.client.execute(delete, &[accepted]).await?;
+                self.session.client.execute(delete, &[accepted]).await?;
             }
-            return self.client.execute(release_kept, &[released]).await.map(drop);
+            return self.session.client.execute(release_kept, &[released]).await.map(drop);
         }
         // After an error, the server skips the remaining requests.
         let mut requests: Vec<Request<'_, u64>> = vec![self.mark(one_sync::BEGIN)];
         for (statement, positions) in [(delete, accepted), (keep, kept)] {
             if !positions.is_empty() {
-                requests.push(Box::pin(self.client.execute_raw(statement, [positions])));
+                requests.push(Box::pin(self.session.client.execute_raw(statement, [positions])));
             }
         }
-        requests.push(Box::pin(self.client.execute(commit, &[])));
+        requests.push(Box::pin(self.session.client.execute(commit, &[])));
         requests.push(self.mark(one_sync::END));
         pipeline(requests).await.into_iter().collect::<Result<Vec<u64>, Error>>()?;
         self.is_in_batch = false;
@@ -250,7 +264,7 @@ impl PostgresSession {
     }
 
     fn mark(&self, mark: &'static str) -> Request<'_, u64> {
-        Box::pin(async move { self.client.batch_execute(mark).await.map(|()| 0) })
+        Box::pin(async move { self.session.client.batch_execute(mark).await.map(|()| 0) })
     }
 }
 
@@ -286,16 +300,4 @@ pub(super) async fn set_up(client: &Client) -> Result<(), Error> {
         return Ok(());
     }
     client.batch_execute(&format!("BEGIN;{LOCK}{CREATE}COMMIT")).await
-}
-
-/// Drives the connection, and wakes the worker on each notification and when the connection closes.
-async fn listen(mut connection: ConnectionDriver, woken: Arc<Notify>) {
-    loop {
-        let message = std::future::poll_fn(|context| connection.poll_message(context)).await;
-        match message {
-            Some(Ok(AsyncMessage::Notification(_))) => woken.notify_one(),
-            Some(Ok(_)) => {}
-            Some(Err(_)) | None => return woken.notify_one(),
-        }
-    }
 }

@@ -9,10 +9,10 @@
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, SimpleQueryMessage};
 
-use crate::db::postgres::describe;
+use crate::db::postgres::{confirm_visible_sql, describe};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
-use crate::participants::barrier::{self, BarrierState};
+use crate::participants::barrier::{self, BarrierState, StepAction};
 use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::sql::step::{StepError, refused};
 
@@ -86,7 +86,22 @@ pub(super) async fn begin(
             state.add_row(row.get(0).unwrap_or_default(), row.get(1));
         }
     }
+    if matches!(state.action(step.call.work), StepAction::Answer(_)) {
+        confirm_rows(step, lease).await?;
+    }
     Ok((state, before))
+}
+
+/// Waits until the barrier rows are durable, before a repeated step responds with their result.
+async fn confirm_rows(step: &StepAttempt<'_>, lease: &mut Lease) -> Result<(), StepError> {
+    let confirm = confirm_visible_sql(
+        "INSERT INTO unanimity_barrier VALUES ('', '', pg_backend_pid(), '', 'execute')",
+    );
+    let text = format!("{DURABLY};{confirm};COMMIT;BEGIN");
+    let Err(error) = lease.session().client.batch_execute(&text).await else { return Ok(()) };
+    roll_back(lease).await;
+    let message = describe_failure(step, &error);
+    Err(StepError::Final(barrier::unknown(message)))
 }
 
 /// Executes the statement. Returns the number of affected rows, and the returned rows, if any.
