@@ -94,7 +94,8 @@ impl Writer {
             operations_completed: 1,
             operations_failed: 0,
         };
-        let begin = Record::Begin { request, owner, epoch: 1, locks: Vec::new() };
+        let begin =
+            Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() };
         let end = Record::End { outcome, stores: Vec::new(), steps: Vec::new() };
         let records = [(begin, Durability::Forced), (end, Durability::Lazy)];
         let mut batch = records.map(|(record, durability)| {

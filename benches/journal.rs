@@ -76,7 +76,8 @@ impl Callers {
         let index = usize::try_from(number).expect("is small");
         let request = self.requests[index].clone();
         let owner = self.journal.get().expect("was set").instance().clone();
-        let record = Record::Begin { request, owner, epoch: 1, locks: Vec::new() };
+        let record =
+            Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() };
         Self::append(number, 0, record, Durability::Forced)
     }
 

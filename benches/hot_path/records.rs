@@ -14,7 +14,7 @@ use super::requests::{checked, puts};
 pub(crate) fn begin(number: u64) -> Record {
     let request = checked(puts(number, "two_phase_commit"));
     let owner = InstanceId::new("instance").expect("a short name");
-    Record::Begin { request, owner, epoch: 1, locks: Vec::new() }
+    Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() }
 }
 
 fn decision(_: u64) -> Record {

@@ -150,6 +150,9 @@ impl EngineState {
     }
 
     pub(super) fn call_decider(&mut self, core: &Core, key: SlotKey, effect: Effect) {
+        if let Some(entry) = self.table.get_mut(key) {
+            entry.decided_at.get_or_insert(core.clock.now());
+        }
         let last = self.table.get_mut(key).and_then(|entry| entry.machine.last_resource());
         if let Some((participant, until)) = last {
             let doubted = self.table.get_mut(key).is_some_and(|entry| {

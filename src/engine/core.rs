@@ -33,6 +33,7 @@ use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
 use crate::protocol::lock_plan::PlannedLock;
 use crate::protocol::whole_reads::Conflict;
+use crate::protocol::workflow::RunInput;
 use crate::protocol::{Input, RouteEnd};
 
 use super::choreography::Subscriptions;
@@ -432,6 +433,12 @@ impl AnswerSink for JournalListener {
     fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         if let Some(core) = self.0.upgrade() {
             core.message_arrived(run, messages, is_suspended);
+        }
+    }
+
+    fn notifications_lost(&self) {
+        if let Some(core) = self.0.upgrade() {
+            core.post(Message::Runs(RunRequest::Broadcast(RunInput::Notified(u64::MAX))));
         }
     }
 

@@ -14,6 +14,7 @@ use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
+use crate::model::time::Timestamp;
 use crate::protocol::workflow::RunInput;
 use crate::protocol::{Effect, Input, RouteEnd};
 
@@ -54,6 +55,7 @@ pub(super) struct EngineState {
     pub(super) has_journal_work: bool,
     /// The number of records sent to the journal so far.
     sequence: u64,
+    pub(super) begin_times: BeginTimes,
     pub(super) marker_cleanup: MarkerCleanup,
     pub(super) key_order: KeyOrder,
     pub(super) kept_places: KeptPlaces,
@@ -75,6 +77,17 @@ pub(super) struct EngineState {
     pub(super) is_closing: bool,
     /// Whether the engine is closing and nothing is running any more.
     pub(super) is_idle: bool,
+}
+
+/// Gives each begin record a different time, which is part of the token of its submission.
+#[derive(Default)]
+pub(super) struct BeginTimes(Timestamp);
+
+impl BeginTimes {
+    pub(super) fn next(&mut self, now: Timestamp) -> Timestamp {
+        self.0 = now.max(Timestamp(self.0.0 + 1));
+        self.0
+    }
 }
 
 impl EngineState {
@@ -138,7 +151,7 @@ impl EngineState {
             }
             Message::ListOutages(reply) => reply.send(Ok(self.outages.list())),
             Message::ChooseConflict { conflicts, mark, reply } => {
-                reply.send(Ok(self.choose_conflict(conflicts, mark)));
+                reply.send(Ok(self.choose_conflict(core, conflicts, mark)));
             }
             Message::MaintenanceTick => self.maintain(core),
             Message::OwnersRead(epochs) => self.owners_read(core, epochs),
@@ -256,10 +269,12 @@ impl EngineState {
         durability: Durability,
     ) -> bool {
         let Some(entry) = self.table.get_mut(key) else { return true };
-        if let Record::Begin { request, .. } = &mut record
-            && let Some(operations) = entry.recorded.take()
-        {
-            *request = Arc::new(request.with_operations(operations));
+        let mut at = core.clock.now();
+        if let Record::Begin { request, stores, .. } = &mut record {
+            if let Some(operations) = entry.recorded.take() {
+                *request = Arc::new(request.with_operations(operations));
+            }
+            (*stores, at) = (core.identities_of(request), self.begin_times.next(at));
         }
         self.sequence += 1;
         let decision = match &record {
@@ -277,7 +292,7 @@ impl EngineState {
         let id = entry.id().clone();
         let epoch = entry.machine.epoch();
         let waits = durability != Durability::Lazy;
-        let at = core.clock.now();
+        entry.decided_at = entry.decided_at.or(decision.map(|_| at));
         if waits {
             entry.pending_record = Some(PendingRecord {
                 durability,

@@ -1,5 +1,5 @@
-//! Hands over coordinations that need code this process lacks, so that a process running other code
-//! can adopt them. This matters during a deployment, when both versions are running.
+//! Hands over coordinations that need code or a store that this process lacks, so that another
+//! process can adopt them. This matters during a deployment, when both versions are running.
 //!
 //! Invariants: a coordination is handed over only when none of its work is in flight and other
 //! processes may have the journal open. Until another process adopts it, it has no driver, just as
@@ -93,7 +93,7 @@ impl EngineState {
         let is_alone = core.ports.journal.is_alone();
         for id in due {
             let key = self.table.recorded(&id);
-            let offered = key.filter(|key| !is_alone && self.may_hand_over(*key));
+            let offered = key.filter(|key| !is_alone && self.may_hand_over(core, *key));
             if let Some(offer) = self.handover.offers.get_mut(&id) {
                 offer.is_due = key.is_some() && offered.is_none();
                 offer.at = if offer.is_due { now + PAUSE_MIN } else { now };
@@ -108,11 +108,12 @@ impl EngineState {
         }
     }
 
-    fn may_hand_over(&self, key: SlotKey) -> bool {
+    fn may_hand_over(&self, core: &Core, key: SlotKey) -> bool {
         self.table.get(key).is_some_and(|entry| {
             // The next operation on its key would overtake it.
             let keys = entry.queued_keys.as_deref().unwrap_or_default();
-            entry.machine.is_held()
+            let is_foreign = || core.first_store_mismatch(entry).is_some();
+            (entry.machine.is_held() || (entry.machine.is_quiet() && is_foreign()))
                 && !self.key_order.has_follower(key, keys)
                 && entry.machine.run().is_none_or(RunMachine::is_idle)
                 && entry.pending_record.is_none()
@@ -132,8 +133,8 @@ impl EngineState {
         if let Some(entry) = self.table.get(key) {
             tracing::info!(
                 coordination = %entry.id(),
-                "this process's code cannot continue the coordination; leaving it for a process \
-                 that runs a different version"
+                "this process's code or stores cannot continue the coordination; leaving it for \
+                 a process that runs a different version, or has its stores"
             );
         }
         self.stop_driving(core, key);

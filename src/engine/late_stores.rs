@@ -3,10 +3,6 @@
 //! If the options allow it, the service starts without them. Until such a store becomes reachable,
 //! every call to it fails as unavailable: coordinations that need it are aborted, and decisions
 //! wait for it. Invariant: a reachable store that rejects the service prevents startup.
-//!
-//! A service may also start with a typo in a store's path or address, and find an empty store
-//! there. Coordinations that earlier processes started with the correct store then wait for that
-//! store, because a new store cannot have prepared anything for an older coordination.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -18,28 +14,31 @@ use crate::model::ids::StoreName;
 
 use super::core::Core;
 use super::error::EngineError;
-use super::table::Entry;
+use super::store_identities::StoreIdentities;
 use super::{Coordinator, Ports, outbox};
 
 /// How often the service tries to connect to an unreachable store.
 const TRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The stores that have not been reached yet, each with its error.
-#[derive(Default)]
-pub(super) struct LateStores(Mutex<BTreeMap<StoreName, String>>);
+/// What the engine has learned by attaching its stores.
+pub(super) struct LateStores {
+    /// The stores that have not been reached yet, each with its error.
+    errors: Mutex<BTreeMap<StoreName, String>>,
+    pub(super) identities: StoreIdentities,
+}
 
 impl LateStores {
     fn has(&self, store: &StoreName) -> bool {
-        lock(&self.0).contains_key(store)
+        lock(&self.errors).contains_key(store)
     }
 }
 
 /// Attaches all stores. This call blocks.
 pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
-    let mut late = BTreeMap::new();
-    for (name, store, _) in &ports.stores {
+    let (mut late, identities) = (BTreeMap::new(), StoreIdentities::new(ports));
+    for (index, (name, store, _)) in ports.stores.iter().enumerate() {
         match store.attach(ports.journal.cluster(), name) {
-            Ok(()) => {}
+            Ok(()) => identities.read(ports, index),
             Err(error) if error.is_away && ports.options.starts_without_stores => {
                 tracing::error!(
                     store = %name,
@@ -51,7 +50,7 @@ pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
             Err(error) => return Err(EngineError::Store { store: name.to_string(), error }),
         }
     }
-    Ok(LateStores(Mutex::new(late)))
+    Ok(LateStores { errors: Mutex::new(late), identities })
 }
 
 /// Opens the outboxes of the attached stores and keeps trying to attach the others.
@@ -80,7 +79,7 @@ async fn attach_later(core: Weak<Core>, index: usize) {
 fn attach(core: &Arc<Core>, index: usize) -> bool {
     let (name, store, _) = &core.ports.stores[index];
     if let Err(error) = store.attach(core.ports.journal.cluster(), name) {
-        let previous = lock(&core.late_stores.0).insert(name.clone(), error.message.clone());
+        let previous = lock(&core.late_stores.errors).insert(name.clone(), error.message.clone());
         if previous.as_ref() != Some(&error.message) {
             tracing::error!(store = %name, %error, "this store cannot be used yet");
         }
@@ -92,51 +91,18 @@ fn attach(core: &Arc<Core>, index: usize) -> bool {
         store.close();
         return true;
     }
-    lock(&core.late_stores.0).remove(name);
+    core.late_stores.identities.read(&core.ports, index);
+    lock(&core.late_stores.errors).remove(name);
     tracing::info!(store = %name, "this store is now available");
     outbox::open(core, &**store);
     core.sweep();
     true
 }
 
-impl Core {
-    /// Explains why a store cannot be the one that an earlier process's coordination used, or
-    /// returns `None` if it may be. An abort does not need this check, because the correct store
-    /// receives the abort once it is attached.
-    pub(super) fn store_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
-        if !entry.locks.is_resumed {
-            return None;
-        }
-        let created_at = self.ports.store(store)?.created_at()?;
-        (created_at > entry.machine.began_at()).then(|| {
-            format!(
-                "store '{store}' was created at {created_at}, after this coordination started, \
-                 so the coordination used a different store; if the store's path or address is \
-                 wrong, correct it and restart the service; if the old store is lost, resolve \
-                 the coordination"
-            )
-        })
-    }
-
-    /// Logs each store of a resumed coordination that cannot be the one it originally used.
-    pub(super) fn log_store_mismatches(&self, entry: &Entry) {
-        for store in &entry.machine.request().stores {
-            if let Some(trouble) = self.store_mismatch(entry, store) {
-                let coordination = entry.id();
-                tracing::error!(
-                    %coordination,
-                    trouble,
-                    "a store may have been replaced since this coordination started"
-                );
-            }
-        }
-    }
-}
-
 impl Coordinator {
     /// The stores that have been unreachable since startup, each with its error.
     pub fn late_stores(&self) -> Vec<(StoreName, String)> {
-        let late = lock(&self.core.late_stores.0);
+        let late = lock(&self.core.late_stores.errors);
         late.iter().map(|(store, reason)| (store.clone(), reason.clone())).collect()
     }
 }

@@ -30,6 +30,8 @@ use super::{Coordinator, Found};
 
 /// How long a sender waits for a journal that does not respond.
 const SEND_WAIT: Duration = Duration::from_secs(30);
+const UNCONFIRMED: &str = "it has not confirmed the message, which may still be delivered; send \
+    the message again with the same id";
 /// The tokens of messages start here, above those of all slots.
 const FIRST_TOKEN: u64 = 1 << 63;
 
@@ -62,7 +64,8 @@ impl Senders {
                     Ok(run.completed_at.is_none()
                         && run.request.metadata.get(SCHEDULE_KEY).is_some())
                 }
-                Answer::Failed(error) | Answer::Unconfirmed(error) => Err(error.into()),
+                Answer::Failed(error) => Err(error.into()),
+                Answer::Unconfirmed(error) => Err(unavailable(format!("{UNCONFIRMED} ({error})"))),
                 _ => Ok(false),
             });
         }
@@ -70,9 +73,7 @@ impl Senders {
 
     pub(super) fn expire(&mut self, now: Timestamp) {
         while let Some(first) = self.waiting.first_entry().filter(|first| first.get().0 <= now) {
-            let reason = "it has not confirmed the message, which may still be delivered; send \
-                          the message again with the same id";
-            first.remove().1.send(Err(unavailable(reason.to_owned())));
+            first.remove().1.send(Err(unavailable(UNCONFIRMED.to_owned())));
         }
     }
 
@@ -102,6 +103,9 @@ impl EngineState {
     pub(super) fn send(&mut self, core: &Core, mut append: Append, reply: SendReply) {
         append.token = FIRST_TOKEN + self.senders.count;
         self.senders.count += 1;
+        if matches!(append.record, Record::Begin { .. }) {
+            append.at = self.begin_times.next(append.at);
+        }
         self.senders.waiting.insert(append.token, (core.clock.now() + SEND_WAIT, reply));
         self.outgoing.push(append);
     }
@@ -181,9 +185,6 @@ pub(super) const ONLY_ABORT: &str =
 impl Coordinator {
     /// Sends a message to a workflow run. Responds with false if the run has finished.
     pub fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
-        if let Some(reason) = self.journal_error() {
-            return reply.send(Err(unavailable(reason)));
-        }
         let same_run = run.clone();
         let checked = self.core.reply(move |core, sent: Result<bool, EngineError>| {
             if !matches!(sent, Ok(false)) {

@@ -85,6 +85,7 @@ mod run_streams;
 mod runs;
 mod shutdown;
 mod standing;
+mod store_identities;
 mod table;
 pub mod whole_reads;
 

@@ -62,8 +62,13 @@ impl Core {
         if self.worker_of(&request).is_none() && !request.is_dispatcher() {
             // A process that has the workflow adopts the run.
             let (id, epoch, at) = (request.id.clone(), 1, self.clock.now());
-            let record =
-                Record::Begin { request, owner: InstanceId::nobody(), epoch, locks: Vec::new() };
+            let record = Record::Begin {
+                request,
+                owner: InstanceId::nobody(),
+                epoch,
+                locks: Vec::new(),
+                stores: Vec::new(),
+            };
             let append = Append { token: 0, id, epoch, at, record, durability: Durability::Forced };
             return self.post(Message::Send(append, reply));
         }

@@ -61,7 +61,8 @@ impl EngineState {
             return None;
         }
         self.followers.woke(&open.id);
-        let Some(Record::Begin { request, .. }) = open.records.first().map(|(_, record)| record)
+        let Some(Record::Begin { request, stores, .. }) =
+            open.records.first().map(|(_, record)| record)
         else {
             tracing::error!(
                 coordination = %open.id,
@@ -87,7 +88,21 @@ impl EngineState {
         entry.standing = Standing::Recorded;
         entry.locks.is_resumed = true;
         entry.locks.is_reacquiring = !entry.machine.locks().is_empty();
-        core.log_store_mismatches(&entry);
+        entry.store_identities.clone_from(stores);
+        // A last resource or a cluster decides before the record is written.
+        let is_decided_here = request.last_resource().is_none() && core.ports.consensus.is_none();
+        let decision = open.records.iter().find(|(_, it)| matches!(it, Record::Decision { .. }));
+        let decided_at = decision.filter(|_| is_decided_here).map(|(at, _)| *at);
+        entry.decided_at = decided_at.or(Some(entry.machine.began_at()));
+        if let Some(trouble) = core.first_store_mismatch(&entry)
+            && self.handover.hold(core.clock.now(), &open.id, &trouble)
+        {
+            tracing::error!(
+                coordination = %open.id,
+                trouble,
+                "this service does not have the store that the coordination began with"
+            );
+        }
         Some(self.table.insert(entry))
     }
 

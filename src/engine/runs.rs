@@ -74,6 +74,7 @@ pub struct RunsAtRest {
 pub(super) enum RunRequest {
     MessageArrived(CoordinationId, u64),
     ReadRest(Reply<Result<RunsAtRest, EngineError>>),
+    ReadCommitTime(CoordinationId, Reply<Result<Timestamp, EngineError>>),
     AdoptionEnded,
     /// Give every run this input.
     Broadcast(RunInput),
@@ -326,6 +327,12 @@ impl EngineState {
             RunRequest::Broadcast(input) => self.step_all_runs(core, &input),
             RunRequest::AdoptionEnded => drop(core.runs.adoptions.fetch_sub(1, Ordering::SeqCst)),
             RunRequest::ReadRest(reply) => reply.send(Ok(self.runs_at_rest(core))),
+            RunRequest::ReadCommitTime(id, reply) => {
+                let decided_at =
+                    self.table.recorded(&id).and_then(|it| self.table.get(it)?.decided_at);
+                let age = decided_at.map_or(Duration::ZERO, |at| core.clock.now().since(at));
+                reply.send(Ok(core.run_time() - age));
+            }
             RunRequest::AfterRecords(then) => {
                 self.flush(core);
                 then(core);
@@ -404,6 +411,12 @@ impl Coordinator {
     /// The time of runs.
     pub fn run_time(&self) -> Timestamp {
         self.core.run_time()
+    }
+
+    /// When a transaction that this process is committing was decided, in the time of runs. Such
+    /// times order transactions like their changes to the same data.
+    pub fn commit_time(&self, id: CoordinationId, reply: Reply<Result<Timestamp, EngineError>>) {
+        self.core.post(Message::Runs(RunRequest::ReadCommitTime(id, reply)));
     }
 
     /// Whether all runs in this process are waiting. For tests that skip time.

@@ -94,6 +94,10 @@ pub(super) struct Entry {
     pub(super) enlisted: Option<Arc<dyn Enlisted>>,
     /// The global position of the request's last event, once the journal has reported it.
     pub(super) events_through: Option<u64>,
+    /// For a resumed coordination: the identities of the stores that it began with.
+    pub(super) store_identities: Vec<Option<Timestamp>>,
+    /// The latest known time at which no store had committed it, once it is being decided.
+    pub(super) decided_at: Option<Timestamp>,
     pub(super) locks: HeldLocks,
     /// The keys whose queues the coordination has joined. Most coordinations join none.
     pub(super) queued_keys: Option<Arc<[OrderingKey]>>,
@@ -128,6 +132,8 @@ impl Entry {
             recorded: None,
             enlisted: None,
             events_through: None,
+            store_identities: Vec::new(),
+            decided_at: None,
             locks: HeldLocks::default(),
             queued_keys: None,
             is_nested: false,

@@ -20,7 +20,7 @@ use crate::model::time::Timestamp;
 
 /// Returns the initial state for a begin record, or `None` for any other record.
 pub(super) fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordination> {
-    let Record::Begin { request, owner, epoch, locks } = record else { return None };
+    let Record::Begin { request, owner, epoch, locks, .. } = record else { return None };
     // A begin record that appends events is also the decision to commit.
     let appends = request.kind == CoordinationType::EventSourcing;
     let decision = appends.then_some(Decision::Commit);

@@ -18,8 +18,11 @@
 //!    a short delay.
 //! 4. **Group commit**: a single writer takes all queued records and writes them in one commit. An
 //!    idle writer starts immediately. Records that arrive during a commit go into the next one.
-//! 5. When a write fails, pending begins get [`Answer::Failed`] and are dropped. All other records
-//!    are retried until they are durable, because the journal must never drop a decision.
+//! 5. When writes keep failing, pending begins and forced messages get [`Answer::Failed`] and are
+//!    dropped. All other records are retried until they are durable, because the journal must never
+//!    drop a decision.
+//! 6. A failed write may have taken effect. The retry recognizes such a record by its time and
+//!    content ([`crate::protocol::begin`]), and does not write it again.
 //!
 //! An idle journal is tested on demand (`Journal::probe`); after a failure it tests itself until it
 //! can write.
@@ -91,12 +94,35 @@ pub struct Append {
     pub id: CoordinationId,
     /// The epoch under which the caller owns the coordination.
     pub epoch: u32,
-    /// When the recorded event happened.
+    /// When the recorded event happened. No two begins of a process have the same time.
     pub at: Timestamp,
     /// The record.
     pub record: Record,
     /// When the append is acknowledged.
     pub durability: Durability,
+}
+
+impl Append {
+    /// Whether a stored record is the result of this append. The journal numbers messages, so their
+    /// numbers are ignored.
+    fn is_stored_as(&self, at: Timestamp, record: &Record) -> bool {
+        self.at == at
+            && match (&self.record, record) {
+                (Record::Message { message, .. }, Record::Message { message: stored, .. }) => {
+                    message == stored
+                }
+                (own, stored) => own == stored,
+            }
+    }
+
+    /// Whether it is a caller's new request, which fails if the journal stays unavailable.
+    fn is_request(&self) -> bool {
+        match self.record {
+            Record::Begin { .. } => true,
+            Record::Message { .. } => self.durability == Durability::Forced,
+            _ => false,
+        }
+    }
 }
 
 /// The response to an append.
@@ -132,7 +158,8 @@ pub enum Answer {
     Closed,
     /// The record was not written and never will be.
     Failed(JournalError),
-    /// A begin was sent but not confirmed. If it was written, this process adopts it later.
+    /// A begin or a message was sent but not confirmed. If the begin was written, this process
+    /// adopts it later.
     Unconfirmed(JournalError),
 }
 
@@ -154,6 +181,9 @@ pub trait AnswerSink: Send + Sync {
     /// Called when a workflow run has a new message, and this many in total. If the run is
     /// suspended, it can now be adopted. Runs of other processes may be reported too.
     fn message_arrived(&self, _run: &CoordinationId, _messages: u64, _is_suspended: bool) {}
+
+    /// Called when messages may have arrived without being reported.
+    fn notifications_lost(&self) {}
 
     /// Called when a workflow run of any process has published a value.
     fn published(&self, _run: &CoordinationId) {}

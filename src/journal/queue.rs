@@ -15,6 +15,7 @@ use crate::model::record::Record;
 use crate::model::request::CoordinationType;
 
 /// A record that is being written, possibly over several attempts.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Pending {
     pub(super) append: Append,
     /// Whether the caller has received the response.
@@ -23,6 +24,8 @@ pub(super) struct Pending {
     pub(super) is_rejected: bool,
     /// Whether an earlier attempt failed. That attempt may still have written the record.
     pub(super) is_retry: bool,
+    /// Whether a failed attempt has reached the PostgreSQL server, which may have committed it.
+    pub(super) is_unconfirmed: bool,
     /// The file journal's count of log writes when it added the record to the next one.
     pub(super) writes_before: Option<u64>,
     /// For a large record, a prepared log segment that already contains it.
@@ -36,6 +39,7 @@ impl Pending {
             has_response: false,
             is_rejected: false,
             is_retry: false,
+            is_unconfirmed: false,
             writes_before: None,
             segment: None,
         }
@@ -45,10 +49,12 @@ impl Pending {
         !self.has_response && self.append.durability != Durability::Lazy
     }
 
-    /// Whether this is a begin that recovery would run, whereas it aborts a two-phase commit.
+    /// Whether this is a request that takes effect once it is written. Recovery aborts a two-phase
+    /// commit instead.
     pub(super) fn runs_if_written(&self) -> bool {
-        matches!(&self.append.record, Record::Begin { request, .. }
-            if request.kind != CoordinationType::TwoPhaseCommit)
+        self.append.is_request()
+            && !matches!(&self.append.record, Record::Begin { request, .. }
+                if request.kind == CoordinationType::TwoPhaseCommit)
     }
 }
 

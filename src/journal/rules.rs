@@ -1,20 +1,43 @@
-//! Validation rules for the records that follow a coordination's begin. Does no I/O.
+//! Applies the rules for records to a journal's view of a coordination. Does no I/O.
 //!
-//! Invariants: the first decision and the highest epoch win; a record written by an earlier attempt
-//! is not written again.
+//! Invariants: the first begin, the first decision and the highest epoch win; a record written by
+//! an earlier attempt is not written again.
 
 use super::queue::Pending;
-use super::{Answer, JournalError, StoredCoordination};
+use super::{Answer, Append, JournalError, StoredCoordination};
 use crate::model::ids::InstanceId;
 use crate::model::record::Record;
+use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
 use crate::protocol::workflow::{Admission, admit};
 
-/// Returns the response for a record that must not be written, or `None` if it should be written.
-/// `stored` is the coordination's current state, `own` is this process, and `path` names the
-/// journal in errors.
+/// Returns the response for a begin that must not be written, or `None` if it should be written.
+/// `stored` is the coordination with its id, and `run_epoch` is the epoch of the calling run.
+pub(super) fn response_to_begin(
+    append: &Append,
+    stored: Option<&StoredCoordination>,
+    run_epoch: Option<u32>,
+) -> Option<Answer> {
+    let Record::Begin { request, owner, epoch, .. } = &append.record else { return None };
+    let existing = stored.map(|it| Submission {
+        request: &it.request,
+        owner: &it.owner,
+        epoch: it.epoch,
+        at: it.created_at,
+    });
+    let new = Submission { request, owner, epoch: *epoch, at: append.at };
+    match admit_begin(new, existing, run_epoch) {
+        BeginAdmission::Write => None,
+        BeginAdmission::Repeated => Some(Answer::Recorded),
+        BeginAdmission::Exists => stored.map(|it| Answer::Exists(Box::new(it.clone()))),
+        BeginAdmission::Deposed => Some(Answer::Deposed),
+    }
+}
+
+/// Like [`response_to_begin`], for all other records. `is_written` says whether the journal has
+/// this very record, `own` is this process, and `path` names the journal in errors.
 pub(super) fn response_if_skipped(
     stored: Option<&StoredCoordination>,
-    pending: &Pending,
+    (pending, is_written): (&Pending, bool),
     own: &InstanceId,
     path: &str,
 ) -> Option<Answer> {
@@ -40,15 +63,20 @@ pub(super) fn response_if_skipped(
             Some(if is_same { Answer::Recorded } else { Answer::Deposed })
         }
         Record::Adopted { .. } => None,
+        Record::Suspended { epoch, .. }
+            if pending.is_retry && stored.is_asleep() && stored.epoch == *epoch =>
+        {
+            Some(Answer::Recorded)
+        }
         _ if append.epoch < stored.epoch && !is_message => Some(Answer::Deposed),
         Record::Decision { decision, .. } => match stored.decision {
             None => None,
             Some(first) if may_be_written && first == *decision => Some(Answer::Recorded),
             Some(first) => Some(Answer::Decided(first)),
         },
-        Record::End { .. } if may_be_written && stored.completed_at.is_some() => {
-            Some(Answer::Recorded)
-        }
+        _ if is_written => Some(Answer::Recorded),
+        // A finished coordination keeps none of the records that led to its end.
+        _ if may_be_written && stored.completed_at.is_some() => Some(Answer::Recorded),
         record => match admit(stored.run.as_deref(), stored.completed_at.is_some(), record) {
             Admission::Write => None,
             Admission::Repeated => Some(Answer::Recorded),

@@ -30,6 +30,7 @@ pub(super) fn begin_record_of(stored: &StoredCoordination) -> Record {
         owner: stored.owner.clone(),
         epoch: stored.epoch,
         locks: stored.locks.clone(),
+        stores: Vec::new(),
     }
 }
 

@@ -193,7 +193,11 @@ pub(crate) fn events_begin(
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
     let owner = journal.instance().clone();
-    forced(name, 1, Record::Begin { request, owner, epoch: 1, locks: Vec::new() })
+    forced(
+        name,
+        1,
+        Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() },
+    )
 }
 
 pub(crate) fn wait<T: Lost + Send + 'static>(call: impl FnOnce(Reply<T>)) -> T {
@@ -235,7 +239,7 @@ pub(crate) fn request(name: &str) -> Arc<CoordinationRequest> {
 
 pub(crate) fn begin(journal: &(impl Journal + ?Sized), name: &str) -> Record {
     let owner = journal.instance().clone();
-    Record::Begin { request: request(name), owner, epoch: 1, locks: Vec::new() }
+    Record::Begin { request: request(name), owner, epoch: 1, locks: Vec::new(), stores: Vec::new() }
 }
 
 /// A begin record for a coordination that belongs to a workflow run.
@@ -247,7 +251,13 @@ pub(crate) fn begin_in_run(
 ) -> Record {
     let metadata = Value::Map(vec![(RUN_KEY.into(), run.into())]);
     let request = Arc::new(CoordinationRequest { kind, metadata, ..(*request(name)).clone() });
-    Record::Begin { request, owner: journal.instance().clone(), epoch, locks: Vec::new() }
+    Record::Begin {
+        request,
+        owner: journal.instance().clone(),
+        epoch,
+        locks: Vec::new(),
+        stores: Vec::new(),
+    }
 }
 
 /// A begin record for a run of the workflow `store`.
@@ -268,7 +278,13 @@ pub(crate) fn begin_run(
         metadata: Value::Map(vec![(WORKFLOW_KEY.into(), 0.into()), (LABELS_KEY.into(), labels)]),
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
-    Record::Begin { request, owner: journal.instance().clone(), epoch: 1, locks: Vec::new() }
+    Record::Begin {
+        request,
+        owner: journal.instance().clone(),
+        epoch: 1,
+        locks: Vec::new(),
+        stores: Vec::new(),
+    }
 }
 
 /// A batch of a run's history, with a value that contains `text`.

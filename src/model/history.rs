@@ -300,8 +300,11 @@ pub enum Entry {
         /// The earliest time of the next attempt.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         due: Option<Timestamp>,
+        /// Whether this attempt or an earlier one may have succeeded.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_in_doubt: bool,
     },
-    /// A call that must succeed has run out of attempts.
+    /// A call that must succeed, or a pivot that is in doubt, has run out of attempts.
     Parked {
         /// The call.
         call: CallNumber,

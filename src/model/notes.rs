@@ -33,6 +33,9 @@ pub const WORKFLOW_KEY: &str = "unanimity.workflow";
 /// The `metadata` key for the id of the workflow run that made this call.
 pub const RUN_KEY: &str = "unanimity.run";
 
+/// The `metadata` key for the [`CoordinationRequest::incarnation`] of the run that made this call.
+pub const INCARNATION_KEY: &str = "unanimity.incarnation";
+
 /// The `metadata` key for the labels of a workflow run, a map of strings.
 pub const LABELS_KEY: &str = "unanimity.labels";
 
@@ -86,6 +89,11 @@ impl CoordinationRequest {
         let run = self.metadata.get(RUN_KEY)?.as_text()?;
         let is_message = self.kind == CoordinationType::EventualConsistency;
         CoordinationId::new(run).ok().filter(|_| !is_message)
+    }
+
+    /// The start time of a workflow run, which tells it from other runs that have had its id.
+    pub fn incarnation(&self) -> Option<i64> {
+        self.metadata.get(WORKFLOW_KEY)?.as_int()
     }
 
     /// The options of a workflow run.

@@ -51,6 +51,10 @@ pub enum Record {
         /// which locks these are, and their order.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         locks: Vec<u64>,
+        /// The identity of each of the request's stores: the creation time that it has recorded.
+        /// Empty if no store has one. The engine sets it.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        stores: Vec<Option<Timestamp>>,
     },
     /// Another process has taken over the coordination.
     Adopted {

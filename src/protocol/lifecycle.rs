@@ -157,6 +157,7 @@ impl<R: MachineRule> Lifecycle<R> {
             owner: owner.clone(),
             epoch: *epoch,
             locks: tokens,
+            stores: Vec::new(),
         };
         let started = CoordinationEvent::Started {
             id: request.id.clone(),

@@ -47,6 +47,7 @@
 //! [`Durability::Accepted`]: crate::model::record::Durability::Accepted
 //! [`Durability::Lazy`]: crate::model::record::Durability::Lazy
 
+pub mod begin;
 pub mod choreography;
 pub mod claim;
 mod coordination;

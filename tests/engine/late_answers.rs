@@ -392,7 +392,7 @@ fn one_that_is_taken_over_while_somebody_asks_for_it_anew_is_resumed_all_the_sam
         id: request.id.clone(),
         epoch: 1,
         at: Timestamp(1),
-        record: Record::Begin { request, owner, epoch: 1, locks: Vec::new() },
+        record: Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() },
         durability: Durability::Forced,
     }]);
     other.close();

@@ -252,7 +252,8 @@ fn a_coordination_that_a_dead_process_decided_is_told_as_resumed() {
         let parts = parts("r", "two_phase_commit", "session", ["put", "put"]);
         let request = Arc::new(CoordinationRequest::check(parts).unwrap());
         let (id, owner) = (request.id.clone(), journal.instance().clone());
-        let begin = Record::Begin { request, owner, epoch: 1, locks: Vec::new() };
+        let begin =
+            Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() };
         let decision = Record::Decision {
             decision: Decision::Commit,
             reason: None,

@@ -54,7 +54,13 @@ fn leave_behind(path: &str, left: Vec<(&str, Record)>) {
     let mut batch = Vec::new();
     for (id, record) in left {
         let owner = journal.instance().clone();
-        let begin = Record::Begin { request: request(id), owner, epoch: 1, locks: Vec::new() };
+        let begin = Record::Begin {
+            request: request(id),
+            owner,
+            epoch: 1,
+            locks: Vec::new(),
+            stores: Vec::new(),
+        };
         for record in [begin, record] {
             batch.push(Append {
                 token: 0,

@@ -271,7 +271,13 @@ fn write_decided(path: &str, ids: &[&str]) {
     for id in ids {
         let request = Arc::new(CoordinationRequest::check(parts(id, "strong", 30.0)).unwrap());
         let (id, decision) = (request.id.clone(), Decision::Commit);
-        let begin = Record::Begin { request, owner: owner.clone(), epoch: 1, locks: vec![1; 4] };
+        let begin = Record::Begin {
+            request,
+            owner: owner.clone(),
+            epoch: 1,
+            locks: vec![1; 4],
+            stores: Vec::new(),
+        };
         let decision = Record::Decision {
             decision,
             reason: None,

@@ -4,7 +4,7 @@
 //! higher epoch than any before; a coordination is returned only after its adoption record is
 //! durable on the server; two processes that claim the same coordination never wait for each other.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,6 +13,7 @@ use tokio_postgres::types::ToSql;
 use super::error::{Connection, Result, StorageError};
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, get};
+use super::unconfirmed::Undriven;
 use super::validation::CachedCoordination;
 use super::values::Timestamptz;
 use super::{instances, run_table};
@@ -33,21 +34,20 @@ const OWNERS: &str = "SELECT DISTINCT owner FROM coordination_transactions \
      UNION ALL SELECT DISTINCT owner FROM coordination_transactions \
      WHERE completed_at IS NULL AND owner >= $3 AND owner <> $1";
 
-const OPEN: &str = "SELECT coordination_id, coordination_type, participating_stores \
-     FROM coordination_transactions WHERE completed_at IS NULL \
+const OPEN: &str = "SELECT coordination_id, coordination_type, participating_stores, \
+     owner = $2::text, created_at FROM coordination_transactions WHERE completed_at IS NULL \
      AND (owner = ANY($1::text[]) OR (owner = $2::text AND coordination_id = ANY($3::text[]))) \
      ORDER BY position";
 
 /// Every nth adoption pass also deletes the rows of dead instances that own nothing.
 const DELETE_DEAD_EVERY: u32 = 60;
 
-/// Adopts the coordinations whose stores are all in `stores`, in begin order. `abandoned` lists
-/// coordinations that this process owns but its engine is not running.
+/// Adopts the coordinations whose stores are all in `stores`, in begin order.
 pub(super) async fn adopt(
     connection: &Connection,
     inner: &Inner,
     stores: &[StoreName],
-    abandoned: &HashSet<CoordinationId>,
+    undriven: &mut Undriven,
 ) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
     if inner.adoptions.fetch_add(1, Ordering::Relaxed).is_multiple_of(DELETE_DEAD_EVERY) {
         let instances = instances::list(connection, inner, None).await?;
@@ -60,7 +60,7 @@ pub(super) async fn adopt(
     let owners = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<String>>>()?;
     let has_runs = inner.are_runs_enabled.load(Ordering::Acquire);
     let due = if has_runs { run_table::due(connection, stores, now()).await? } else { Vec::new() };
-    if owners.is_empty() && due.is_empty() && abandoned.is_empty() {
+    if owners.is_empty() && due.is_empty() && undriven.is_empty() {
         return Ok(Vec::new());
     }
     let mut dead = Vec::new();
@@ -70,10 +70,40 @@ pub(super) async fn adopt(
         let is_dead = |owner: &String| alive.iter().all(|alive| alive.as_str() != owner);
         dead.extend(owners.into_iter().filter(is_dead));
     }
-    let claim = Claim::new(inner, &dead, abandoned);
-    let has_orphans = !dead.is_empty() || !abandoned.is_empty();
-    let ids = if has_orphans { claim.candidates(connection, stores).await? } else { Vec::new() };
-    let (mut found, size) = (Vec::new(), inner.options.portion.max(1));
+    let mut claim = Claim { own: inner.own.as_str(), dead, undriven: Vec::new() };
+    let has_orphans = !claim.dead.is_empty() || !undriven.is_empty();
+    let ids = if has_orphans {
+        claim.find_candidates(connection, stores, undriven).await?
+    } else {
+        Vec::new()
+    };
+    let adopted = take(connection, &claim, (&ids, &due), inner.options.portion.max(1)).await;
+    match &adopted {
+        Ok(adopted) => {
+            for (_, open) in adopted {
+                undriven.remove(&open.id);
+            }
+            undriven.expire();
+        }
+        // Another attempt would fail in the same way.
+        Err(StorageError::Corrupt(_)) => {}
+        Err(_) => {
+            for id in ids.iter().chain(&due).filter_map(|id| CoordinationId::new(id).ok()) {
+                undriven.add_adoption(id);
+            }
+        }
+    }
+    adopted
+}
+
+/// Claims coordinations without a live owner and suspended runs that are due, `size` at a time.
+async fn take(
+    connection: &Connection,
+    claim: &Claim<'_>,
+    (ids, due): (&[String], &[String]),
+    size: usize,
+) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
+    let mut found = Vec::new();
     let portions = ids.chunks(size).map(|ids| (ids, false));
     for (portion, are_due) in portions.chain(due.chunks(size).map(|ids| (ids, true))) {
         failpoint::hit("before_record", "adopted");
@@ -90,34 +120,33 @@ pub(super) async fn adopt(
 
 struct Claim<'a> {
     own: &'a str,
-    dead: Vec<&'a str>,
-    abandoned: Vec<&'a str>,
+    dead: Vec<String>,
+    /// The candidates that this process already owns.
+    undriven: Vec<String>,
 }
 
-impl<'a> Claim<'a> {
-    fn new(inner: &'a Inner, dead: &'a [String], abandoned: &'a HashSet<CoordinationId>) -> Self {
-        Self {
-            own: inner.own.as_str(),
-            dead: dead.iter().map(String::as_str).collect(),
-            abandoned: abandoned.iter().map(CoordinationId::as_str).collect(),
-        }
-    }
-
+impl Claim<'_> {
     /// Returns the open coordinations that have no live owner and whose stores this process has.
-    async fn candidates(
-        &self,
+    async fn find_candidates(
+        &mut self,
         connection: &Connection,
         stores: &[StoreName],
+        undriven: &Undriven,
     ) -> Result<Vec<String>> {
-        let rows = connection.query(OPEN, &[&self.dead, &self.own, &self.abandoned]).await?;
+        let rows = connection.query(OPEN, &[&self.dead, &self.own, &undriven.ids()]).await?;
         let mut ids = Vec::new();
         for row in &rows {
+            let (id, is_own): (String, bool) = (get(row, 0)?, get(row, 3)?);
+            if is_own && !undriven.contains(&id, get::<Timestamptz>(row, 4)?.0) {
+                continue;
+            }
+            self.undriven.extend(is_own.then(|| id.clone()));
             let needed: Vec<&str> = get(row, 2)?;
             let is_choreographed =
                 get::<&str>(row, 1)? == CoordinationType::SagaChoreography.as_str();
             let has = |name: &&str| stores.iter().any(|store| store.as_str() == *name);
             if is_choreographed || needed.iter().all(has) {
-                ids.push(get(row, 0)?);
+                ids.push(id);
             }
         }
         Ok(ids)
@@ -142,7 +171,7 @@ impl<'a> Claim<'a> {
         );
         let at = Timestamptz(now());
         let rows =
-            connection.query(&sql, &[&ids, &self.dead, &self.own, &self.abandoned, &at]).await?;
+            connection.query(&sql, &[&ids, &self.dead, &self.own, &self.undriven, &at]).await?;
         rows.iter().map(StoredRow::read).collect()
     }
 

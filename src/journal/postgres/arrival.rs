@@ -247,11 +247,11 @@ fn change_of(moved: MovedCoordination) -> Result<RowChange> {
     let MovedCoordination { stored, records, run_records } = moved;
     let (mut begun_by, mut begun_epoch) = (stored.owner.clone(), stored.epoch);
     let mut rows = Vec::new();
-    let mut version = 0;
+    let (mut version, mut identities) = (0, Vec::new());
     for (epoch, at, record) in records {
         version += 1;
-        if let Record::Begin { owner, epoch, .. } = &record {
-            (begun_by, begun_epoch) = (owner.clone(), *epoch);
+        if let Record::Begin { owner, epoch, stores, .. } = &record {
+            (begun_by, begun_epoch, identities) = (owner.clone(), *epoch, stores.clone());
             continue;
         }
         let body = serde_json::to_string(&record)
@@ -266,6 +266,7 @@ fn change_of(moved: MovedCoordination) -> Result<RowChange> {
         version,
         begun_by,
         begun_epoch,
+        stores: identities,
         records,
         run_records,
         ..RowChange::begin(stored)

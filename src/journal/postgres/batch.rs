@@ -16,7 +16,7 @@ use super::events::{self, EventColumns};
 use super::run_table::{self, RunColumns};
 use super::table::get;
 use super::validation::RowChange;
-use super::values::{Timestamptz, number_array, text_array, without_nul};
+use super::values::{Timestamptz, text_array, token_array, without_nul};
 use crate::base::sync::lock;
 use crate::journal::progress::{Progress, error_message};
 use crate::journal::row::{self, RequestColumns};
@@ -39,6 +39,8 @@ pub(super) struct Statements {
     /// Whether there is a column for binary data outside the JSON.
     has_bytes: bool,
     has_events: bool,
+    /// The channel for the notifications of runs.
+    channel: String,
     /// For other batches, by their parts. Each is prepared when it is first needed.
     others: Mutex<HashMap<Parts, Statement>>,
 }
@@ -54,7 +56,7 @@ struct Parts {
 impl Parts {
     /// Each function sees the rows written by the functions before it, and raises an error if they
     /// are missing.
-    fn sql(self) -> String {
+    fn sql(self, channel: &str) -> String {
         let (mut calls, mut count, mut clause) = (Vec::new(), 0, String::new());
         let call = |name: &str, before: usize, parameters: usize| {
             let marks = (before + 1..=before + parameters).map(|number| format!("${number}"));
@@ -68,7 +70,7 @@ impl Parts {
         }
         if self.runs {
             let notify;
-            (clause, notify) = run_table::write_sql(count);
+            (clause, notify) = run_table::write_sql(count, channel);
             calls.push(notify);
             count += run_table::PARAMETERS;
         }
@@ -81,6 +83,10 @@ impl Parts {
 }
 
 impl Statements {
+    pub(super) fn announcing_on(self, channel: String) -> Self {
+        Self { channel, ..self }
+    }
+
     pub(super) fn has_bytes(&self) -> bool {
         self.has_bytes
     }
@@ -95,7 +101,7 @@ impl Statements {
         if let Some(statement) = lock(&self.others).get(&parts) {
             return Ok(statement.clone());
         }
-        let statement = connection.prepare(&parts.sql()).await?;
+        let statement = connection.prepare(&parts.sql(&self.channel)).await?;
         lock(&self.others).insert(parts, statement.clone());
         Ok(statement)
     }
@@ -107,8 +113,9 @@ pub(super) async fn prepare(
     has_bytes: bool,
     has_events: bool,
 ) -> Result<Statements> {
-    let write = connection.prepare(&Parts::default().sql()).await?;
-    Ok(Statements { write, has_bytes, has_events, others: Mutex::default() })
+    let channel = run_table::CHANNEL.to_owned();
+    let write = connection.prepare(&Parts::default().sql(&channel)).await?;
+    Ok(Statements { write, has_bytes, has_events, channel, others: Mutex::default() })
 }
 
 /// Writes the changes, and returns the response to each begin that appends events. The changes of
@@ -356,7 +363,7 @@ impl<'a> BeginColumns<'a> {
         self.begun_by.push(change.begun_by.as_str());
         self.begun_epochs.push(signed(change.begun_epoch));
         self.timeouts.push(i64::try_from(request.timeout.as_micros()).unwrap_or(i64::MAX / 2));
-        self.locks.push(number_array(&stored.locks));
+        self.locks.push(token_array(&stored.locks, &change.stores));
     }
 }
 

@@ -27,6 +27,9 @@ pub(super) type Result<T, E = StorageError> = std::result::Result<T, E>;
 /// A connection to the journal's database.
 pub(super) type Connection = postgres::Connection<StorageError>;
 
+/// The connection that sends heartbeats and receives notifications.
+pub(super) type Session = postgres::Session<StorageError>;
+
 impl StorageError {
     /// Converts the error for callers. `label` identifies the server and database.
     pub(super) fn at(&self, label: &str) -> JournalError {
@@ -71,7 +74,8 @@ impl From<ServerError> for StorageError {
             };
         }
         match code.as_str() {
-            "" => Self::NoResponse(message),
+            // A shutdown can interrupt a statement after its commit.
+            "" | "57P01" | "57P02" => Self::NoResponse(message),
             "UJ001" | "23505" => Self::Conflict,
             "40001" | "40P01" => Self::Aborted,
             "25006" => Self::Unavailable(format!(

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use super::error::{Connection, Result, StorageError};
+use super::error::{Connection, Result, Session, StorageError};
 use super::shared::{HealthSource, Inner};
 use super::table::get;
 use crate::db::postgres::migration::PendingAddition;
@@ -47,9 +47,6 @@ const HEARTBEAT: &str = "INSERT INTO journal_instances (instance_id, lock_key, m
      VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3) \
      ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = clock_timestamp()";
 
-const LOCK: &str =
-    "SELECT pg_try_advisory_lock(hashtextextended('unanimity journal ' || $1::text, 0))";
-
 const LEAVE: &str = "DELETE FROM journal_instances WHERE instance_id = $1";
 
 /// Deletes rows of dead instances that own nothing. A live instance re-inserts its row at the next
@@ -69,20 +66,17 @@ pub(super) struct Instances {
 }
 
 /// Opens the connection that holds this instance's lock, and writes its row.
-pub(super) async fn join(inner: &Inner) -> Result<Connection> {
-    let connection = inner.connect_to_listen().await?;
-    // Take the lock first, so that other instances never see the row without the lock.
-    lock(&connection, &inner.own).await?;
-    heartbeat(&connection, &inner.own).await?;
-    Ok(connection)
+pub(super) async fn join(inner: &Inner) -> Result<Session> {
+    let mut session = inner.connect_to_listen().await?;
+    keep_alive(inner, &mut session).await?;
+    Ok(session)
 }
 
 /// Sends heartbeats until the writer exits, then deletes this instance's row. Also adds the `bytes`
 /// column, if the table was locked when the journal was opened.
-pub(super) async fn run(inner: &Inner, joined: Connection, mut bytes: PendingAddition) {
+pub(super) async fn run(inner: &Inner, joined: Session, mut bytes: PendingAddition) {
     let mut connection = Some(joined);
     let mut ended = inner.has_writer_exited.subscribe();
-    let mut is_locked = true;
     loop {
         let wait = if connection.is_some() { inner.options.heartbeat } else { RETRY_WAIT };
         // The sender lives as long as `inner`, so completing before the timeout means that the
@@ -90,9 +84,9 @@ pub(super) async fn run(inner: &Inner, joined: Connection, mut bytes: PendingAdd
         if timeout(wait, ended.wait_for(|ended| *ended)).await.is_ok() {
             break;
         }
-        let renewed = match &connection {
+        let renewed = match &mut connection {
             Some(connection) => {
-                let kept = keep_alive(inner, connection, &mut is_locked).await;
+                let kept = keep_alive(inner, connection).await;
                 if kept.is_ok() && !inner.has_bytes.load(Ordering::Relaxed) {
                     // If the connection has failed, the next heartbeat detects it.
                     let has_bytes = bytes.poll(&connection.client, inner.label()).await;
@@ -100,13 +94,10 @@ pub(super) async fn run(inner: &Inner, joined: Connection, mut bytes: PendingAdd
                 }
                 kept
             }
-            None => {
-                is_locked = false;
-                join(inner).await.map(|again| {
-                    inner.set_reconnected();
-                    connection = Some(again);
-                })
-            }
+            None => join(inner).await.map(|again| {
+                inner.set_reconnected();
+                connection = Some(again);
+            }),
         };
         match renewed {
             Ok(()) => inner.report_health(HealthSource::Heartbeat, None),
@@ -128,27 +119,14 @@ pub(super) async fn run(inner: &Inner, joined: Connection, mut bytes: PendingAdd
     }
 }
 
-async fn keep_alive(inner: &Inner, connection: &Connection, is_locked: &mut bool) -> Result<()> {
-    if connection.client.is_closed() {
+async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
+    if session.client.is_closed() {
         return Err(StorageError::Unavailable("the connection was closed".to_owned()));
     }
-    if !*is_locked {
-        // The server may hold the lock for the previous connection until it notices that the
-        // connection is gone.
-        *is_locked = lock(connection, &inner.own).await?;
-    }
-    heartbeat(connection, &inner.own).await
-}
-
-async fn heartbeat(connection: &Connection, own: &InstanceId) -> Result<()> {
+    // Take the lock first, so that other instances never see the row without the lock.
+    session.hold(&format!("unanimity journal {}", inner.own)).await?;
     let (machine, process) = (process::machine(), process::process());
-    connection.query(HEARTBEAT, &[&own.as_str(), &machine, &process]).await.map(drop)
-}
-
-/// Takes this instance's lock. Returns false while an earlier connection still holds it.
-async fn lock(connection: &Connection, own: &InstanceId) -> Result<bool> {
-    let rows = connection.query(LOCK, &[&own.as_str()]).await?;
-    Ok(rows.first().is_some_and(|row| row.get(0)))
+    session.query(HEARTBEAT, &[&inner.own.as_str(), &machine, &process]).await.map(drop)
 }
 
 /// Deletes the rows of instances that died long ago and own nothing.

@@ -8,7 +8,8 @@
 //! dumps and restores the tables, and `arrival` receives a journal moved from a file. `events`
 //! appends the events of begin records, `streams` implements the port for event readers and
 //! projections, and `event_table` holds their SQL. `runs` and `run_table` store workflow runs.
-//! `contention` locks rows that several processes write to.
+//! `contention` locks rows that several processes write to, and `unconfirmed` finds out what became
+//! of writes whose confirmation was lost.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -35,6 +36,7 @@ mod runs;
 mod shared;
 mod streams;
 mod table;
+mod unconfirmed;
 mod validation;
 mod values;
 mod writer;
@@ -53,7 +55,7 @@ pub use self::backup::restore;
 pub use self::options::{ConnectionPool, PostgresJournalOptions};
 
 use self::batch::Statements;
-use self::error::{Connection, Result, StorageError};
+use self::error::{Connection, Result, Session, StorageError};
 use self::pool::Pool;
 use self::queue::{Removal, Request};
 use self::reader::Reader;
@@ -98,7 +100,7 @@ struct Opened {
     cluster: ClusterId,
     writer: (Connection, Statements),
     /// The connection that holds this instance's lock.
-    joined: Connection,
+    joined: Session,
     /// The `bytes` column, which may have to be added later.
     bytes: PendingAddition,
 }
@@ -228,8 +230,9 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
             );
         }
         let cluster = cluster(&connection).await?;
-        let statements = batch::prepare(&connection, has_bytes, has_events).await?;
         let joined = instances::join(inner).await?;
+        let statements = batch::prepare(&connection, has_bytes, has_events).await?;
+        let statements = statements.announcing_on(inner.channel());
         Ok(Opened { cluster, writer: (connection, statements), joined, bytes })
     };
     let opened = opened.await.map_err(cannot)?;

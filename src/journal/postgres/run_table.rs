@@ -21,7 +21,7 @@ use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
 
 pub(super) const TABLES: [&str; 3] = ["workflow_records", "workflow_runs", "workflow_labels"];
-/// The channel on which a message for another process's run is announced.
+/// The channel on which a message for another process's run is announced, without its scope.
 pub(super) const CHANNEL: &str = "unanimity_runs";
 /// The prefix of the notification that a run has published a value.
 const PUBLISHED: &str = "published:";
@@ -34,7 +34,7 @@ type Parameter<'a> = &'a (dyn ToSql + Sync);
 
 /// The clause that writes [`RunColumns`], and the expression that sends their notifications. The
 /// statement has `before` other parameters.
-pub(super) fn write_sql(before: usize) -> (String, String) {
+pub(super) fn write_sql(before: usize, channel: &str) -> (String, String) {
     let arrays = |first: usize, kinds: &[&str]| {
         let array = |(index, kind)| format!("${}::{kind}[]", before + first + index);
         kinds.iter().enumerate().map(array).collect::<Vec<_>>().join(", ")
@@ -53,7 +53,7 @@ pub(super) fn write_sql(before: usize) -> (String, String) {
         arrays(16, &["text", "text", "bigint"]),
     );
     let payloads = arrays(15, &["text"]);
-    (clause, format!("(SELECT count(pg_notify('{CHANNEL}', it)) FROM unnest({payloads}) AS it)"))
+    (clause, format!("(SELECT count(pg_notify('{channel}', it)) FROM unnest({payloads}) AS it)"))
 }
 
 /// The rows that a batch adds to the tables, one array per column.

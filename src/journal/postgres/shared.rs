@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
-use super::error::{Connection, Result};
+use super::error::{Connection, Result, Session, StorageError};
 use super::options::PostgresJournalOptions;
 use super::queue::{Queue, Request};
 use super::run_table;
 use crate::base::sync::lock;
-use crate::db::postgres::{ConnectionOptions, Server, SynchronousCommit};
+use crate::db::postgres::{
+    ConnectionOptions, Scope, Server, SynchronousCommit, confirm_visible_sql,
+};
 use crate::journal::JournalError;
 use crate::journal::queue::Request as _;
 use crate::model::ids::InstanceId;
@@ -24,6 +26,11 @@ const CONNECTION_OPTIONS: ConnectionOptions = ConnectionOptions {
     synchronous_commit: SynchronousCommit::AtLeastLocalDisk,
     forces_indexes: false,
 };
+
+/// Inserts a row for a write that is rolled back.
+pub(super) const TEST_ROW: &str = "INSERT INTO coordination_records \
+     (coordination_id, version, epoch, kind, recorded_at, body) \
+     VALUES ('test of process ' || pg_backend_pid(), 0, 0, 'test', now(), repeat('x', 1000))";
 
 /// The state of an open journal.
 pub(super) struct Inner {
@@ -42,6 +49,8 @@ pub(super) struct Inner {
     pub(super) are_runs_enabled: AtomicBool,
     /// Whether this process has tried to create the index for reads of the stores.
     pub(super) has_tried_index: AtomicBool,
+    /// The scope of the journal's schema, once it has been opened.
+    scope: OnceLock<Scope>,
     /// The reader's channel, for requests that need not wait for queued records.
     reader: OnceLock<UnboundedSender<Request>>,
     /// How many times this process has checked for coordinations to adopt.
@@ -73,6 +82,7 @@ impl Inner {
             has_run_tables: AtomicBool::new(false),
             are_runs_enabled: AtomicBool::new(false),
             has_tried_index: AtomicBool::new(false),
+            scope: OnceLock::new(),
             reader: OnceLock::new(),
             adoptions: AtomicU32::new(0),
             reconnected_at: Mutex::new(None),
@@ -120,17 +130,32 @@ impl Inner {
 
     /// Opens a general-purpose connection.
     pub(super) async fn connect(&self) -> Result<Connection> {
-        Connection::open(&self.server, &CONNECTION_OPTIONS).await
+        self.open_confirmed(&CONNECTION_OPTIONS).await
     }
 
     /// Opens a connection for statements that select by key.
     pub(super) async fn connect_for_keys(&self) -> Result<Connection> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
-        Connection::open(&self.server, &options).await
+        self.open_confirmed(&options).await
+    }
+
+    /// A new connection may follow a crash, which makes unconfirmed commits visible.
+    async fn open_confirmed(&self, options: &ConnectionOptions) -> Result<Connection> {
+        let connection = Connection::open(&self.server, options).await?;
+        match connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await {
+            Err(error @ StorageError::NoResponse(_)) => Err(error),
+            // The tables may not exist yet, and a full disk must not prevent queries.
+            _ => Ok(connection),
+        }
+    }
+
+    /// The channel on which messages and published values are announced.
+    pub(super) fn channel(&self) -> String {
+        self.scope.get().cloned().unwrap_or_default().name(run_table::CHANNEL)
     }
 
     /// Like [`Self::connect_for_keys`], and reports the messages that other processes announce.
-    pub(super) async fn connect_to_listen(&self) -> Result<Connection> {
+    pub(super) async fn connect_to_listen(&self) -> Result<Session> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
         let listener = self.queue.listener.clone();
         let notified = move |notification: tokio_postgres::Notification| {
@@ -142,9 +167,17 @@ impl Inner {
                 listener.message_arrived(&run, count, is_asleep);
             }
         };
-        let connection = Connection::open_to_listen(&self.server, &options, notified).await?;
-        connection.batch_execute(&format!("LISTEN {}", run_table::CHANNEL)).await?;
-        Ok(connection)
+        let session = Session::open(&self.server, &options, notified).await?;
+        if self.scope.get().is_none() {
+            let scope = session.scope_of("journal_meta").await?;
+            self.scope.get_or_init(|| scope);
+        }
+        // Earlier releases announce on the same channel in every schema.
+        session.listen(run_table::CHANNEL).await?;
+        if self.channel() != run_table::CHANNEL {
+            session.listen(&self.channel()).await?;
+        }
+        Ok(session)
     }
 
     /// When this instance last reconnected, if it has ever lost its connection.
@@ -154,5 +187,8 @@ impl Inner {
 
     pub(super) fn set_reconnected(&self) {
         *lock(&self.reconnected_at) = Some(Instant::now());
+        if let Some(sink) = self.queue.listener.get() {
+            sink.notifications_lost();
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio_postgres::Row;
 
 use super::error::{Connection, Result, StorageError};
-use super::values::Timestamptz;
+use super::values::{Timestamptz, stores_in};
 use crate::journal::row::{CoordinationRow, invalid, json};
 use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination};
 use crate::model::ids::{InstanceId, StoreName};
@@ -31,6 +31,8 @@ pub(super) struct StoredRow {
     pub(super) version: i64,
     begun_by: InstanceId,
     begun_epoch: u32,
+    /// The identities of the stores, from the begin record.
+    identities: Vec<Option<Timestamp>>,
     pub(super) position: i64,
 }
 
@@ -52,6 +54,7 @@ impl StoredRow {
         let stores = stores.into_iter().map(StoreName::new).collect::<Result<_, _>>();
         let completed_at = get::<Option<Timestamptz>>(row, 10)?.map(|at| at.0);
         let tokens: Vec<i64> = get(row, 19)?;
+        let identities = stores_in(&tokens);
         let tokens = tokens.into_iter().filter_map(|token| u64::try_from(token).ok());
         let columns = CoordinationRow {
             id,
@@ -82,6 +85,7 @@ impl StoredRow {
             begun_by: InstanceId::new(get(row, 21)?)
                 .map_err(|error| corrupt("begun_by", &error))?,
             begun_epoch: epoch(row, 22)?,
+            identities,
             position: get(row, 23)?,
         })
     }
@@ -94,6 +98,7 @@ impl StoredRow {
             owner: self.begun_by,
             epoch: self.begun_epoch,
             locks: stored.locks,
+            stores: self.identities,
         };
         OpenCoordination {
             id: stored.request.id.clone(),

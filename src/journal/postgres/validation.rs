@@ -44,6 +44,8 @@ pub(super) struct RowChange {
     pub(super) version: i64,
     pub(super) begun_by: InstanceId,
     pub(super) begun_epoch: u32,
+    /// The identities of the stores, from the begin record.
+    pub(super) stores: Vec<Option<Timestamp>>,
     /// Excludes the begin, which is stored in the coordination's row.
     pub(super) records: Vec<RecordRow>,
     /// The rows for `workflow_records`. Their `version` is their number.
@@ -79,6 +81,7 @@ impl RowChange {
             version,
             begun_by,
             begun_epoch,
+            stores: Vec::new(),
             records,
             run_records: Vec::new(),
             has_message: false,
@@ -129,17 +132,29 @@ impl<'a> Validator<'a> {
         Self { view, own, label, changes: Vec::new(), by_id: HashMap::default() }
     }
 
-    /// Validates one record, and adds it to a change if it must be written.
-    pub(super) fn validate(&mut self, pending: &Pending) -> Answer {
+    /// Validates one record, and adds it to a change if it must be written. `is_written` says
+    /// whether an earlier attempt has written it.
+    pub(super) fn validate(&mut self, pending: &Pending, is_written: bool) -> Answer {
         let append = &pending.append;
-        match &append.record {
-            Record::Begin { .. } => self.validate_begin(pending),
-            _ => {
-                let stored = self.existing(&append.id);
-                let answer = rules::response_if_skipped(stored, pending, self.own, self.label);
-                answer.unwrap_or_else(|| self.add(append))
-            }
+        let stored = self.existing(&append.id);
+        let Record::Begin { request, stores, .. } = &append.record else {
+            let answer =
+                rules::response_if_skipped(stored, (pending, is_written), self.own, self.label);
+            return answer.unwrap_or_else(|| self.add(append));
+        };
+        let run = request.parent();
+        let run_epoch = run.as_ref().and_then(|run| self.existing(run)).map(|run| run.epoch);
+        if let Some(answer) = rules::response_to_begin(append, stored, run_epoch) {
+            return answer;
         }
+        if let Some(run) = run {
+            self.change_of(&run);
+        }
+        if let Some(stored) = fold::from_begin(append.at, &append.record) {
+            self.by_id.insert(append.id.clone(), self.changes.len());
+            self.changes.push(RowChange { stores: stores.clone(), ..RowChange::begin(stored) });
+        }
+        Answer::Recorded
     }
 
     fn existing(&self, id: &CoordinationId) -> Option<&StoredCoordination> {
@@ -147,32 +162,6 @@ impl<'a> Validator<'a> {
             Some(index) => Some(&self.changes[*index].stored),
             None => self.view.get(id).map(|existing| &*existing.stored),
         }
-    }
-
-    fn validate_begin(&mut self, pending: &Pending) -> Answer {
-        let append = &pending.append;
-        let Record::Begin { request, owner, epoch, .. } = &append.record else {
-            return self.failed("expected a begin record".to_owned());
-        };
-        if let Some(existing) = self.existing(&append.id) {
-            let is_own = existing.owner == *owner && existing.epoch == *epoch;
-            return if pending.is_retry && is_own {
-                Answer::Recorded
-            } else {
-                Answer::Exists(Box::new(existing.clone()))
-            };
-        }
-        if let Some(run) = request.parent() {
-            if self.existing(&run).is_some_and(|run| run.epoch > *epoch) {
-                return Answer::Deposed;
-            }
-            self.change_of(&run);
-        }
-        if let Some(stored) = fold::from_begin(append.at, &append.record) {
-            self.by_id.insert(append.id.clone(), self.changes.len());
-            self.changes.push(RowChange::begin(stored));
-        }
-        Answer::Recorded
     }
 
     /// Returns this batch's change for a coordination, creating it if needed. `None` if the

@@ -59,10 +59,18 @@ pub(super) fn text_array(names: &[StoreName]) -> String {
     list
 }
 
-/// Formats numbers as a PostgreSQL array literal.
-pub(super) fn number_array(numbers: &[u64]) -> String {
-    let numbers: Vec<String> = numbers.iter().map(u64::to_string).collect();
+/// Formats the column `lock_tokens`: the fencing tokens, followed by the identities of the stores
+/// as negative numbers, which earlier releases skip.
+pub(super) fn token_array(locks: &[u64], stores: &[Option<Timestamp>]) -> String {
+    let stores = stores.iter().map(|it| (-1 - it.map_or(0, |at| at.0.max(0))).to_string());
+    let numbers: Vec<String> = locks.iter().map(u64::to_string).chain(stores).collect();
     format!("{{{}}}", numbers.join(","))
+}
+
+/// The identities of the stores in a [`token_array`].
+pub(super) fn stores_in(tokens: &[i64]) -> Vec<Option<Timestamp>> {
+    let stores = tokens.iter().filter(|token| **token < 0);
+    stores.map(|token| (*token != -1).then(|| Timestamp(-1 - token))).collect()
 }
 
 #[cfg(test)]
@@ -74,6 +82,8 @@ mod tests {
         let name = |text: &str| StoreName::new(text).unwrap();
         assert_eq!(text_array(&[]), "{}");
         assert_eq!(text_array(&[name("a"), name("b \"c\\")]), r#"{"a","b \"c\\"}"#);
-        assert_eq!(number_array(&[1, 2]), "{1,2}");
+        let stores = [None, Some(Timestamp(7))];
+        assert_eq!(token_array(&[1, 2], &stores), "{1,2,-1,-8}");
+        assert_eq!(stores_in(&[1, 2, -1, -8]), stores);
     }
 }

@@ -1,9 +1,10 @@
 //! The writer task: takes the queued records, validates them, writes them in one round trip, and
 //! responds.
 //!
-//! Invariants: a record is acknowledged only after the server has confirmed its commit; responses
-//! are delivered in append order; if a write was sent but not confirmed, its coordination is
-//! reloaded before the next validation; while the server is unreachable, begins wait for up to
+//! Invariants: every response follows a commit that the server has confirmed, even if the record
+//! was not written, because a visible row may not have reached a synchronous standby; responses are
+//! delivered in append order; if a write was sent but not confirmed, its coordination is reloaded
+//! before the next validation; while the server is unreachable, new requests wait for up to
 //! `patience`, and all other records wait until they are written.
 
 use std::collections::HashSet;
@@ -17,36 +18,26 @@ use super::batch::Statements;
 use super::contention::{self, Contention};
 use super::error::{Connection, Result, StorageError};
 use super::queue::{Request, Work};
-use super::shared::{HealthSource, Inner};
+use super::shared::{HealthSource, Inner, TEST_ROW};
 use super::streams::StreamQuery;
+use super::unconfirmed::{self, Undriven};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
 use super::{BATCH_BYTES_MAX, adopt, batch, reader, run_table, table};
 use crate::base::failpoint;
+use crate::db::postgres::{confirm_visible_sql, test_write_sql};
 use crate::journal::queue::{Pending, Request as _};
 use crate::journal::{
-    Answer, Append, Durability, HistoryFilter, JournalError, JournalReply, OpenCoordination,
+    Answer, Append, HistoryFilter, JournalError, JournalReply, OpenCoordination,
     StoredCoordination, count_fitting,
 };
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::request::CoordinationType;
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(50);
 /// How many times a batch is retried after conflicts with concurrent writers, before its begins are
 /// assumed to have a permanent conflict.
 const CONFLICTS_MAX: u32 = 10;
 const CONFLICT_WAIT_MAX: Duration = Duration::from_millis(100);
-/// The maximum size of `Writer::abandoned`. Any further coordinations are adopted by the next
-/// process.
-const ABANDONED_MAX: usize = 10_000;
-
-/// Inserts a row and rolls it back. A server can still respond to queries when its disk is full or
-/// it is read-only.
-const TEST_WRITE: &str = "DO $$ BEGIN \
-     INSERT INTO coordination_records (coordination_id, version, epoch, kind, recorded_at, body) \
-     VALUES ('test of process ' || pg_backend_pid(), 0, 0, 'test', now(), repeat('x', 1000)); \
-     RAISE EXCEPTION USING ERRCODE = 'UJ002'; \
-     EXCEPTION WHEN SQLSTATE 'UJ002' THEN NULL; END $$";
 
 /// The retry state while the journal cannot write.
 struct Backoff {
@@ -67,10 +58,9 @@ pub(super) struct Writer<'a> {
     /// Coordinations that may have changed in the database. They are reloaded before the next
     /// validation.
     stale: HashSet<CoordinationId>,
-    /// Begins that were reported as failed but may have been written.
-    abandoned: HashSet<CoordinationId>,
-    /// Begins that were sent but not confirmed, and that recovery would run instead of aborting.
-    unconfirmed: HashSet<CoordinationId>,
+    undriven: Undriven,
+    /// Whether the server may have committed records of the current attempt.
+    may_have_written: bool,
     /// The pending records, in order.
     batch: Vec<Pending>,
     /// The tokens of the callers waiting for the current commit, each with whether recovery would
@@ -97,8 +87,8 @@ impl<'a> Writer<'a> {
             view: View::default(),
             contention: Contention::default(),
             stale: HashSet::new(),
-            abandoned: HashSet::new(),
-            unconfirmed: HashSet::new(),
+            undriven: Undriven::default(),
+            may_have_written: false,
             batch: Vec::new(),
             in_flight: Vec::new(),
             appended: None,
@@ -147,17 +137,13 @@ impl<'a> Writer<'a> {
             let mut first = std::mem::replace(&mut self.batch, rest);
             let awaited = first.iter().filter(|pending| pending.is_awaited());
             self.in_flight.extend(awaited.map(|it| (it.append.token, it.runs_if_written())));
+            self.may_have_written = false;
             let attempted = self.attempt(&first).await;
             self.in_flight.clear();
             match attempted {
                 Ok(answers) => {
                     if self.backoff.take().is_some() {
                         self.inner.report_health(HealthSource::Writer, None);
-                    }
-                    if !self.unconfirmed.is_empty() {
-                        for pending in &first {
-                            self.unconfirmed.remove(&pending.append.id);
-                        }
                     }
                     self.inner.queue.listener.answer(answers);
                     if let Some(through) = self.appended.take() {
@@ -167,6 +153,7 @@ impl<'a> Writer<'a> {
                 Err(error) => {
                     for pending in &mut first {
                         pending.is_retry = true;
+                        pending.is_unconfirmed |= self.may_have_written;
                         self.view.remove(&pending.append.id);
                         self.stale.insert(pending.append.id.clone());
                     }
@@ -182,7 +169,7 @@ impl<'a> Writer<'a> {
     /// Returns the responses that callers are waiting for.
     async fn attempt(&mut self, batch: &[Pending]) -> Result<Vec<(u64, Answer)>> {
         if batch.is_empty() {
-            self.connect().await?.batch_execute(TEST_WRITE).await?;
+            self.connect().await?.batch_execute(&test_write_sql(TEST_ROW)).await?;
             return Ok(Vec::new());
         }
         let all: Vec<&Pending> = batch.iter().collect();
@@ -243,16 +230,18 @@ impl<'a> Writer<'a> {
                 self.load_missing(batch).await?;
             }
             let Some((connection, statements)) = &self.connection else { continue };
+            let written = unconfirmed::find_written(connection, batch).await?;
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
-            let mut answers: Vec<Answer> =
-                batch.iter().map(|pending| validator.validate(pending)).collect();
+            let validate =
+                |(at, it): (usize, &&Pending)| validator.validate(it, written.contains(&at));
+            let mut answers: Vec<Answer> = batch.iter().enumerate().map(validate).collect();
             let mut changes = validator.changes;
             // Processes that send messages to each other's runs must lock the rows in one order.
             // New rows stay in the order of their begins.
             changes.sort_by_key(|it| it.before.as_ref().map(|before| before.request.id.clone()));
             let began = Instant::now();
             let mut written = if changes.is_empty() {
-                Ok(Vec::new())
+                connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await.map(|()| Vec::new())
             } else {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
@@ -270,6 +259,8 @@ impl<'a> Writer<'a> {
                 }
                 _ => {}
             }
+            self.may_have_written |=
+                !changes.is_empty() && matches!(written, Ok(_) | Err(StorageError::NoResponse(_)));
             let error = match written {
                 Ok(appended) => {
                     if !changes.is_empty() {
@@ -290,16 +281,7 @@ impl<'a> Writer<'a> {
                     return Ok(answers);
                 }
                 Err(error @ (StorageError::Conflict | StorageError::Aborted)) => error,
-                Err(error) => {
-                    if let StorageError::NoResponse(_) = error {
-                        let begun = changes.iter().filter(|change| change.before.is_none());
-                        let begun = begun.map(|change| &change.stored.request);
-                        let lasting =
-                            begun.filter(|it| it.kind != CoordinationType::TwoPhaseCommit);
-                        self.unconfirmed.extend(lasting.map(|request| request.id.clone()));
-                    }
-                    return Err(error);
-                }
+                Err(error) => return Err(error),
             };
             let has_begin = changes.iter().any(|change| change.before.is_none());
             for change in changes {
@@ -328,14 +310,15 @@ impl<'a> Writer<'a> {
             let has_bytes = self.inner.has_bytes.load(Ordering::Relaxed);
             let has_events = self.inner.has_events.load(Ordering::Relaxed);
             let statements = batch::prepare(&connection, has_bytes, has_events).await?;
-            self.connection = Some((connection, statements));
+            self.connection = Some((connection, statements.announcing_on(self.inner.channel())));
         }
         match &mut self.connection {
             Some((connection, statements)) => {
                 if !statements.has_bytes() && self.inner.has_bytes.load(Ordering::Relaxed) {
                     // The column has been added since the statements were prepared.
                     let has_events = self.inner.has_events.load(Ordering::Relaxed);
-                    *statements = batch::prepare(connection, true, has_events).await?;
+                    let prepared = batch::prepare(connection, true, has_events).await?;
+                    *statements = prepared.announcing_on(self.inner.channel());
                 }
                 Ok(connection)
             }
@@ -391,6 +374,9 @@ impl<'a> Writer<'a> {
     /// Applies the committed changes to the view.
     fn update_view(&mut self, changes: Vec<RowChange>) {
         for change in changes {
+            if change.before.is_none() {
+                self.undriven.remove(&change.stored.request.id);
+            }
             if let Some(run) = change.stored.run.as_ref().filter(|_| change.has_message) {
                 let (id, is_asleep) = (&change.stored.request.id, change.stored.is_asleep());
                 self.inner.queue.listener.message_arrived(id, run.messages, is_asleep);
@@ -433,25 +419,16 @@ impl<'a> Writer<'a> {
         self.backoff = Some(Backoff { error, since, wait, retry_at: now + wait });
     }
 
-    /// Fails the pending begins and requests.
+    /// Fails the pending begins, messages and queries of callers.
     fn fail_pending(&mut self, error: &JournalError) {
         let mut answers = Vec::new();
-        let (abandoned, unconfirmed) = (&mut self.abandoned, &mut self.unconfirmed);
-        self.batch.retain(|pending| {
-            let append = &pending.append;
-            let is_begin = matches!(append.record, Record::Begin { .. });
-            if !is_begin || append.durability == Durability::Lazy {
-                return true;
+        for pending in self.batch.extract_if(.., |it| it.is_awaited() && it.append.is_request()) {
+            answers.push(failure_of(&pending, error));
+            let Append { id, at, record, .. } = pending.append;
+            if pending.is_unconfirmed && matches!(record, Record::Begin { .. }) {
+                self.undriven.add_begin(id, at);
             }
-            if pending.is_retry && abandoned.len() < ABANDONED_MAX {
-                abandoned.insert(append.id.clone());
-            }
-            let error = error.clone();
-            let is_sent = unconfirmed.remove(&append.id);
-            let answer = if is_sent { Answer::Unconfirmed(error) } else { Answer::Failed(error) };
-            answers.push((append.token, answer));
-            false
-        });
+        }
         self.inner.queue.listener.answer(answers);
         for request in std::mem::take(&mut self.requests) {
             request.fail(error.clone());
@@ -546,10 +523,9 @@ impl<'a> Writer<'a> {
     async fn try_adopt(&mut self, stores: &[StoreName]) -> Result<Vec<OpenCoordination>> {
         self.connect().await?;
         let Some((connection, _)) = &self.connection else { return Ok(Vec::new()) };
-        let adopted = adopt::adopt(connection, self.inner, stores, &self.abandoned).await?;
+        let adopted = adopt::adopt(connection, self.inner, stores, &mut self.undriven).await?;
         let mut open_coordinations = Vec::with_capacity(adopted.len());
         for (existing, open) in adopted {
-            self.abandoned.remove(&open.id);
             self.view.insert(open.id.clone(), existing);
             open_coordinations.push(open);
         }
@@ -567,17 +543,20 @@ impl Drop for Writer<'_> {
             let answer = if may_run { Answer::Unconfirmed } else { Answer::Failed };
             answers.push((token, answer(error.clone())));
         }
-        for Pending { append, .. } in self.batch.drain(..).filter(Pending::is_awaited) {
-            let error = error.clone();
-            let is_sent = self.unconfirmed.contains(&append.id);
-            let answer = if is_sent { Answer::Unconfirmed(error) } else { Answer::Failed(error) };
-            answers.push((append.token, answer));
-        }
+        let awaited = self.batch.drain(..).filter(Pending::is_awaited);
+        answers.extend(awaited.map(|pending| failure_of(&pending, &error)));
         self.inner.queue.listener.answer(answers);
         for request in self.requests.drain(..) {
             request.fail(error.clone());
         }
     }
+}
+
+/// The response to a record that is not retried any more.
+fn failure_of(pending: &Pending, error: &JournalError) -> (u64, Answer) {
+    let may_run = pending.is_unconfirmed && pending.runs_if_written();
+    let answer = if may_run { Answer::Unconfirmed } else { Answer::Failed };
+    (pending.append.token, answer(error.clone()))
 }
 
 /// The coordinations whose rows determine whether a record may be written: the record's own, and
@@ -658,8 +637,8 @@ mod tests {
             view: View::default(),
             stale: HashSet::new(),
             contention: Contention::default(),
-            abandoned: HashSet::new(),
-            unconfirmed: HashSet::new(),
+            undriven: Undriven::default(),
+            may_have_written: false,
             batch: Vec::new(),
             in_flight: vec![(1, true), (2, false)],
             appended: None,

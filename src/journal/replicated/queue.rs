@@ -1,6 +1,6 @@
 //! Proposes records to the cluster in order, one proposal at a time, and retries after failures.
 //!
-//! A dedicated thread retries failed proposals. Invariants: without a quorum, a begin that was
+//! A dedicated thread retries failed proposals. Invariants: without a quorum, a request that was
 //! never proposed fails, and all other records wait; a record that may have been proposed gets a
 //! response only once its result is known.
 
@@ -238,16 +238,14 @@ impl Inner {
             Pending { may_be_written, ..it }
         });
         let waiting = all.chain(std::mem::take(&mut state.waiting));
-        let is_failed_begin = |it: &Pending| {
-            !is_unknown && !it.may_be_written && matches!(it.append.record, Record::Begin { .. })
-        };
-        let (failed_begins, kept): (Vec<_>, Vec<_>) = waiting.partition(is_failed_begin);
+        let is_failed = |it: &Pending| !is_unknown && !it.may_be_written && it.append.is_request();
+        let (failed, kept): (Vec<_>, Vec<_>) = waiting.partition(is_failed);
         state.waiting = kept.into();
-        state.done += failed_begins.len() as u64;
+        state.done += failed.len() as u64;
         let is_first_error = state.error.replace(error.clone()).is_none();
         let queries = std::mem::take(&mut state.queries);
         drop(state);
-        self.listener.fail(failed_begins.into_iter().map(|it| it.append), error);
+        self.listener.fail(failed.into_iter().map(|it| it.append), error);
         if is_first_error {
             self.listener.health_changed(Some(error.clone()));
         }

@@ -97,7 +97,7 @@ impl Client {
         };
         let request = Arc::new(CoordinationRequest::check(parts).unwrap());
         let owner = self.journal.instance().clone();
-        Record::Begin { request, owner, epoch: 1, locks: Vec::new() }
+        Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() }
     }
 
     fn find(&self, name: &str) -> Option<StoredCoordination> {

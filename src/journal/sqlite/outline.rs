@@ -195,7 +195,8 @@ mod tests {
         });
         for request in [request("any"), keyed.unwrap().into()] {
             let owner = InstanceId::new("owner").unwrap();
-            let begin = Record::Begin { request, owner, epoch: 1, locks: Vec::new() };
+            let begin =
+                Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() };
             let read = outline(&serde_json::to_vec(&begin).unwrap()).unwrap();
             let (Record::Begin { request, .. }, Outline::Begin { names, has_last_resource }) =
                 (begin, read)

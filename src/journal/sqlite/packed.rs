@@ -366,6 +366,7 @@ mod tests {
             owner: InstanceId::new("ünïcode").unwrap(),
             epoch: 7,
             locks: vec![u64::MAX, 1],
+            stores: Vec::new(),
         };
         let mut stored = fold::from_begin(Timestamp(-5), &begin).unwrap();
         fold::apply(&mut stored, Timestamp(6), &decide(Decision::Abort));

@@ -312,7 +312,13 @@ mod tests {
         let mut tables = database::open_writer(&Location::Memory, &options).unwrap();
         let mut view = View::load(&tables).unwrap();
         let owner = InstanceId::new("one").unwrap();
-        let begin = Record::Begin { request: request("long"), owner, epoch: 1, locks: Vec::new() };
+        let begin = Record::Begin {
+            request: request("long"),
+            owner,
+            epoch: 1,
+            locks: Vec::new(),
+            stores: Vec::new(),
+        };
         let started = |attempt| Record::StepStarted { step: 0, work: Work::Execute, attempt };
         let records = std::iter::once(begin).chain((1..100).map(started));
         for (position, record) in (1..).zip(records) {

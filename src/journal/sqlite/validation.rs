@@ -26,6 +26,15 @@ pub(super) enum Verdict {
     Reject(Answer),
 }
 
+impl Verdict {
+    fn of_skipped(answer: Answer) -> Self {
+        match answer {
+            Answer::Recorded => Self::AlreadyWritten,
+            answer => Self::Reject(answer),
+        }
+    }
+}
+
 /// Validates one record.
 pub(super) fn validate(
     connection: &Connection,
@@ -34,22 +43,16 @@ pub(super) fn validate(
     context: &Context<'_>,
 ) -> Result<Verdict> {
     let id = &pending.append.id;
-    if let Record::Begin { request, owner, epoch, .. } = &pending.append.record {
+    if let Record::Begin { request, .. } = &pending.append.record {
         // A retried begin may already be in the log.
         if let Some(error) = context.overload.filter(|_| !pending.is_retry) {
             return Ok(Verdict::Reject(Answer::Failed(error.clone())));
         }
-        return match existing_begin(connection, view, id)? {
-            None if is_deposed_from_run(connection, view, request, *epoch)? => {
-                Ok(Verdict::Reject(Answer::Deposed))
-            }
+        let existing = existing_begin(connection, view, id)?;
+        let run_epoch = epoch_of_caller(connection, view, request)?;
+        return match rules::response_to_begin(&pending.append, existing.as_ref(), run_epoch) {
             None => validate_events(connection, view, pending, context),
-            Some(existing)
-                if pending.is_retry && existing.owner == *owner && existing.epoch == *epoch =>
-            {
-                Ok(Verdict::AlreadyWritten)
-            }
-            Some(existing) => Ok(Verdict::Reject(Answer::Exists(Box::new(existing)))),
+            Some(answer) => Ok(Verdict::of_skipped(answer)),
         };
     }
     if view.get(id).is_none()
@@ -58,7 +61,13 @@ pub(super) fn validate(
         view.load_from_row(stored);
     }
     let stored = view.get(id).map(|existing| existing.summary.get());
-    let answer = rules::response_if_skipped(stored.as_deref(), pending, context.own, context.path);
+    let is_written = pending.is_retry
+        && view.get(id).is_some_and(|existing| {
+            let mut records = existing.records.iter().chain(&existing.run_records);
+            records.any(|it| pending.append.is_stored_as(it.at, &it.record))
+        });
+    let Context { own, path, .. } = context;
+    let answer = rules::response_if_skipped(stored.as_deref(), (pending, is_written), own, path);
     let Some(answer) = answer else {
         if let Some(stored) = &stored {
             runs::number_message(stored, &mut pending.append.record);
@@ -66,8 +75,7 @@ pub(super) fn validate(
         return Ok(Verdict::Write(None));
     };
     view.remove_unchanged(id);
-    let is_written = matches!(answer, Answer::Recorded);
-    Ok(if is_written { Verdict::AlreadyWritten } else { Verdict::Reject(answer) })
+    Ok(Verdict::of_skipped(answer))
 }
 
 /// The existing coordination with this id, if any.
@@ -83,17 +91,16 @@ fn existing_begin(
     }
 }
 
-/// Whether the request is a call from a workflow run whose owner has changed since `epoch`.
-fn is_deposed_from_run(
+/// The epoch of the workflow run that calls this request, if there is one.
+fn epoch_of_caller(
     connection: &Connection,
     view: &View,
     request: &CoordinationRequest,
-    epoch: u32,
-) -> Result<bool> {
-    let Some(run) = request.parent() else { return Ok(false) };
+) -> Result<Option<u32>> {
+    let Some(run) = request.parent() else { return Ok(None) };
     Ok(match view.get(&run) {
-        Some(cached) => cached.summary.get().epoch > epoch,
-        None => table::find(connection, &run)?.is_some_and(|stored| stored.epoch > epoch),
+        Some(cached) => Some(cached.summary.get().epoch),
+        None => table::find(connection, &run)?.map(|stored| stored.epoch),
     })
 }
 

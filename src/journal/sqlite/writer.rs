@@ -3,8 +3,8 @@
 //!
 //! `committer` runs it on one thread at a time. Invariants: a forced record is acknowledged after a
 //! sync that covers it, and an accepted record once it is in the log; after a failed write, the
-//! view is reloaded before it is used; a failed write only fails the begins whose callers are still
-//! waiting and that cannot be in the log, and all other records are retried until they are in it.
+//! view is reloaded before it is used; a failed write only fails the requests whose callers are
+//! still waiting and that cannot be in the log, and all other records are retried until they are.
 //!
 //! A decision within 1 ms of an accepted begin shares its sync.
 
@@ -28,7 +28,6 @@ use crate::db::instance::Instances;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, Durability, JournalError};
-use crate::model::record::Record;
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(20);
 /// For this long after a write, the journal is assumed to be writable without a probe.
@@ -458,8 +457,8 @@ impl Writer {
         let mut answers = Vec::new();
         self.batch.retain_mut(|pending| {
             let is_awaited = pending.is_awaited();
-            let is_begin = matches!(pending.append.record, Record::Begin { .. });
-            if is_awaited && is_begin && !may_be_written(pending, self.log.as_ref()) {
+            let is_request = pending.append.is_request();
+            if is_awaited && is_request && !may_be_written(pending, self.log.as_ref()) {
                 answers.push((pending.append.token, Answer::Failed(error.clone())));
                 return false;
             }

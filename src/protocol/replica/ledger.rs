@@ -32,6 +32,7 @@ use crate::model::record::Record;
 use crate::model::request::{CoordinationType, TIMEOUT_MAX};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+use crate::protocol::begin::{BeginAdmission, Submission, admit_begin};
 
 /// The number of finished coordinations to keep. Each adds a few kilobytes to every snapshot.
 pub const FINISHED_MAX: usize = 20_000;
@@ -211,9 +212,13 @@ impl Ledger {
 
     /// Whether the record begins a new call of a workflow run with an epoch lower than the run's.
     pub(super) fn is_deposed_from_run(&self, id: &CoordinationId, record: &Record) -> bool {
-        let Record::Begin { request, epoch, .. } = record else { return false };
-        let run = request.parent().and_then(|run| self.coordination(&run));
-        run.is_some_and(|run| run.epoch > *epoch) && self.coordination(id).is_none()
+        let Record::Begin { request, owner, epoch, .. } = record else { return false };
+        let Some(run) = request.parent().and_then(|run| self.coordination(&run)) else {
+            return false;
+        };
+        let new = Submission { request, owner, epoch: *epoch, at: Timestamp::default() };
+        admit_begin(new, None, Some(run.epoch)) == BeginAdmission::Deposed
+            && self.coordination(id).is_none()
     }
 
     /// Appends a record. A begin record's events are appended to `events`, which is `None` if the
@@ -226,11 +231,14 @@ impl Ledger {
         (at, record): (Timestamp, &Record),
         events: Option<&mut Events>,
     ) -> Answer {
-        if let Record::Begin { .. } = record {
-            return match self.coordination(id) {
-                Some(standing) if has_record(&standing, at, record) => begun(&standing),
-                Some(standing) => Answer::Exists(standing),
-                None => self.begin(point, at, record, events),
+        if let Record::Begin { request, owner, epoch, .. } = record {
+            let Some(standing) = self.coordination(id) else {
+                return self.begin(point, at, record, events);
+            };
+            let new = Submission { request, owner, epoch: *epoch, at };
+            return match admit_begin(new, Some(submission_of(&standing)), None) {
+                BeginAdmission::Repeated => begun(&standing),
+                _ => Answer::Exists(standing),
             };
         }
         let standing = self.coordination(id);
@@ -557,6 +565,12 @@ pub(super) struct StoredLedger {
     decisions: BTreeMap<CoordinationId, Arc<StandingDecision>>,
     coordinations: BTreeMap<CoordinationId, Arc<Coordination>>,
     last_order: u64,
+}
+
+fn submission_of(coordination: &Coordination) -> Submission<'_> {
+    let Coordination { request, owner, epoch, records, .. } = coordination;
+    let at = records.first().map_or(Timestamp::PAST, |(at, _)| *at);
+    Submission { request, owner, epoch: *epoch, at }
 }
 
 /// The response to this coordination's begin record.

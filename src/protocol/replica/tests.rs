@@ -41,7 +41,7 @@ fn begin(owner: &str, text: &str) -> Record {
         metadata: Value::Map(Vec::new()),
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
-    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new() }
+    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new(), stores: Vec::new() }
 }
 
 /// Appends an event to each of these streams, if the first one has the expected version.
@@ -67,7 +67,7 @@ fn begin_events(owner: &str, text: &str, streams: &[String], expected: Option<i6
         metadata: Value::Map(Vec::new()),
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
-    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new() }
+    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new(), stores: Vec::new() }
 }
 
 fn decision(decision: Decision) -> Record {
@@ -104,7 +104,7 @@ fn begin_run(owner: &str, text: &str) -> Record {
         metadata: Value::Map(vec![(WORKFLOW_KEY.into(), 0.into())]),
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
-    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new() }
+    Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new(), stores: Vec::new() }
 }
 
 fn message(text: &str) -> Record {
@@ -875,12 +875,15 @@ mod long {
 fn an_open_saga_of_a_backup_has_no_time_to_run_out_of() {
     let mut feed = Feed::of(&["a"]);
     for (text, kind) in [("saga", "saga_orchestration"), ("commit", "two_phase_commit")] {
-        let Record::Begin { request, owner, epoch, locks } = begin("a", text) else {
+        let Record::Begin { request, owner, epoch, locks, .. } = begin("a", text) else {
             unreachable!()
         };
         let kind = CoordinationType::parse(kind).unwrap();
         let request = Arc::new(CoordinationRequest { kind, ..(*request).clone() });
-        feed.put("a", append(text, 1, 1, Record::Begin { request, owner, epoch, locks }));
+        feed.put(
+            "a",
+            append(text, 1, 1, Record::Begin { request, owner, epoch, locks, stores: Vec::new() }),
+        );
     }
     let before = feed.replica.coordination(&id("saga")).unwrap().request.timeout;
     feed.replica.remove_saga_timeouts();

@@ -15,6 +15,9 @@ use crate::model::size::shortened;
 use crate::model::time::Timestamp;
 use crate::protocol::Effect;
 
+const IN_DOUBT: &str = "the step is a pivot and may have succeeded; check that, and then retry or \
+    resolve the step";
+
 impl Workflow {
     pub(super) fn answered(
         &mut self,
@@ -45,7 +48,11 @@ impl Workflow {
             }
             (_, TaskAnswer::Pending) => self.pending(call, purpose),
             _ if is_unwanted => {}
-            (Purpose::Attempt, TaskAnswer::Failed { error, message, summary, is_outage }) => {
+            (
+                Purpose::Attempt,
+                TaskAnswer::Failed { error, message, summary, is_outage, is_in_doubt },
+            ) => {
+                self.open.update(call, |open| open.is_in_doubt |= is_in_doubt);
                 let raised = Completion::Raised { error, message, had_no_effect: false };
                 self.failed(time, (call, seed), (is_outage, shortened(summary)), raised);
             }
@@ -117,10 +124,16 @@ impl Workflow {
             // Without the function, the limit of a pivot is unknown, and may have been reached.
             Arc::make_mut(&mut policy).max_retries = Some(0);
         }
-        let must_succeed = recorded.scheduled.is_after_pivot || open.is_compensation;
+        // Compensating the earlier calls would be wrong if the pivot has succeeded.
+        let target = &policy.target;
+        let is_in_doubt = target.is_pivot
+            && !target.is_compensable
+            && (open.is_in_doubt || recorded.attempts.is_in_doubt);
+        let must_succeed = recorded.scheduled.is_after_pivot || open.is_compensation || is_in_doubt;
         match recorded.attempts.after_error((is_outage, open.outages), &policy, seed) {
             Verdict::Retry(failure, delay) => self.retry(time, call, failure, summary, delay),
             Verdict::Exhausted => {
+                let summary = if is_in_doubt { format!("{summary}; {IN_DOUBT}") } else { summary };
                 self.note_failure(time, call, Failure::Error, summary, None);
                 if must_succeed {
                     self.note(Entry::Parked { call, at: time });
@@ -174,8 +187,9 @@ impl Workflow {
         message: String,
         due: Option<Timestamp>,
     ) {
-        let attempt = self.open.get(call).map_or(0, |open| open.attempt);
-        self.note(Entry::AttemptFailed { call, at, attempt, failure, message, due });
+        let (attempt, is_in_doubt) =
+            self.open.get(call).map_or((0, false), |open| (open.attempt, open.is_in_doubt));
+        self.note(Entry::AttemptFailed { call, at, attempt, failure, message, due, is_in_doubt });
     }
 
     /// Ends an open call, and passes its outcome to the function or to the compensations.

@@ -41,6 +41,8 @@ pub struct Attempts {
     pub parked_at: Option<Timestamp>,
     /// The reasons that operators gave for retries.
     pub redrives: Vec<String>,
+    /// Whether a failed attempt may have succeeded.
+    pub(super) is_in_doubt: bool,
     /// The failures that used up a retry.
     failures: u32,
     /// The failures that were followed by a delay from the call's back-off.
@@ -89,7 +91,8 @@ impl Attempts {
             Entry::AttemptFailed { failure: Failure::Shutdown, attempt, .. } => {
                 (self.count, self.running) = (self.count.max(*attempt), None);
             }
-            Entry::AttemptFailed { at, attempt, failure, message, due, .. } => {
+            Entry::AttemptFailed { at, attempt, failure, message, due, is_in_doubt, .. } => {
+                self.is_in_doubt |= is_in_doubt;
                 (self.count, self.due, self.running) = (self.count.max(*attempt), *due, None);
                 self.crashes.clear();
                 push_limited(&mut self.errors, (*attempt, *at, message.clone()), ERRORS_KEPT);
@@ -105,7 +108,8 @@ impl Attempts {
                 let (count, errors) = (self.count, std::mem::take(&mut self.errors));
                 let mut redrives = std::mem::take(&mut self.redrives);
                 redrives.extend(reason.clone());
-                *self = Self { count, errors, redrives, ..Self::default() };
+                let is_in_doubt = self.is_in_doubt;
+                *self = Self { count, errors, redrives, is_in_doubt, ..Self::default() };
             }
             Entry::ChildStarted { .. } => (self.running, self.due) = (None, None),
             Entry::Completed { attempts, .. } => {

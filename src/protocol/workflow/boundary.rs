@@ -156,6 +156,8 @@ pub enum Command {
     Resume(Text, Arc<Policy>),
     /// It no longer waits for the call at this position.
     Abandon(Text),
+    /// It was cancelled while it was waiting for its pivots, and needs their outcome first.
+    WithdrawPivots,
     /// These calls have failed, or belong to a block that has failed.
     Compensate(Vec<Text>),
     /// It has reached a code change that applies to this run.
@@ -283,6 +285,8 @@ pub enum TaskAnswer {
         summary: String,
         /// Whether a server was unreachable or overloaded.
         is_outage: bool,
+        /// Whether the attempt may have succeeded, as after a timeout.
+        is_in_doubt: bool,
     },
     /// The function asked to be called again after this delay.
     RetryAfter(Duration),

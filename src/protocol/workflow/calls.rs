@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::attempts::{COMPENSATION_DELAYS, ISOLATED_FROM};
 use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
 use super::open::{Activity, Group, OpenCall};
-use super::{Effects, Workflow};
+use super::{Effects, NEVER_BEGAN, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Scheduled, Stored, Target};
 use crate::model::queue::{Holder, Stage};
 use crate::model::run::call_id;
@@ -126,9 +126,40 @@ impl Workflow {
     }
 
     fn advance_changed(&mut self, now: Timestamp, effects: &mut Effects) {
+        self.withdraw_pivots(now);
         while let Some(call) = self.open.next_changed() {
             self.advance_call(now, call, effects);
         }
+    }
+
+    /// Drops the pivots of a cancelled function, unless one of them has been called.
+    fn withdraw_pivots(&mut self, now: Timestamp) {
+        if !self.open.withdraws_pivots || self.new_calls.iter().any(|it| it.policy.target.is_pivot)
+        {
+            return;
+        }
+        self.open.withdraws_pivots = false;
+        let (mut pivots, mut is_called) = (Vec::new(), false);
+        for call in self.open.numbers() {
+            let open = self.open.get(call).filter(|open| !open.is_compensation);
+            if let Some(open) = open.filter(|_| self.target_of(call).is_some_and(|it| it.is_pivot))
+            {
+                is_called |= open.attempt > 0;
+                pivots.push(call);
+            }
+        }
+        for call in pivots.into_iter().filter(|_| !is_called) {
+            let message = format!("{NEVER_BEGAN}its run was cancelled before the first attempt");
+            self.complete(self.run_time(now), call, Completion::Stopped { message });
+        }
+    }
+
+    /// Whether a call is a pivot without attempts, in a run whose function has a cancellation to
+    /// receive. The function then withdraws the pivot.
+    fn precedes_cancellation(&self, call: CallNumber) -> bool {
+        self.open.get(call).is_some_and(|open| open.attempt == 0 && !open.is_compensation)
+            && self.target_of(call).is_some_and(|target| target.is_pivot)
+            && self.history.undelivered_cancellation().is_some()
     }
 
     fn schedule(&mut self, now: Timestamp, new: NewCall) {
@@ -184,8 +215,7 @@ impl Workflow {
             return;
         };
         // A pivot that is still waiting for its first slot can be stopped like any step.
-        let is_awaited = target.is_pivot
-            && self.history.calls.get(&call).is_some_and(|it| it.attempts.count > 0);
+        let is_awaited = target.is_pivot && open.attempt > 0;
         let (kind, is_stopped) = (target.kind, open.is_abandoned && !is_awaited);
         let stop = if self.history.abort_reason.is_some() { Purpose::Abort } else { Purpose::Stop };
         match open.activity {
@@ -202,7 +232,9 @@ impl Workflow {
             }
             _ if is_stopped && open.is_stopping => {}
             _ if is_stopped => self.start_task(call, stop, effects),
-            Activity::Ready | Activity::Isolated if self.may_work() => {
+            Activity::Ready | Activity::Isolated
+                if self.may_work() && !self.precedes_cancellation(call) =>
+            {
                 self.attempt(now, call, effects);
             }
             Activity::Ready | Activity::Isolated => self.open.block(call),

@@ -19,11 +19,11 @@ use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
 use crate::model::history::{CallNumber, Completion, Entry};
 use crate::model::ids::CoordinationId;
-use crate::model::notes::{CALL_KEY, SCHEDULE_KEY};
+use crate::model::notes::{CALL_KEY, INCARNATION_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::queue::Stage;
 use crate::model::record::{Durability, Record};
-use crate::model::run::{MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
 use crate::model::schedule::ScheduleCommand;
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
@@ -174,7 +174,10 @@ impl Workflow {
         let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
         if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
             let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
-            all.push(Outgoing::command(parent, time, body));
+            // The id says which incarnation of the parent the message is for.
+            let incarnation = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
+            let id = incarnation.map(|it| it.to_string().into()).unwrap_or_default();
+            all.push(Outgoing::Message(parent, Arc::new(Message { id, sent_at: time, body })));
         }
         if let Some(schedule) = request.metadata.get(SCHEDULE_KEY).and_then(Value::as_text) {
             let body = MessageBody::Schedule(ScheduleCommand::RunEnded(request.id.clone()));

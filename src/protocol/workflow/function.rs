@@ -335,6 +335,7 @@ impl Workflow {
                 Some(call) => self.abandon(call),
                 None => self.new_calls.retain(|call| call.path != path),
             },
+            Command::WithdrawPivots => self.open.withdraws_pivots = true,
             Command::Compensate(paths) => {
                 let calls = paths.iter().filter_map(|path| self.history.call_at(path)).collect();
                 self.queue_compensations(calls);

@@ -30,7 +30,9 @@ impl Workflow {
             Function::Continuing(arguments) if is_settled => std::mem::take(arguments),
             _ => return,
         };
-        if let Some(reason) = self.take_deferred_cancellation() {
+        if let Some(reason) =
+            self.take_deferred_cancellation().or_else(|| self.missed_cancellation())
+        {
             self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
             // There is nothing to compensate after a pivot, and no reason for a warning.
             self.is_undoing_all = self.history.is_past_pivot;
@@ -73,6 +75,12 @@ impl Workflow {
             MessageBody::Cancel { reason } => Some(reason.clone()),
             _ => None,
         }
+    }
+
+    /// The reason for a cancellation that a whole generation has missed, because it never waited.
+    fn missed_cancellation(&self) -> Option<String> {
+        let reason = self.history.undelivered_cancellation()?;
+        self.history.imported.iter().any(|it| it.id == CANCEL_ID).then(|| reason.to_owned())
     }
 
     /// The ids of the latest messages that were received, and the unread messages, both in order.

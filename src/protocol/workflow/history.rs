@@ -67,7 +67,7 @@ pub struct History {
     /// The shared values.
     pub values: Values,
     /// The messages from an earlier release or generation.
-    imported: Vec<Arc<Message>>,
+    pub(super) imported: Vec<Arc<Message>>,
     /// The messages in the inbox, as far as they have been read.
     pub(super) inbox: Vec<Arc<Message>>,
     /// The first message with each id, for the kinds that the function receives.

@@ -13,7 +13,7 @@ use super::values::ValueIndex;
 use super::{Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, HISTORY_VERSION};
 use crate::model::outcome::Decision;
-use crate::model::run::{MessageBody, RunLog};
+use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::Effect;
@@ -21,8 +21,10 @@ use crate::protocol::Effect;
 /// The reads that a run needs, and the one that is outstanding.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
-    /// The number of messages that the inbox is known to have, and the number that have been read.
+    /// The highest number of messages that a notification has claimed since the latest read began.
+    /// It is only a hint, so it causes one read.
     announced: u64,
+    /// The number of messages that have been read.
     received: u64,
     wants_messages: bool,
     wants_history: bool,
@@ -92,6 +94,7 @@ impl Reads {
         }
         let (messages_from, with_history) = (self.received, self.wants_history);
         (self.outstanding, self.wants_messages) = (Some((time, with_history)), false);
+        self.announced = 0;
         Some(Effect::Run(RunEffect::Read { messages_from, with_history }))
     }
 
@@ -113,10 +116,6 @@ impl Reads {
         self.current_at = Some(began_at);
         self.received = self.received.max(log.summary.status.kept.first_message);
         self.received += log.messages.len() as u64;
-        if log.messages.is_empty() && self.announced > self.received {
-            // The announcement arrived during the read, or the journal lags behind it.
-            self.retry_at = Some(now + PAUSE / 100);
-        }
         Some((log, with_history))
     }
 }
@@ -189,7 +188,9 @@ impl Workflow {
         let mut has_effect = false;
         self.scanned = self.history.handled.max(self.scanned);
         while let Some(message) = self.history.inbox.get(self.scanned).cloned() {
-            if !self.handle_command(now, &message.body, effects) {
+            if !self.is_for_other_incarnation(&message)
+                && !self.handle_command(now, &message.body, effects)
+            {
                 break;
             }
             has_effect |= !message.body.is_for_function();
@@ -198,6 +199,12 @@ impl Workflow {
         if has_effect {
             self.note(Entry::Handled { messages: self.scanned });
         }
+    }
+
+    /// Whether it reports the end of a child of an earlier run that had the same id.
+    fn is_for_other_incarnation(&self, message: &Message) -> bool {
+        matches!(message.body, MessageBody::ChildEnded { .. })
+            && message.id.parse().is_ok_and(|it| Some(it) != self.assignment.request.incarnation())
     }
 
     /// Returns false if the command must wait until a task or a report has ended.

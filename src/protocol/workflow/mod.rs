@@ -330,7 +330,7 @@ impl Workflow {
         let (id, kind, stores) = (request.id.clone(), request.kind, request.stores.clone());
         let is_shared = self.settings.shares_first_sync && self.settings.can_record;
         let durability = if is_shared { Durability::Accepted } else { Durability::Forced };
-        let record = Record::Begin { request, owner, epoch, locks: Vec::new() };
+        let record = Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
         let started =
             CoordinationEvent::Started { id, kind, stores, at: now, is_workflow_run: true };
         let mut effects = vec![Effect::Record { record, durability }, Effect::Publish(started)];

@@ -58,6 +58,8 @@ pub(super) struct OpenCall {
     pub(super) is_isolated: bool,
     /// Whether it is a transaction that an earlier owner may have committed.
     pub(super) may_have_committed: bool,
+    /// Whether an attempt that has failed in this machine may have succeeded.
+    pub(super) is_in_doubt: bool,
     /// Whether it is the compensation of another call.
     pub(super) is_compensation: bool,
     /// Whether nothing waits for it any more.
@@ -118,6 +120,8 @@ const GROUPS: [Group; 9] = [
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenCalls {
+    /// See [`super::Command::WithdrawPivots`].
+    pub(super) withdraws_pivots: bool,
     calls: BTreeMap<CallNumber, OpenCall>,
     groups: [BTreeSet<CallNumber>; GROUPS.len()],
     /// The calls that have changed since the machine last looked at them.

@@ -50,7 +50,7 @@ fn policy(max_retries: Option<u32>) -> Policy {
 
 fn error(is_outage: bool) -> TaskAnswer {
     let (message, summary) = ("it failed".to_owned(), "it failed".to_owned());
-    TaskAnswer::Failed { error: Value::Null, message, summary, is_outage }
+    TaskAnswer::Failed { error: Value::Null, message, summary, is_outage, is_in_doubt: false }
 }
 
 impl Run {
@@ -140,7 +140,7 @@ impl Run {
         self.epoch += 1;
         let assignment = assignment(self.epoch);
         let Assignment { request, owner, epoch, .. } = assignment.clone();
-        let begin = Record::Begin { request, owner, epoch, locks: Vec::new() };
+        let begin = Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
         self.machine =
             Workflow::from_records(assignment, Settings::default(), 7, &[(self.now, begin)]);
         (self.activation, self.task) = (None, None);

@@ -7,6 +7,7 @@ macro_rules! claims {
         claims! { $backend => claims:
             answers_come_in_the_order_of_the_appends,
             the_first_begin_stands_and_a_later_one_is_told_it,
+            a_begin_is_recognized_only_by_the_token_of_its_submission,
             the_first_decision_stands_also_within_one_batch,
             a_decision_on_a_finished_coordination_is_told_the_standing_one,
             a_record_without_a_begin_is_refused,

@@ -42,6 +42,17 @@ pub(super) fn the_first_begin_stands_and_a_later_one_is_told_it(backend: &Backen
     }
 }
 
+pub(super) fn a_begin_is_recognized_only_by_the_token_of_its_submission(backend: &Backend) {
+    let client = backend.client();
+    let submit = |at| client.put(forced("a", at, begin(&*client.journal, "a")));
+    assert!(matches!(submit(1), Answer::Recorded));
+    assert!(matches!(submit(1), Answer::Recorded));
+    assert!(matches!(submit(2), Answer::Exists(_)));
+    let owner = InstanceId::new("successor").unwrap();
+    client.put(forced("a", 3, Record::Adopted { owner, epoch: 2 }));
+    assert!(matches!(submit(1), Answer::Exists(_)));
+}
+
 pub(super) fn the_first_decision_stands_also_within_one_batch(backend: &Backend) {
     let client = backend.client();
     client.journal.append(&mut vec![
@@ -123,7 +134,13 @@ pub(super) fn what_an_owner_left_open_is_adopted_when_it_is_gone_and_not_before(
         assert_eq!((&open.owner, open.epoch), (heir.journal.instance(), 2));
         let (at, first) = &open.records[0];
         let request = request(open.id.as_str());
-        let begin = Record::Begin { request, owner: gone.clone(), epoch: 1, locks: Vec::new() };
+        let begin = Record::Begin {
+            request,
+            owner: gone.clone(),
+            epoch: 1,
+            locks: Vec::new(),
+            stores: Vec::new(),
+        };
         assert_eq!(first, &begin);
         assert!(*at == Timestamp(1) || *at == Timestamp(2));
         let last = &open.records.last().unwrap().1;

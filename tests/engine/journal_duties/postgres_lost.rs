@@ -167,7 +167,7 @@ fn what_the_server_cannot_keep_fails_alone() {
     let Record::Begin { request, owner, epoch, .. } = begin(&*client.journal, "bad") else {
         panic!("a begin is a begin");
     };
-    let bad = Record::Begin { request, owner, epoch, locks: vec![u64::MAX] };
+    let bad = Record::Begin { request, owner, epoch, locks: vec![u64::MAX], stores: Vec::new() };
     client.journal.append(&mut vec![
         forced("good", 1, begin(&*client.journal, "good")),
         forced("bad", 1, bad),
@@ -222,7 +222,13 @@ fn a_request_comes_back_as_it_was_given() {
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
     let owner = client.journal.instance().clone();
-    let record = Record::Begin { request: request.clone(), owner, epoch: 1, locks: vec![3, 4] };
+    let record = Record::Begin {
+        request: request.clone(),
+        owner,
+        epoch: 1,
+        locks: vec![3, 4],
+        stores: Vec::new(),
+    };
     assert!(matches!(client.put(forced("odd ☃", 1, record)), Answer::Recorded));
     let reason = Some(Reason::new("refused", "with \0 in it"));
     let decision = Record::Decision {

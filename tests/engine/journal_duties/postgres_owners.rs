@@ -203,6 +203,8 @@ fn play(client: &Client, seed: u64) -> Vec<(Append, Answer)> {
     for step in 0..150 {
         let mut batch = Vec::new();
         for _ in 0..=rng.below(4) {
+            // No two begins of a process have the same time.
+            let at = step * 4 + i64::try_from(batch.len()).unwrap();
             let name = format!("c{}", rng.below(40));
             let record = match rng.below(5) {
                 0..=1 => begin(&*client.journal, &name),
@@ -210,7 +212,7 @@ fn play(client: &Client, seed: u64) -> Vec<(Append, Answer)> {
                 3 => decide(Decision::Abort),
                 _ => end(Decision::Commit),
             };
-            batch.push(forced(&name, step, record));
+            batch.push(forced(&name, at, record));
         }
         let sent = batch.clone();
         client.journal.append(&mut batch);

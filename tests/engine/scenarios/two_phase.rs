@@ -363,7 +363,7 @@ pub(super) fn shown_durability(durability: Durability) -> &'static str {
 
 pub(super) fn shown_record(record: &Record) -> String {
     match record {
-        Record::Begin { request, owner, epoch, locks } if locks.is_empty() => {
+        Record::Begin { request, owner, epoch, locks, .. } if locks.is_empty() => {
             let last = request.last_resource().map(|last| &request.stores[last]);
             let last = last.map_or(String::new(), |last| format!(", last resource {last}"));
             format!("begin by {owner}, epoch {epoch}{last}")

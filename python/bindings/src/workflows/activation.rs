@@ -260,6 +260,7 @@ fn command_of(command: &Bound<'_, PyTuple>, bytes_max: usize) -> PyResult<Comman
         }
         "resume" => Ok(Command::Resume(text(1)?, policy_of(&item(2)?)?)),
         "abandon" => Ok(Command::Abandon(text(1)?)),
+        "withdraw" => Ok(Command::WithdrawPivots),
         "compensate" => Ok(Command::Compensate(texts(item(1)?.extract()?))),
         "publish" => Ok(Command::Publish(
             text(1)?,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pyo3::prelude::*;
 use unanimity::model::dispatcher::{self, KEYS_PREFIX, QUEUE, SCHEDULE};
-use unanimity::model::notes::{CALL_KEY, OPTIONS_KEY};
+use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::queue::QueueSpec;
 use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, ScheduleCommand, ScheduleDefinition};
@@ -66,6 +66,7 @@ fn schedule_in(text: &str) -> PyResult<Option<String>> {
 
 pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
+    module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
     module.add("KEYS_PREFIX", KEYS_PREFIX)?;
     module.add("NEVER_BEGAN", NEVER_BEGAN)?;

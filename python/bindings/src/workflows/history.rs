@@ -273,6 +273,7 @@ fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
             failure: Failure::Requested,
             message: lossy(&item(4)?)?,
             due: None,
+            is_in_doubt: false,
         },
         "parked" => Entry::Parked { call: item(2)?.extract()?, at },
         "child" => Entry::ChildStarted { call: item(2)?.extract()? },

@@ -73,6 +73,14 @@ impl Runs {
         Ok(self.engine(py)?.run_time().0)
     }
 
+    /// Completes the future with the time at which a transaction was decided.
+    fn commit_time(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
+        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
+        let reply = reply_to_future(&self.bridge, future, |py, at: Timestamp| at.0.into_py_any(py));
+        engine.commit_time(id, reply);
+        Ok(())
+    }
+
     fn is_enabled(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(self.engine(py)?.are_runs_enabled())
     }

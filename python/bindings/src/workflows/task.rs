@@ -33,6 +33,11 @@ impl Task {
     }
 
     #[getter]
+    fn incarnation(&self) -> Option<i64> {
+        self.run.request.incarnation()
+    }
+
+    #[getter]
     fn call(&self) -> u32 {
         self.task.call
     }
@@ -130,18 +135,26 @@ impl Task {
         self.reply.respond(outcome.py(), TaskAnswer::Completed(completion, at.map(Timestamp)))
     }
 
+    #[pyo3(signature = (error, summary, is_outage, bytes_max, is_in_doubt = false))]
     fn failed(
         &self,
         error: &Bound<'_, PyAny>,
         summary: &Bound<'_, PyAny>,
         is_outage: bool,
         bytes_max: usize,
+        is_in_doubt: bool,
     ) -> PyResult<()> {
         let (py, summary) = (error.py(), lossy(summary)?);
         let error = recordable(error, "error", bytes_max)?;
         self.reply.respond(
             py,
-            TaskAnswer::Failed { message: message_of(&error), error, summary, is_outage },
+            TaskAnswer::Failed {
+                message: message_of(&error),
+                error,
+                summary,
+                is_outage,
+                is_in_doubt,
+            },
         )
     }
 

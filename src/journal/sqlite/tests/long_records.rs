@@ -5,12 +5,12 @@ use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
 
 pub(super) fn long_begin(client: &Client, name: &str) -> Record {
-    let Record::Begin { request, owner, epoch, locks } = begin(&*client.journal, name) else {
+    let Record::Begin { request, owner, epoch, locks, .. } = begin(&*client.journal, name) else {
         panic!("a begin is a begin");
     };
     let metadata = Value::Map(vec![("text".into(), Value::Text("x".repeat(2 << 20).into()))]);
     let request = Arc::new(CoordinationRequest { metadata, ..(*request).clone() });
-    Record::Begin { request, owner, epoch, locks }
+    Record::Begin { request, owner, epoch, locks, stores: Vec::new() }
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn the_locks_of_what_is_under_way_are_rows_until_its_end() {
         let rows = statement.query_map([request], |row| row.get::<_, String>(0)).unwrap();
         rows.map(Result::unwrap).collect::<Vec<_>>()
     };
-    let locked = Record::Begin { request, owner, epoch, locks: vec![7, 9] };
+    let locked = Record::Begin { request, owner, epoch, locks: vec![7, 9], stores: Vec::new() };
     client.put(forced("a", 1, locked));
     complete_tables(&client);
     assert_eq!(held("a"), ["left:intent_exclusive:7", "right:intent_exclusive:9"]);

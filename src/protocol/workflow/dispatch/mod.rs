@@ -10,6 +10,7 @@
 //! messages that were sent before that time.
 
 mod lanes;
+mod latest;
 mod queue;
 mod schedule;
 #[cfg(test)]
@@ -311,7 +312,8 @@ impl Machine for Dispatcher {
         match (self.phase, input) {
             (Phase::New, Input::Started) => {
                 let Assignment { request, owner, epoch, .. } = self.assignment.clone();
-                let record = Record::Begin { request, owner, epoch, locks: Vec::new() };
+                let record =
+                    Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
                 out.push(Effect::Record { record, durability: Durability::Accepted });
                 out.push(Effect::Answer(running_outcome()));
                 self.phase = Phase::Active;

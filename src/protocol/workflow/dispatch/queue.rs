@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::super::boundary::{Outgoing, Sent};
 use super::Rules;
 use super::lanes::Lanes;
+use super::latest::LatestRuns;
 use crate::model::history::Entry;
 use crate::model::ids::InstanceId;
 use crate::model::queue::{
@@ -31,6 +32,7 @@ const NOTICES_PER_SEND: usize = 1_000;
 pub(super) struct Queue {
     name: Text,
     lanes: Lanes,
+    latest: LatestRuns,
     arrivals: u64,
     declarations: Vec<(InstanceId, Limits)>,
     pub(super) has_new_declaration: bool,
@@ -52,6 +54,9 @@ impl Queue {
 
     fn apply(&mut self, entry: &QueueEntry) {
         self.is_notified = *entry == QueueEntry::Notified;
+        if self.latest.apply(entry) {
+            return;
+        }
         match entry {
             QueueEntry::Member(id, member) => {
                 self.arrivals = self.arrivals.max(member.as_ref().map_or(0, |it| it.arrival + 1));
@@ -118,7 +123,7 @@ impl Queue {
         }
     }
 
-    fn reported(&mut self, time: Timestamp, report: &Report) {
+    fn reported(&mut self, time: Timestamp, report: &Report, sent_at: Timestamp) {
         match &report.declared_by {
             Some(instance) => self.declare(instance, report.limits),
             None if self.declarations.is_empty() => {
@@ -128,7 +133,7 @@ impl Queue {
         }
         match &report.claim {
             Some(claim) if !self.lanes.members().contains_key(&report.ticket) => {
-                self.admit(&report.ticket, claim.clone());
+                self.admit(&report.ticket, claim.clone(), sent_at);
             }
             _ => self.advance(time, &report.ticket, report.stage),
         }
@@ -146,15 +151,20 @@ impl Queue {
         if member.is_rated {
             self.note(QueueEntry::Start(self.start_count, time));
         }
+        let Member { claim, successor, .. } = &member;
+        if stage == Stage::Released && claim.succession.is_some() && successor.is_none() {
+            self.note(LatestRuns::entry(id.0.clone(), claim.key.clone(), claim.at));
+        }
         let member = Member { stage, is_rated: false, ..member };
         self.note(QueueEntry::Member(id.clone(), (stage != Stage::Released).then_some(member)));
     }
 
-    fn admit(&mut self, id: &TicketId, claim: Claim) {
+    fn admit(&mut self, id: &TicketId, claim: Claim, sent_at: Timestamp) {
         let (stage, arrival, succession) = (Stage::Requested, self.arrivals, claim.succession);
         let mut new =
             Member { claim, stage, arrival, is_rated: false, first_at: None, successor: None };
         if let Some(succession) = succession {
+            new.successor = self.latest.successor_of(&new.claim, sent_at);
             for other in self.lanes.rivals(&new.claim.key) {
                 let mut rival = self.lanes.members()[&other].clone();
                 let is_waiting = rival.stage == Stage::Requested;
@@ -235,7 +245,9 @@ impl Rules for Queue {
 
     fn receive(&mut self, time: Timestamp, message: &Message) {
         match &message.body {
-            MessageBody::Report(report) => self.reported(time, report),
+            MessageBody::Report(report) => self.reported(time, report, message.sent_at),
+            // The ids of erased runs must not remain.
+            MessageBody::Compact => self.latest = LatestRuns::default(),
             MessageBody::Declare(instance, limits) => self.declare(instance, *limits),
             _ => {}
         }
@@ -280,12 +292,14 @@ impl Rules for Queue {
         let starts = numbers.zip(&self.starts).map(|(number, at)| QueueEntry::Start(number, *at));
         let declared = [QueueEntry::Declared(self.declarations.clone())].into_iter();
         let notified = self.is_notified.then_some(QueueEntry::Notified);
-        let all = declared.chain(starts).chain(self.lanes.snapshot()).chain(notified);
+        let all = declared.chain(starts).chain(self.lanes.snapshot());
+        let all = all.chain(self.latest.snapshot()).chain(notified);
         all.map(|entry| Entry::Queue(Box::new(entry))).collect()
     }
 
     fn entries_max(&self) -> usize {
-        ENTRIES_MIN + ENTRIES_PER_ITEM * (self.lanes.members().len() + self.starts.len())
+        let items = self.lanes.members().len() + self.starts.len();
+        ENTRIES_MIN + ENTRIES_PER_ITEM * items + 2 * self.latest.len()
     }
 
     fn take_outgoing(&mut self, time: Timestamp) -> Vec<Outgoing> {

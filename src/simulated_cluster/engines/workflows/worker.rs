@@ -79,7 +79,7 @@ fn result_of(task: &Task) -> TaskAnswer {
 
 pub(super) fn failure(is_outage: bool) -> TaskAnswer {
     let (message, summary) = (ERROR.to_owned(), ERROR.to_owned());
-    TaskAnswer::Failed { error: Value::Null, message, summary, is_outage }
+    TaskAnswer::Failed { error: Value::Null, message, summary, is_outage, is_in_doubt: false }
 }
 
 fn stopped() -> TaskAnswer {

@@ -220,3 +220,29 @@ fn endless_debounced_starts_fire_at_the_maximum_and_a_later_one_waits_for_that_r
     queue.report(4, Stage::Released, None);
     assert_eq!(queue.grants(), [5]);
 }
+
+#[test]
+fn a_late_start_joins_a_newer_run_that_has_already_finished() {
+    let mut queue = Driver::queue(Limits { max_per_key: Some(1), ..Limits::default() });
+    let succession = Some(Succession { debounce: Some(0), ..Succession::default() });
+    let start = |queue: &mut Driver, number, at| {
+        queue.request(number, Claim { at: Timestamp(at), succession, ..claim("ann") });
+    };
+    queue.wait_until(Timestamp(100));
+    start(&mut queue, 0, 50);
+    assert_eq!(queue.grants(), [0]);
+    queue.report(0, Stage::Released, None);
+    queue.restart();
+    start(&mut queue, 1, 40);
+    assert_eq!(queue.notices(), [(1, Notice::Joined(run(0)))]);
+    queue.report(1, Stage::Released, None);
+    start(&mut queue, 2, 60);
+    assert_eq!(queue.grants(), [2]);
+}
+
+#[test]
+fn a_notification_without_a_message_causes_only_one_read() {
+    let mut queue = Driver::queue(running(1));
+    queue.step(Input::Run(RunInput::Notified(99)));
+    assert!(queue.machine.is_idle());
+}

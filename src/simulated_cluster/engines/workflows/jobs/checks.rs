@@ -46,7 +46,8 @@ pub(super) fn unfinished(row: &Coordination) -> Option<String> {
             tickets.insert(id, member.as_ref().map(|it| it.stage));
         }
     }
-    tickets.retain(|_, stage| stage.is_some());
+    // A queue remembers the latest run of each key as a released ticket.
+    tickets.retain(|_, stage| stage.is_some_and(|it| it != crate::model::queue::Stage::Released));
     is_open |= !tickets.is_empty() || (!row.request.is_dispatcher() && row.ended_at().is_none());
     is_open
         .then(|| format!("{} ({}, {:?}) {tickets:?}", row.request.id, row.owner, status(row).state))

@@ -1,0 +1,91 @@
+//! Keeps a resumed coordination away from stores that merely have the names of its own.
+//!
+//! A store's identity is the creation time that it has recorded, which a backup or a move keeps.
+//! The begin record has the identities. A service can have other stores under the same names
+//! because of a typo in a path, or because it shares its journal with another service. It then
+//! makes no change in them, and hands the coordination over. An abort needs no such check, because
+//! the correct store receives the abort once it is attached.
+
+use std::sync::OnceLock;
+
+use crate::model::ids::StoreName;
+use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
+
+use super::Ports;
+use super::core::Core;
+use super::table::Entry;
+
+/// The identity of each of the service's stores, once it has been attached.
+pub(super) struct StoreIdentities(Vec<OnceLock<Timestamp>>);
+
+impl StoreIdentities {
+    pub(super) fn new(ports: &Ports) -> Self {
+        Self(ports.stores.iter().map(|_| OnceLock::new()).collect())
+    }
+
+    /// Reads the identity of a store that has been attached.
+    pub(super) fn read(&self, ports: &Ports, index: usize) {
+        if let Some(created_at) = ports.stores[index].1.created_at() {
+            self.0[index].get_or_init(|| created_at);
+        }
+    }
+}
+
+impl Core {
+    fn identity_of(&self, store: &StoreName) -> Option<Timestamp> {
+        self.late_stores.identities.0[self.ports.index_of(store)?].get().copied()
+    }
+
+    /// The identities for the begin record of a request.
+    pub(super) fn identities_of(&self, request: &CoordinationRequest) -> Vec<Option<Timestamp>> {
+        let all = || request.stores.iter().map(|store| self.identity_of(store));
+        // Other services execute the steps of a choreographed saga.
+        let has_any = request.needs_stores_here() && all().any(|it| it.is_some());
+        if has_any { all().collect() } else { Vec::new() }
+    }
+
+    /// Explains why a store cannot be the one that an earlier process's coordination used, or
+    /// returns `None` if it may be. A store without an identity is judged by the others.
+    pub(super) fn store_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
+        if !entry.locks.is_resumed {
+            return None;
+        }
+        if self.identity_of(store).is_some() {
+            return self.own_mismatch(entry, store);
+        }
+        let stores = &entry.machine.request().stores;
+        let mut identified = stores.iter().filter(|_| !entry.store_identities.is_empty());
+        identified.find_map(|other| self.own_mismatch(entry, other))
+    }
+
+    fn own_mismatch(&self, entry: &Entry, store: &StoreName) -> Option<String> {
+        let created_at = self.identity_of(store)?;
+        let position = entry.machine.request().stores.iter().position(|it| it == store)?;
+        let is_newer = created_at > entry.machine.began_at();
+        let evidence = match entry.store_identities.get(position).copied().flatten() {
+            Some(recorded) if recorded == created_at => return None,
+            _ if is_newer => "after this coordination started".to_owned(),
+            Some(recorded) => format!("not at {recorded}"),
+            None => return None,
+        };
+        Some(format!(
+            "store '{store}' was created at {created_at}, {evidence}, so the coordination used a \
+             different store; if the store's path or address is wrong, correct it and restart the \
+             service; if the coordination belongs to another service, start that one; if the old \
+             store is lost, resolve the coordination"
+        ))
+    }
+
+    /// Whether a resumed coordination changes none of the stores that this service can identify.
+    pub(super) fn is_of_other_stores(&self, entry: &Entry) -> bool {
+        let mut stores = entry.machine.request().stores.iter();
+        stores.all(|store| self.store_mismatch(entry, store).is_some())
+    }
+
+    /// Why a resumed coordination cannot be finished with this service's stores, if it cannot.
+    pub(super) fn first_store_mismatch(&self, entry: &Entry) -> Option<String> {
+        let mut stores = entry.machine.request().stores.iter();
+        stores.find_map(|store| self.own_mismatch(entry, store).filter(|_| entry.locks.is_resumed))
+    }
+}

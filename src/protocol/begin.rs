@@ -1,0 +1,57 @@
+//! The rule by which every journal accepts the begin of a coordination.
+//!
+//! Invariant: a journal that retries a write recognizes its own begin only by the token of the
+//! submission. A caller that repeats a request makes a new submission, with a new token.
+
+use crate::model::ids::InstanceId;
+use crate::model::request::CoordinationRequest;
+use crate::model::time::Timestamp;
+
+/// A request as it was submitted to a journal.
+///
+/// Its token consists of the owner and the time. Every instance has a random id, and gives each of
+/// its begins a different time.
+#[derive(Clone, Copy, Debug)]
+pub struct Submission<'a> {
+    /// The request.
+    pub request: &'a CoordinationRequest,
+    /// The current owner.
+    pub owner: &'a InstanceId,
+    /// The current epoch.
+    pub epoch: u32,
+    /// The time of the begin record.
+    pub at: Timestamp,
+}
+
+/// What a journal does with a begin record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BeginAdmission {
+    /// It writes the record.
+    Write,
+    /// An earlier attempt has written this very record, and its owner may still drive it.
+    Repeated,
+    /// It rejects the record, because another submission has the id, or has been adopted.
+    Exists,
+    /// It rejects the call of a workflow run, because the run has a newer owner.
+    Deposed,
+}
+
+/// Checks a begin against the coordination that has its id, and the epoch of the calling run.
+pub fn admit_begin(
+    new: Submission<'_>,
+    existing: Option<Submission<'_>>,
+    run_epoch: Option<u32>,
+) -> BeginAdmission {
+    match existing {
+        // Any process may begin a run for the pseudo-owner, so the requests must match too.
+        Some(it)
+            if (it.at, it.owner, it.epoch) == (new.at, new.owner, new.epoch)
+                && it.request.is_same_work(new.request) =>
+        {
+            BeginAdmission::Repeated
+        }
+        Some(_) => BeginAdmission::Exists,
+        None if run_epoch.is_some_and(|epoch| epoch > new.epoch) => BeginAdmission::Deposed,
+        None => BeginAdmission::Write,
+    }
+}
