@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
@@ -49,6 +50,7 @@ _NUMBER_BYTES = 8
 _INTEGER_MAX = (1 << 63) - 1
 _ACCEPTED_SIZES_MAX = 10_000
 _KEYS_PER_QUERY = 500
+_QUERY_PAUSES_SECONDS = (0.0, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
 _LOG = "deleted records in Chroma's log"
 _PURGE_HINT = (
     "Chroma removes them after about 1,000 later changes (`sync_threshold` of the collection); "
@@ -318,6 +320,19 @@ class ChromaStore(StagedStore):
         return found
 
     def _nearest(
+        self, vector: Any, limit: int, where: Mapping[str, Any] | None, keys: list[str] | None
+    ) -> list[Match]:
+        for pause in _QUERY_PAUSES_SECONDS:
+            try:
+                return self._nearest_once(vector, limit, where, keys)
+            except Exception as error:
+                # A query fails if one of its results is being deleted.
+                if "error finding id" not in str(error).lower():
+                    raise
+            time.sleep(pause)
+        return self._nearest_once(vector, limit, where, keys)
+
+    def _nearest_once(
         self, vector: Any, limit: int, where: Mapping[str, Any] | None, keys: list[str] | None
     ) -> list[Match]:
         wanted, filter, collection = plain_json(vector), _filter(where or {}), self.collection

@@ -39,7 +39,11 @@ async def read_overwritten(
         for id in replaced:
             saved[id] = {"embedding": stored.get(id), **stores.embeddings.stamp}
     if stores.history is not None:
-        for id, versions in (await stores.history.read_rows(deleted)).items():
+        # The revert of a deletion replaces all versions, even if the fact was created again.
+        rewritten = [id for id in existing if "versions" in edits[id].saved]
+        for id, versions in (
+            await stores.history.read_rows(sorted({*deleted, *rewritten}))
+        ).items():
             saved[id]["versions"] = versions
         updated = [id for id in existing if edits[id].fact and not edits[id].is_indirect]
         for id, since in (await stores.history.read_since(updated)).items():

@@ -92,8 +92,8 @@ class Model:
         """Replace the record, unless another process has changed it since it was read."""
         old = self._recorded_name, self._generation
         create = (
-            f"CREATE TABLE IF NOT EXISTS {self._table} "
-            "(place TEXT PRIMARY KEY, name TEXT, generation TEXT NOT NULL)"
+            f"CREATE TABLE IF NOT EXISTS {self._table} (place TEXT PRIMARY KEY, "
+            f"name TEXT, generation TEXT NOT NULL){self._rows.without_rowid}"
         )
         upsert = (
             f"INSERT INTO {self._table} AS old (place, name, generation) VALUES (?, ?, ?) "

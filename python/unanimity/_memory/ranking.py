@@ -6,6 +6,7 @@ Invariant: a ranking is a prefix of every longer ranking for the same query, so 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 from .._base.log import logger
@@ -22,9 +23,8 @@ FUSED_SCORE_MAX = 2 / (_RRF_K + 1)
 """The score of an id that ranks first in both of two rankings."""
 FUSED_RANKS = 50
 """The number of top ranks of each ranking whose scores add up."""
-# Stores compute with 32-bit floats, so further digits would differ between them.
-_DIGITS = 6
-_NOISE = 2 * 10**-_DIGITS
+# Stores compute with 32-bit floats, so smaller differences depend on the store.
+_NOISE = 1e-6
 # Chroma Cloud returns no more than this.
 _RERANKED = 300
 
@@ -38,13 +38,23 @@ class Rank(NamedTuple):
 
 def by_similarity(cosines: Mapping[str, float]) -> dict[str, float]:
     """Sort ids by their cosines, and by id where those differ only by rounding errors."""
-    rounded = {id: round(cosine, _DIGITS) for id, cosine in cosines.items()}
     similarities, last = {}, 1.0
-    for id in sorted(rounded, key=lambda id: (-rounded[id], id)):
+    for id in chain.from_iterable(_ties(cosines)):
         # Thresholds of 0 and 1 must work, and no result may score higher than the previous one.
-        exact = rounded[id] + 0.0 if rounded[id] in (-1, 0, 1) else cosines[id]
-        similarities[id] = last = min(last, exact)
+        whole = float(round(cosines[id]))
+        last = min(last, whole if abs(cosines[id] - whole) <= _NOISE else cosines[id])
+        similarities[id] = last
     return similarities
+
+
+def _ties(cosines: Mapping[str, float]) -> list[list[str]]:
+    """Return the groups of equally similar ids, best first."""
+    groups: list[list[str]] = []
+    for id in sorted(cosines, key=cosines.__getitem__, reverse=True):
+        if not groups or cosines[groups[-1][-1]] - cosines[id] > _NOISE:
+            groups.append([])
+        groups[-1].append(id)
+    return list(map(sorted, groups))
 
 
 class Nearest:
@@ -74,17 +84,15 @@ class Nearest:
                 return {id: Rank(found[id]) for id in list(found)[:limit]}
             cosines, is_in_order = measured
             self._must_rerank |= not is_in_order
-            cosines = by_similarity(cosines)
-            ids = list(cosines)
             is_complete = len(found) < wanted
-            is_cut = len(ids) <= limit or cosines[ids[limit - 1]] - cosines[ids[-1]] <= _NOISE
-            if is_complete or not (is_cut or (self._must_rerank and wanted < _RERANKED)):
+            if not is_complete and self._must_rerank and wanted < _RERANKED:
+                continue
+            if is_complete or sum(map(len, _ties(cosines)[:-1])) >= limit:
                 if not (is_complete or is_in_order):
                     self._warn()
-                return {id: Rank(found[id], cosines[id]) for id in ids[:limit]}
-            wanted = (
-                _RERANKED if self._must_rerank and wanted < _RERANKED else wanted * LIMIT_GROWTH
-            )
+                best = list(by_similarity(cosines).items())[:limit]
+                return {id: Rank(found[id], similarity) for id, similarity in best}
+            wanted *= LIMIT_GROWTH
 
     def _warn(self) -> None:
         if not self._has_warned:

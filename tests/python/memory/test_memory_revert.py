@@ -163,3 +163,74 @@ async def test_one_transaction_reverts_a_revision_and_the_creation(memory):
         for change in await memory.changes():
             await memory.revert(change, tx=tx)
     assert await memory.recall() == []
+
+
+def year(number):
+    return datetime(number, 1, 1, tzinfo=timezone.utc)
+
+
+async def timeline(memory):
+    versions = await memory.history("job")
+    assert versions[-1].text == (await memory.get("job")).text
+    return [(version.since.year, version.text) for version in versions]
+
+
+async def test_a_version_before_the_current_one_is_rejected(memory):
+    async def put(tx=None):
+        await memory.put("job", "Initech", since=year(2019), tx=tx)
+
+    async def in_transaction():
+        async with memory.service.transaction() as tx:
+            await put(tx)
+
+    await memory.put("job", "Acme", since=year(2020))
+    for call in (
+        put,
+        in_transaction,
+        lambda: memory.revise("job", "Initech", since=year(2019)),
+        lambda: memory.revise("job", since=year(2019)),
+        lambda: memory.service.draft("older").add(put),
+    ):
+        with pytest.raises(InvalidRequest, match="before the current version") as raised:
+            await call()
+        assert raised.value.code == "memory.older_version"
+    await memory.put("job", "planned", since=year(2999))
+    await memory.put("job", "changed plans")
+    assert await timeline(memory) == [(2020, "Acme"), (2999, "planned"), (2999, "changed plans")]
+
+
+async def test_reverts_restore_the_history_and_so_do_their_reverts(memory):
+    async def replace():
+        async with memory.service.transaction() as tx:
+            await memory.forget("job", tx=tx)
+            await memory.put("job", "Hooli", since=year(2010), tx=tx)
+
+    await memory.put("job", "Acme", since=year(2020))
+    for change in (
+        lambda: memory.put("job", "Initech", since=year(2023)),
+        lambda: memory.put("job", "a correction", since=year(2023)),
+        lambda: memory.revise("job", since=year(2024)),
+        lambda: memory.revise("job", "today"),
+        replace,
+    ):
+        before = await timeline(memory)
+        await change()
+        after = await timeline(memory)
+        await memory.revert(await latest(memory))
+        assert await timeline(memory) == before != after
+        await memory.revert(await latest(memory))
+        assert await timeline(memory) == after
+
+
+async def test_the_revert_of_a_draft_removes_its_version(memory):
+    async def put(tx):
+        await memory.put("job", "Initech", since=year(2023), tx=tx)
+
+    await memory.put("job", "Acme", since=year(2020))
+    draft = memory.service.draft("a new job")
+    await draft.add(put)
+    await draft.propose("editors")
+    [proposal] = await memory.service.drafts("editors")
+    await proposal.approve(by="bob")
+    await (await proposal.revert()).approve(by="bob")
+    assert await timeline(memory) == [(2020, "Acme")]

@@ -174,3 +174,12 @@ def test_any_node_table_is_compared_repaired_and_erased(tmp_path: Path, kind: st
             assert any("Ladybug does not overwrite" in left for left in receipt.left)
 
     asyncio.run(work())
+
+
+def test_a_process_can_open_many_databases(tmp_path: Path) -> None:
+    stores = [LadybugStore(tmp_path / f"{n}.lbug", staging=tmp_path / f"{n}.db") for n in range(20)]
+    try:
+        assert [asyncio.run(store.fetch("RETURN 1")) for store in stores] == [[[1]]] * 20
+    finally:
+        for store in stores:
+            store._close_all()

@@ -291,6 +291,23 @@ def test_erase_removes_the_bytes_from_every_file(
     asyncio.run(work())
 
 
+def test_neither_erasure_nor_compaction_splits_a_large_fragment(tmp_path: Path) -> None:
+    database = import_module("lancedb").connect(tmp_path / "lance")
+    rows = [{"id": f"{number}", "vector": [1.0, 0.0], "payload": "{}"} for number in range(20_000)]
+    database.create_table("texts", rows)
+    store = store_in(tmp_path)
+
+    def fragments() -> int:
+        return int(store.table.stats()["fragment_stats"]["num_fragments"])
+
+    store.delete("0")
+    assert store._clean_traces(["0"]) == []
+    assert fragments() == 1 and store.table.stats()["num_deleted_rows"] == 0
+    # A change of this size is followed by a compaction.
+    store._delete_each([f"{number}" for number in range(4000)])
+    assert fragments() == 1 and store.table.count_rows() == 16_000
+
+
 def test_erase_reports_the_tags_and_indexes_of_the_user(tmp_path: Path) -> None:
     store = store_in(tmp_path)
     store.write_many({"a": point(text="SECRET"), "b": point()})

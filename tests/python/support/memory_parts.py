@@ -25,7 +25,8 @@ class Database(MemoryStore):
     async def nearest(self, vector: Any, limit: int = 10, where: Any = None) -> list[Match]:
         found = []
         for key in [key async for page in self.list_keys() for key in page]:
-            point = await self.get(key)
+            if (point := await self.get(key)) is None:
+                continue
             if all(point["payload"].get(name) == value for name, value in (where or {}).items()):
                 score = sum(a * b for a, b in zip(point["vector"], vector, strict=True))
                 found.append(Match(key, score, point["payload"]))

@@ -1,0 +1,170 @@
+"""After a change of the embedding model, no embedding of the old model is stored or compared."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from suite_rules import with_client
+from unanimity import InvalidRequest, SqliteStore
+from unanimity.memory import Memory
+from unanimity.stores import ChromaStore, LanceStore, QdrantStore
+
+TEXTS = ["tea", "boat", "dog", "lamp", "sea"]
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+class Model:
+    """Models of different numbers give the same embeddings to different texts."""
+
+    def __init__(self, number):
+        self.number, self.texts = number, []
+
+    def __call__(self, texts):
+        self.texts += texts
+        return [
+            [float((TEXTS.index(it) + self.number) % 5 == at) for at in range(5)] for it in texts
+        ]
+
+
+def qdrant(folder, collection):
+    store = QdrantStore(folder, collection, staging="staging.db")
+    if not store.client.collection_exists(collection):
+        size = store._models.VectorParams(size=5, distance="Cosine")
+        store.client.create_collection(collection, size)
+    return store
+
+
+def same_file(number):
+    for file in Path().glob("vectors.db*"):
+        file.unlink()
+    return SqliteStore("vectors.db")
+
+
+SWITCHES = [
+    pytest.param(lambda it: SqliteStore(f"vectors-{it}.db"), id="file"),
+    pytest.param(same_file, id="rebuilt"),
+    pytest.param(lambda it: qdrant("qdrant", f"facts-{it}"), id="collection"),
+    with_client(lambda it: LanceStore(f"lance-{it}", "facts", staging="staging.db"), "lancedb"),
+    with_client(lambda it: ChromaStore(f"chroma-{it}", "facts", staging="staging.db"), "chromadb"),
+]
+
+
+def open_memory(vectors, embed, **options):
+    return Memory(SqliteStore("facts.db"), vectors, embed=embed, history=True, **options)
+
+
+async def propose(memory, id, text):
+    async def put(tx):
+        await memory.put(id, text, tx=tx)
+
+    draft = memory.service.draft(text)
+    await draft.add(put)
+    await draft.propose("editors")
+    return (await memory.service.drafts("editors"))[0].id
+
+
+async def prepare(memory):
+    """Leave a deletion, a revision, an applied draft and a pending one."""
+    await memory.put("1", "tea")
+    await memory.forget("1")
+    await memory.put("2", "boat")
+    await memory.put("2", "sea")
+    revision, _, deletion, _ = await memory.changes()
+    await memory.put("3", "dog")
+    applied = await propose(memory, "3", "sea")
+    await (await memory.service.get_draft(applied)).approve(by="bob")
+    return [deletion.id, revision.id], applied, await propose(memory, "4", "lamp")
+
+
+async def finish(memory, changes, applied, pending):
+    for change in changes:
+        await memory.revert(change)
+    await (await memory.service.get_draft(pending)).approve(by="bob")
+    inverse = await (await memory.service.get_draft(applied)).revert()
+    await inverse.approve(by="bob")
+
+
+async def assert_found_by_their_texts(memory):
+    for text in TEXTS[:4]:
+        [best] = await memory.recall(text, limit=1)
+        assert (best.text, best.similarity) == (text, 1)
+
+
+@pytest.mark.parametrize("vectors", SWITCHES)
+async def test_reverts_and_approvals_embed_again_after_a_switch(vectors):
+    async with open_memory(vectors(1), Model(1)) as memory:
+        work = await prepare(memory)
+    async with open_memory(vectors(2), Model(2)) as memory:
+        await memory.compare(repair=True)
+        await finish(memory, *work)
+        await assert_found_by_their_texts(memory)
+
+
+async def test_without_a_switch_nothing_is_embedded_again_even_in_a_moved_folder(monkeypatch):
+    Path("old").mkdir()
+    monkeypatch.chdir("old")
+    async with open_memory(SqliteStore("vectors.db"), Model(1)) as memory:
+        work = await prepare(memory)
+    monkeypatch.chdir("..")
+    monkeypatch.chdir(Path("old").rename("new"))
+    model = Model(1)
+    async with open_memory(SqliteStore("vectors.db"), model, embedding_model="one") as memory:
+        await memory.compare(repair=True)
+        await finish(memory, *work)
+        assert model.texts == []
+        await assert_found_by_their_texts(memory)
+        await memory.put("5", "sea", subject="ann")
+        assert (await memory.erase("ann")).left == []
+
+
+async def test_without_an_embedding_function_old_embeddings_are_rejected():
+    async with open_memory(SqliteStore("1.db"), Model(1), embedding_model="one") as memory:
+        changes, _, pending = await prepare(memory)
+    async with open_memory(SqliteStore("2.db"), None, embedding_model="two") as memory:
+        draft = await memory.service.get_draft(pending)
+        for call in (lambda: memory.revert(changes[0]), lambda: draft.approve(by="bob")):
+            with pytest.raises(InvalidRequest, match="can be embedded again"):
+                await call()
+        assert [it.id for it in await memory.recall()] == ["2", "3"]
+    # The name identifies the model in another store too.
+    async with open_memory(SqliteStore("3.db"), None, embedding_model="one") as memory:
+        await memory.revert(changes[0])
+        assert [it.text for it in await memory.recall(*Model(1)(["tea"]))] == ["tea"]
+
+
+async def test_a_model_with_another_name_cannot_use_the_stored_embeddings():
+    async with open_memory(SqliteStore("vectors.db"), Model(1), embedding_model="one") as memory:
+        await memory.put("1", "tea")
+    other = Model(2)
+    other.model = "two"
+    async with open_memory(SqliteStore("vectors.db"), other) as memory:
+        for call in (lambda: memory.recall("tea"), lambda: memory.put("2", "dog")):
+            with pytest.raises(InvalidRequest, match="model 'one', but this memory uses 'two'"):
+                await call()
+        await memory.forget("1")
+        await memory.revert((await memory.changes())[0])
+        assert [(it.text, it.similarity) for it in await memory.recall("tea")] == [("tea", 1)]
+
+
+async def test_a_change_without_a_stamp_is_not_trusted_with_a_vector_database():
+    async with open_memory(qdrant("qdrant", "one"), Model(1)) as memory:
+        await memory.put("1", "tea")
+        await memory.forget("1")
+    with closing(sqlite3.connect("facts.db")) as connection, connection:
+        select = "SELECT saved FROM unanimity_memory_changes WHERE has_embedding"
+        saved = json.loads(*connection.execute(select).fetchone())
+        del saved["model"]
+        update = "UPDATE unanimity_memory_changes SET saved = ? WHERE has_embedding"
+        connection.execute(update, [json.dumps(saved)])
+    async with open_memory(qdrant("qdrant", "two"), Model(2)) as memory:
+        await memory.revert((await memory.changes())[0])
+        assert [it.similarity for it in await memory.recall("tea")] == [1]
