@@ -651,7 +651,7 @@ def uuid4() -> UUID:
         >>> await run.result()
         4
     """
-    return UUID(int=random().getrandbits(128), version=4)
+    return UUID(int=current_run("durable.uuid4()").unique_bits(128), version=4)
 
 
 def patched(name: str) -> bool:

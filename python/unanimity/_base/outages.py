@@ -15,7 +15,7 @@ from typing import Any
 from .._exceptions import UnanimityError
 from .error_groups import is_group, members_of
 
-__all__ = ["is_outage", "is_unanswered"]
+__all__ = ["is_outage", "is_unanswered", "may_have_succeeded"]
 
 _CAUSES_MAX = 8
 # Anthropic reports an overload with 529.
@@ -45,6 +45,11 @@ _MYSQL_DRIVERS = frozenset(("MySQLdb", "asyncmy", "mysql", "pymysql"))
 _FAILED_CONNECTS = frozenset(
     ("ConnectTimeout", "ConnectTimeoutError", "ConnectionTimeoutError", "gaierror")
 )
+# In any package: the request was never sent.
+_NOT_SENT = _FAILED_CONNECTS | {
+    *("ConnectError", "ConnectionRefusedError", "ClientConnectorError", "NewConnectionError"),
+    *("EndpointConnectionError", "NoServersError", "PoolTimeout"),
+}
 _FORKS = {"httpx2": "httpx", "httpcore": "httpx", "httpcore2": "httpx"}
 # By package and class: the connection could not be opened, or was dropped. A class that has other
 # meanings too, such as a malformed response, counts only if its message has one of the phrases.
@@ -97,6 +102,22 @@ def is_outage(error: BaseException) -> bool:
 def is_unanswered(error: BaseException) -> bool:
     """Whether the class of this very error says that no response arrived, for any reason."""
     return any(name in _NO_RESPONSE for _, name in _classes(error))
+
+
+def may_have_succeeded(error: BaseException) -> bool:
+    """Whether a request may have been executed, although its response never arrived."""
+    for member in members_of(error):
+        chain = list(_chain(member, _CAUSES_MAX))
+        names = {name for link in chain for _, name in _classes(link)}
+        is_lost = any("Timeout" in it for it in names) or any(map(_is_cut, chain))
+        if is_lost and names.isdisjoint(_NOT_SENT):
+            return True
+    return False
+
+
+def _is_cut(error: BaseException) -> bool:
+    is_reset = isinstance(error, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError))
+    return is_reset or _is_dropped(error)
 
 
 def _is_outage(error: BaseException, links_max: int) -> bool:

@@ -128,7 +128,7 @@ class Draft:
             )
         self._run, self.title = run, checked_text(title, "title")
         # A draft outlives its run, whose id can be used again.
-        unique = f"{run.id} {run.now:.3f} {run.random.getrandbits(128)}"
+        unique = f"{run.id} {run.now:.3f} {run.unique_bits(128)}"
         self.id = sha256(unique.encode()).hexdigest()[:32]
         self._is_created = self._is_submitted = False
         self._positions, self._turn = count(1), asyncio.Lock()

@@ -90,8 +90,8 @@ def is_interruption(error: BaseException) -> bool:
 def id_is_taken(call_id: str) -> InvalidUse:
     """Return the error for a call whose id belongs to an unrelated coordination."""
     return InvalidUse(
-        f"the call needs the id '{call_id}', which another coordination has; abort the run, and "
-        "start it with another id"
+        f"the call needs the id '{call_id}', which another coordination has, possibly of an "
+        "earlier run with the same id; abort the run, and start it with another id"
     )
 
 

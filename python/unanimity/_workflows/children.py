@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .._base.workflow_names import RUN_KEY
 from .._engine import CALL_KEY, CANCEL_TOPIC
 from .._exceptions import InvalidRequest
 from .._types import Outcome
 from .causes import ABANDONED, id_is_taken
 from .definitions import WorkflowFunction
+from .identity import is_part_of, marks_of
 from .legacy import outcome_of
 from .values import record_of_error
 
@@ -23,7 +23,7 @@ __all__ = ["work_on_child"]
 async def work_on_child(worker: Worker, task: Task) -> None:
     """Start, cancel or abort the child of a task, and respond."""
     workflows, service = worker.workflows, worker.workflows.service
-    marks = {RUN_KEY: task.run_id, **({CALL_KEY: task.call} if task.has_chosen_id else {})}
+    call = {CALL_KEY: task.call} if task.has_chosen_id else {}
     if task.purpose == "attempt":
         called = worker.target_of(task)
         try:
@@ -33,7 +33,7 @@ async def work_on_child(worker: Worker, task: Task) -> None:
         except InvalidRequest as problem:
             return worker.hold(task, f"the child workflow cannot start: {problem}", problem)
         arguments = task.arguments()
-        metadata = {**workflow.metadata(arguments), **marks}
+        metadata = {**workflow.metadata(arguments), **marks_of(task), **call}
         try:
             started = await workflows.start(workflow.name, arguments, task.id, metadata)
             if started.outcome is Outcome.UNKNOWN:
@@ -42,7 +42,11 @@ async def work_on_child(worker: Worker, task: Task) -> None:
             if error.code != "request.conflict":
                 raise
     child = await service._describe(task.id)
-    if child is None or any(child.metadata.get(key) != mark for key, mark in marks.items()):
+    if (
+        child is None
+        or not is_part_of(child, task)
+        or child.metadata.get(CALL_KEY) != call.get(CALL_KEY)
+    ):
         if task.purpose == "attempt" and task.has_chosen_id:
             message = f"the id '{task.id}' is already in use; give the child {task.name}() another"
             taken = InvalidRequest(message, code="request.conflict")

@@ -343,6 +343,8 @@ class Driver:
                 )
                 # The history has them now, and stores what calls share only once.
                 call.arguments = None
+        if run.has_deferred_cancel and run.awaits_pivot:
+            commands.append(("withdraw",))
         return commands
 
     def _park(self, activation: Activation, mismatch: ReplayMismatch) -> None:

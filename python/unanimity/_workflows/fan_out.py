@@ -10,12 +10,12 @@ from typing import Any, Generic, TypeVar, cast
 
 from .._base.arguments import checked_text
 from .._base.contexts import contextmanager
-from .._base.workflow_names import RUN_KEY
 from .._exceptions import InvalidUse, UnanimityError
 from .._values.capture import Arguments
 from .causes import is_journal_outage, is_mistake
 from .closures import call_closure
 from .definitions import WorkflowFunction
+from .identity import is_part_of
 from .keys import CURRENT_KEY, CURRENT_TASK
 from .retries import RetryAfter
 from .run import current_run
@@ -131,7 +131,7 @@ class ChildRun(Generic[_Result]):
             with _retrying_outages():
                 record = await workflows.service._describe(self.id)
             if record is not None:
-                return bool(record.metadata.get(RUN_KEY) == task.run_id)
+                return is_part_of(record, task)
             if self._task.done():
                 return True
             await asyncio.sleep(0.002 * 2**poll)
@@ -159,7 +159,7 @@ async def start_child(workflow: Any, arguments: Arguments) -> ChildRun[Any]:
     args, kwargs = arguments.as_given()
     if "id" in kwargs and "id" not in workflow.shape.names:
         workflow = workflow.options(id=kwargs.pop("id"))
-    id = workflow.run_id or f"{run.id[:70]}-{run.random.getrandbits(96):024x}"
+    id = workflow.run_id or f"{run.id[:70]}-{run.unique_bits(96):024x}"
     task = asyncio.ensure_future(workflow.options(id=id)(*args, **kwargs))
     child = ChildRun(id, task)
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
@@ -59,14 +60,25 @@ class Inbox(IStorageStore):
         record = await self._workflows.service._describe(transaction_id)
         operations = [] if record is None else record.operations
         own = [it for it in operations if it["store"] == self.store_name]
+        workflows, at = self._workflows, None
         # Runs start first, because a message may be for one of them.
-        for operation in sorted(own, key=lambda it: it["type"] != "start"):
-            await self._workflows.do_with_commit(operation)
+        for index, operation in enumerate(sorted(own, key=lambda it: it["type"] != "start")):
+            if not _has_rivals(operation):
+                await workflows.do_with_commit(operation)
+                continue
+            # The transaction that was decided last wins, however late its run is recorded.
+            at = at or await workflows.call(workflows.runs.commit_time, transaction_id)
+            await workflows.do_with_commit(operation, at + index)
         return CommitResult(self.store_name, "SUCCESS")
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Do nothing, because prepare has no effects."""
         return AbortResult(self.store_name, "SUCCESS")
+
+
+def _has_rivals(operation: dict[str, Any]) -> bool:
+    """Whether the operation starts a run with debounce or replace."""
+    return "succession" in json.loads(operation.get("options", "{}"))
 
 
 def checked_id(run_id: str) -> str:

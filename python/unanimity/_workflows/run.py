@@ -30,6 +30,7 @@ from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
 from .errors import StepFailed, WorkflowCancelled
 from .eviction import unwind
+from .identity import RunRandom
 from .loop import RunLoop, RunTask
 from .mailbox import Mailbox, Message
 from .mismatch import ReplayMismatch
@@ -190,8 +191,19 @@ class Run:
         self.task: asyncio.Task[Any] | None = None
 
     @cached_property
-    def _random(self) -> random.Random:
-        return random.Random(f"{self.id} {self._began_at + self.generation}")
+    def _random(self) -> RunRandom:
+        return RunRandom(f"{self.id} {self._began_at + self.generation}")
+
+    @cached_property
+    def _ids(self) -> random.Random:
+        return random.Random(f"ids of {self.id} {self._began_at + self.generation}")
+
+    def unique_bits(self, count: int) -> int:
+        """Return random bits for an id, which no other run gets even if it sets the same seed."""
+        generator = self.random
+        if self._random.is_unique or not self.patched("unanimity.unique ids"):
+            return generator.getrandbits(count)
+        return self._ids.getrandbits(count)
 
     @property
     def random(self) -> random.Random:
@@ -260,6 +272,9 @@ class Run:
         Raises `ReplayMismatch`, and changes nothing, if the result does not have the expected type.
         """
         if "stopped" in recorded:
+            is_withdrawn = call.options.is_pivot and recorded["stopped"].startswith(NEVER_BEGAN)
+            if is_withdrawn and self.awaits_pivot:
+                return self._drop_pivot(call, at)
             kind = WorkflowCancelled if recorded["stopped"].startswith(NEVER_BEGAN) else StepFailed
             recorded = {"error": record_of_error(kind(recorded["stopped"]))}
         options, has_failed = call.options, "error" in recorded
@@ -284,6 +299,23 @@ class Run:
         if options.is_pivot:
             self._pass_pivot()
         call.future.set_result(result)
+
+    @property
+    def awaits_pivot(self) -> bool:
+        """Whether a cancellation takes effect unless a pivot succeeds."""
+        return self._cancel_after_pivot is not None and not self.is_past_pivot
+
+    def _drop_pivot(self, call: Call, at: int) -> None:
+        """End a pivot that was never called. The last one lets the cancellation take effect."""
+        self.now = max(self.now, at / 1e6)
+        call.is_over, call.variables = True, None
+        self.open_calls -= 1
+        pivots = [it for it in self.calls.values() if it.options.is_pivot and not it.future.done()]
+        if all(it.is_over for it in pivots):
+            for pivot in pivots:
+                pivot.future.cancel()
+            reason, self._cancel_after_pivot = self._cancel_after_pivot, None
+            self._cancel(str(reason))
 
     def _pass_pivot(self) -> None:
         """Make the calls so far permanent, even if a block around them fails later."""

@@ -334,12 +334,14 @@ class Workflows:
             "the original call exactly, or use a new id"
         )
 
-    async def do_with_commit(self, operation: dict[str, Any]) -> None:
-        """Start a run or send a message on behalf of a committed transaction."""
+    async def do_with_commit(self, operation: dict[str, Any], at: int | None = None) -> None:
+        """Start a run or send a message for a committed transaction. `at` is the start time."""
         if operation["type"] == "start":
             try:
                 fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options"}
                 metadata = {key: operation[it] for key, it in fields.items() if it in operation}
+                if at is not None:
+                    metadata[WORKFLOW_KEY] = at
                 await self.start(
                     operation["workflow"], operation["arguments"], operation["run"], metadata
                 )

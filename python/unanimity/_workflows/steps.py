@@ -11,7 +11,7 @@ from inspect import isawaitable
 from typing import TYPE_CHECKING, Any
 
 from .._base.error_groups import members_of
-from .._base.outages import is_outage
+from .._base.outages import is_outage, may_have_succeeded
 from .._exceptions import InvalidRequest, Permanent
 from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
@@ -141,7 +141,9 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     # During a shutdown, the resources that the step needs may already be closed.
     if not workflows.is_closing:
         summary = f"{name} raised {described}"
-        task.failed(record_of_error(error), summary, is_outage(error), workflows.limits[1])
+        is_in_doubt = step.options.is_pivot and may_have_succeeded(error)
+        recorded, bytes_max = record_of_error(error), workflows.limits[1]
+        task.failed(recorded, summary, is_outage(error), bytes_max, is_in_doubt)
 
 
 def _permanent_outcome(

@@ -14,7 +14,6 @@ from itertools import count
 from threading import Event
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import RUN_KEY
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._runtime.bridge import in_step_thread
@@ -25,6 +24,7 @@ from .._types import Outcome
 from .._values.errors import safe_to_report
 from .causes import ABANDONED, id_is_taken, is_interruption, is_mistake, is_temporary, stops_run
 from .definitions import StepFunction
+from .identity import is_part_of, marks_of
 from .legacy import committed_at
 from .retries import requested_delay
 from .transactions import TransactionFunction, add_all
@@ -78,14 +78,14 @@ async def _committed(
             state = await service._end_of(id)
         if state.outcome not in (Outcome.ABORTED, Outcome.REFUSED):
             record = await service._describe(id)
-            if record is not None and record.metadata.get(RUN_KEY) == task.run_id:
+            if record is not None and is_part_of(record, task):
                 return record if record._known_decision == "COMMIT" else None
     return None
 
 
 async def _is_foreign(service: ServiceCore, id: str, task: Task) -> bool:
     record = await service._describe(id)
-    return record is not None and record.metadata.get(RUN_KEY) != task.run_id
+    return record is not None and not is_part_of(record, task)
 
 
 async def _run(worker: Worker, task: Task) -> None:
@@ -96,7 +96,7 @@ async def _run(worker: Worker, task: Task) -> None:
         return _without_code(worker, task)
     if is_compensation and undoing is None and work.options.compensation is None:
         return _without_code(worker, task)
-    tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": {RUN_KEY: task.run_id}})
+    tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": marks_of(task)})
 
     def record(tx: Transaction, result: Any) -> None:
         if not tx._request.operations and tx._enlisted is None:

@@ -86,7 +86,7 @@ class Collected:
     def send(self, run_id: str, topic: str, value: Any = None, *, id: str | None = None) -> None:
         """Send a message to another run when the transaction commits."""
         run = current_run("durable.transaction()")
-        message_id = str(UUID(int=run.random.getrandbits(128))) if id is None else id
+        message_id = str(UUID(int=run.unique_bits(128))) if id is None else id
         self._add(*operation_to_send(run_id, topic, value, message_id))
 
 

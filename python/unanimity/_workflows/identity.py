@@ -1,0 +1,58 @@
+"""What tells a run from every other: from earlier runs with its id, and from equally seeded ones.
+
+An id can be used again once its run has been removed. Each use is an *incarnation*, which its start
+time identifies. Invariant: a run accepts only the children and transactions of its incarnation.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Any
+
+from .._base.workflow_names import RUN_KEY
+from .._engine import INCARNATION_KEY
+
+if TYPE_CHECKING:
+    from .._engine import Task
+    from .._history.records import CoordinationRecord
+
+__all__ = ["RunRandom", "is_part_of", "marks_of"]
+
+# How far the clocks of two processes may differ.
+_CLOCK_SKEW_SECONDS = 60
+
+
+def marks_of(task: Task) -> dict[str, Any]:
+    """Return the metadata that makes a coordination a part of the task's run."""
+    return {RUN_KEY: task.run_id, INCARNATION_KEY: task.incarnation}
+
+
+def is_part_of(record: CoordinationRecord, task: Task) -> bool:
+    """Whether this incarnation of the task's run has begun the coordination."""
+    if record.metadata.get(RUN_KEY) != task.run_id:
+        return False
+    if INCARNATION_KEY in record.metadata or task.incarnation is None:
+        return bool(record.metadata.get(INCARNATION_KEY) == task.incarnation)
+    # Earlier releases recorded only the id of the run.
+    started = task.incarnation / 1e6 - _CLOCK_SKEW_SECONDS
+    return record.completed_at is None or record.completed_at.timestamp() >= started
+
+
+class RunRandom(random.Random):
+    """The generator of a run, which notices when the workflow function sets its state."""
+
+    def __init__(self, seed: str | None = None) -> None:
+        """Start the sequence that is unique to a run."""
+        super().__init__(seed)
+        self.is_unique = True
+        """Whether no other run can have the same sequence."""
+
+    def seed(self, *args: Any, **kwargs: Any) -> None:
+        """Like `random.Random.seed`."""
+        super().seed(*args, **kwargs)
+        self.is_unique = False
+
+    def setstate(self, state: tuple[Any, ...]) -> None:
+        """Like `random.Random.setstate`."""
+        super().setstate(state)
+        self.is_unique = False

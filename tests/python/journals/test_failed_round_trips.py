@@ -1,0 +1,261 @@
+"""A request takes effect once, whichever message between a process and its journal is lost."""
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import suite
+from counted_requests import (
+    EXPECTED,
+    check_effects,
+    counting_service,
+    gates,
+    order,
+    request_until_done,
+    seen,
+)
+from postgres_cluster import PostgresCluster
+from unanimity import (
+    CoordinationService,
+    LockError,
+    MemoryStore,
+    PostgresEventBus,
+    PostgresLockManager,
+    PostgresStore,
+    UnanimityError,
+    durable,
+)
+from waiting import until
+from wire_faults import WireFaults
+
+SITUATIONS = ["new", "finished", "finished elsewhere", "open", "open elsewhere"]
+
+
+@pytest.fixture(params=["cut", pytest.param("restart", marks=pytest.mark.long)])
+def faults(request):
+    """A server, and a proxy in front of it that has not been entered."""
+    if request.param == "cut":
+        server = request.getfixturevalue("postgres")
+        each_message = suite.sized(gate=False, long=True)
+        yield server, WireFaults(server, each_message=each_message, restarts=False)
+    else:
+        with PostgresCluster() as server:
+            yield server, WireFaults(server, each_message=False, restarts=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "situation"),
+    [
+        pytest.param(kind, situation, marks=() if in_gate else pytest.mark.long)
+        for kind in EXPECTED
+        for situation in SITUATIONS
+        for in_gate in [
+            situation == "finished"
+            or (kind, situation)
+            in {
+                ("two_phase_commit", "new"),
+                ("saga_orchestration", "new"),
+                ("event_sourcing", "new"),
+                ("saga_orchestration", "finished elsewhere"),
+            }
+        ]
+    ],
+)
+async def test_a_request_takes_effect_once(faults, kind, situation):
+    server, proxy = faults
+    database = server.create_database()
+    async with contextlib.AsyncExitStack() as stack:
+        await stack.enter_async_context(proxy)
+        first = service = await stack.enter_async_context(counting_service(proxy.dsn(database)))
+        if situation.endswith("elsewhere"):
+            first = await stack.enter_async_context(counting_service(server.dsn(database)))
+        async for id, failing in proxy.sweep():
+            earlier = []
+            if situation.startswith("finished"):
+                await request_until_done(first, kind, id)
+                await first.wait_for(id, 60)
+            elif situation.startswith("open"):
+                gates[id] = asyncio.Event()
+                earlier.append(asyncio.ensure_future(request_until_done(first, kind, id)))
+                await until(lambda id=id: seen.get(id))
+            with failing():
+                repeat = asyncio.ensure_future(request_until_done(service, kind, id))
+                if earlier:
+                    # The journal serves this query after the write of the repeated request.
+                    await asyncio.sleep(0)
+                    await service.describe("unknown")
+                    gates[id].set()
+                await asyncio.gather(repeat, *earlier)
+        await check_effects(first, kind)
+
+
+@pytest.mark.long
+async def test_a_lost_adoption_is_repeated(faults):
+    server, proxy = faults
+    database = server.create_database()
+    async with proxy, counting_service(proxy.dsn(database)) as service:
+        # The test decides when the other service's run is adopted.
+        async for id, failing in proxy.sweep():
+            other = CoordinationService({}, journal=server.dsn(database), workflows=[waiting_order])
+            async with other:
+                await other.start_workflow(waiting_order, id, id=id)
+            with failing(), contextlib.suppress(UnanimityError):
+                await service.recover()
+            await request_until_done(service, "workflow", id)
+        await check_effects(service, "workflow")
+
+
+@durable.workflow(name=order.name)
+async def waiting_order(id: str) -> str:
+    await asyncio.Future()
+
+
+async def test_a_message_whose_confirmation_is_lost_counts_as_delivered(faults):
+    @durable.workflow
+    async def listener():
+        return await durable.receive("word")
+
+    server, proxy = faults
+    database = server.create_database()
+    async with (
+        proxy,
+        CoordinationService({}, journal=server.dsn(database), workflows=[listener]) as worker,
+        CoordinationService({}, journal=proxy.dsn(database), workflows=[]) as web,
+    ):
+        async for id, failing in proxy.sweep():
+            run = await worker.start_workflow(listener, id=id)
+            with failing():
+                assert await web.send(id, "word", id) is True
+            assert await run.result(timeout=60) == id
+
+
+@pytest.mark.parametrize("kind", EXPECTED)
+@pytest.mark.sampled(every=4)
+def test_a_request_takes_effect_once_if_the_journal_file_cannot_grow(kind, tmp_path):
+    program = Path(suite.__file__).with_name("failed_writes_program.py")
+    subprocess.run([sys.executable, program, kind, tmp_path / "journal.db"], check=True)
+
+
+@pytest.mark.parametrize("mode", ["prepared", "last resource", "saga"])
+async def test_a_store_applies_a_change_once(faults, mode, tmp_path):
+    server, proxy = faults
+    database = server.database_with("CREATE TABLE entries (id text)").rpartition("/")[2]
+    kind = "saga_orchestration" if mode == "saga" else "two_phase_commit"
+    fields = {"compensation": None} if mode == "saga" else {}
+    async with proxy:
+        rows = PostgresStore(proxy.dsn(database), last_resource=mode == "last resource")
+        stores, committed = {"rows": rows, "cache": MemoryStore()}, []
+        async with CoordinationService(stores, journal=str(tmp_path / "journal.db")) as service:
+            async for id, failing in proxy.sweep():
+                with failing(), contextlib.suppress(UnanimityError):
+                    async with service.transaction(id, coordination_type=kind) as tx:
+                        statement = f"INSERT INTO entries VALUES ('{id}')"
+                        tx.add("rows", "execute", statement=statement, **fields)
+                        tx.add("cache", "put", key=id, value=1, **fields)
+                has_committed = (await service.wait_for(id, 60)).success
+                committed += [id] * has_committed
+                assert (await stores["cache"].get(id) == 1) == has_committed
+            await until(lambda: not server.prepared())
+    assert sorted(id for (id,) in server.query(database, "TABLE entries")) == sorted(committed)
+
+
+async def test_the_outbox_runs_each_row_once(faults, tmp_path):
+    server, proxy = faults
+    database = server.create_database()
+    async with proxy:
+        counting = counting_service("memory:").stores
+        stores = {**counting, "rows": PostgresStore(proxy.dsn(database), serves_outbox=True)}
+        async with CoordinationService(stores, journal=str(tmp_path / "journal.db")) as service:
+            operations = '[{"store": "left", "type": "put"}, {"store": "right", "type": "put"}]'
+
+            def is_empty():
+                return not server.query(database, "SELECT id FROM unanimity_outbox")
+
+            async for id, failing in proxy.sweep():
+                insert = (
+                    "INSERT INTO unanimity_outbox (id, participating_stores, operations) "
+                    f"""VALUES ('{id}', '["left", "right"]', '{operations}')"""
+                )
+                with failing():
+                    await asyncio.to_thread(server.query, database, insert)
+                    await until(lambda: asyncio.to_thread(is_empty))
+                await until(lambda id=id: seen.get(id))
+            await check_effects(service, "eventual_consistency")
+
+
+async def test_a_lock_has_one_holder_and_is_released(faults):
+    server, proxy = faults
+    database = server.create_database()
+
+    def service_on(dsn):
+        return CoordinationService({}, journal="memory:", lock_manager=PostgresLockManager(dsn))
+
+    async with (
+        proxy,
+        service_on(proxy.dsn(database)) as one,
+        service_on(server.dsn(database)) as two,
+    ):
+        async with one.lock("connect"):
+            pass
+        async for id, failing in proxy.sweep():
+            with failing():
+                async with one.lock(id, timeout_seconds=60):
+                    with pytest.raises(LockError):
+                        async with two.lock(id, timeout_seconds=0.01):
+                            pass
+            async with two.lock(id, timeout_seconds=60):
+                pass
+
+
+async def test_the_bus_delivers_each_published_event_in_order(faults):
+    server, proxy = faults
+    database, published, received = server.create_database(), [], []
+
+    async def handle(event):
+        received.append(event["name"])
+
+    async with (
+        proxy,
+        PostgresEventBus(proxy.dsn(database)) as bus,
+        await bus.subscribe("PAID", handle, group="shipping"),
+    ):
+        async for id, failing in proxy.sweep():
+            with failing():
+                await bus.publish_event({"type": "PAID", "name": id})
+                published.append(id)
+                await until(lambda id=id: id in received)
+    # Delivery is at least once.
+    assert list(dict.fromkeys(received)) == published
+
+
+async def test_a_start_is_not_acknowledged_before_the_standby_has_it():
+    with contextlib.ExitStack() as servers:
+        primary, standby = PostgresCluster(), PostgresCluster()
+        servers.callback(standby.close)
+        standby.follow(primary)
+        servers.enter_context(primary)
+        async with counting_service(primary.dsn()) as service:
+
+            def waiting_commits():
+                sql = "SELECT query FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+                return [query for query, *_ in primary.query("postgres", sql)]
+
+            await request_until_done(service, "workflow", "first")
+            primary.query("postgres", "ALTER SYSTEM SET synchronous_standby_names = '*'")
+            primary.query("postgres", "SELECT pg_reload_conf()")
+            await until(waiting_commits)
+            start = asyncio.ensure_future(service.start_workflow(order, "second", id="second"))
+            await until(lambda: any("workflow_runs" in it for it in waiting_commits()))
+            primary.kill()
+            await asyncio.to_thread(primary.start)
+            await until(lambda: start.done() or any("DO $$" in it for it in waiting_commits()))
+            assert not start.done()
+            assert not seen.get("second")
+            await asyncio.to_thread(standby.start)
+            await request_until_done(service, "workflow", "second")
+            await start
+            await check_effects(service, "workflow")
