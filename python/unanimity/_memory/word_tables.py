@@ -23,11 +23,6 @@ Entries = list[tuple[int, int, Mapping[int, int]]]
 class WordTables(ABC):
     """The parts of the index that differ between the databases."""
 
-    pairs: str
-    """A table with the columns `key` and `value`, from a parameter that is a JSON object."""
-    weighted_terms: str
-    """The table `wanted` of `pairs`, joined with the rows of `terms` for its keys."""
-
     def __init__(self, table: Table, text: str, schema: str = "") -> None:
         """`text` is the quoted name of the column to index."""
         self.table, self.text = table, text
@@ -36,6 +31,14 @@ class WordTables(ABC):
         self.terms = schema + table.quoted(table.companion("terms"))
         # Earlier releases used the database's own text search, under this name.
         self._old = f"{table.bare_name}_words"
+
+    @abstractmethod
+    def pairs(self, count: int) -> str:
+        """Return a table of `key` and `value`, from a JSON parameter with this many members."""
+
+    @abstractmethod
+    def weighted_terms(self, count: int) -> str:
+        """Return the table `wanted` of `pairs`, joined with the rows of `terms` for its keys."""
 
     @abstractmethod
     async def exist(self) -> bool:
@@ -74,15 +77,14 @@ class WordTables(ABC):
 class SqliteWordTables(WordTables):
     """The index in SQLite."""
 
-    pairs = "json_each(?)"
+    def pairs(self, count: int) -> str:
+        """Use `json_each`."""
+        return "json_each(?)"
 
-    def __init__(self, table: Table, text: str) -> None:
-        """`text` is the quoted name of the column to index."""
-        super().__init__(table, text)
-        self.weighted_terms = (
-            f"{self.pairs} AS wanted CROSS JOIN {self.terms} AS terms "
-            "ON term = CAST(wanted.key AS BIGINT)"
-        )
+    def weighted_terms(self, count: int) -> str:
+        """CROSS JOIN fixes the order of the tables."""
+        join = f"CROSS JOIN {self.terms} AS terms ON term = CAST(wanted.key AS BIGINT)"
+        return f"{self.pairs(count)} AS wanted {join}"
 
     async def exist(self) -> bool:
         """Look for one of the triggers."""
@@ -152,7 +154,6 @@ class SqliteWordTables(WordTables):
 class PostgresWordTables(WordTables):
     """The index in PostgreSQL, in the schema of the rows."""
 
-    pairs = "json_each_text(?::text::json)"
     _OLD_INDEX = (
         "SELECT indexrelid::regclass::text AS name FROM pg_index "
         "JOIN pg_class ON pg_class.oid = indexrelid WHERE indrelid = to_regclass(?) "
@@ -164,9 +165,15 @@ class PostgresWordTables(WordTables):
         """`text` is the quoted name of the column to index."""
         schema = table.name.removesuffix(table.quoted(table.bare_name))
         super().__init__(table, text, schema)
-        # OFFSET forces index scans. The planner does not know that there are few terms.
-        self.weighted_terms = (
-            f"{self.pairs} AS wanted CROSS JOIN LATERAL (SELECT * FROM {self.terms} "
+
+    def pairs(self, count: int) -> str:
+        """Without the limit, the planner expects 100 rows, and compiles the query with JIT."""
+        return f"(SELECT * FROM json_each_text(?::text::json) LIMIT {count})"
+
+    def weighted_terms(self, count: int) -> str:
+        """OFFSET forces an index scan for each term."""
+        return (
+            f"{self.pairs(count)} AS wanted CROSS JOIN LATERAL (SELECT * FROM {self.terms} "
             "WHERE term = CAST(wanted.key AS BIGINT) OFFSET 0) AS terms"
         )
 

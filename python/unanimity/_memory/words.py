@@ -118,14 +118,14 @@ class Words:
         parameters = [json.dumps({_digest(it): weight for it, weight in formula.weights.items()})]
         condition = ""
         if among is not None:
-            ids = f"SELECT key FROM {tables.pairs}"
+            ids = f"SELECT key FROM {tables.pairs(len(among))} AS given"
             condition = f"WHERE number IN (SELECT number FROM {tables.words} WHERE id IN ({ids}))"
             parameters.append(json.dumps(dict.fromkeys(among)))
         # One statement, so that each text is either pending or indexed.
         rows = await self._table.fetch(
             "SELECT * FROM (SELECT id, score, CAST(NULL AS TEXT) AS text FROM "
             f"(SELECT number, CAST(sum({formula.sql}) AS BIGINT) AS score "
-            f"FROM {tables.weighted_terms} {condition} GROUP BY number) AS scored "
+            f"FROM {tables.weighted_terms(len(terms))} {condition} GROUP BY number) AS scored "
             f"JOIN {tables.words} USING (number) ORDER BY score DESC, id LIMIT {limit}) AS best "
             f"UNION ALL SELECT entry.id, NULL, {self._text} {self._pending}",
             *parameters,
@@ -145,7 +145,8 @@ class Words:
             "SELECT 'all' AS kind, count(words) AS count, "
             f"coalesce(sum(words), 0) AS value, CAST(NULL AS TEXT) AS text FROM {tables.words} "
             f"UNION ALL SELECT 'term', (SELECT count(*) FROM {tables.terms} "
-            f"WHERE term = CAST(key AS BIGINT)), CAST(key AS BIGINT), NULL FROM {tables.pairs} "
+            f"WHERE term = CAST(key AS BIGINT)), CAST(key AS BIGINT), NULL "
+            f"FROM {tables.pairs(len(terms))} AS wanted "
             f"UNION ALL SELECT 'pending', 1, 0, {self._text} {self._pending}",
             json.dumps(dict.fromkeys(by_digest)),
         )
