@@ -9,6 +9,7 @@ VENV := $(CURDIR)/target/venv
 BENCH_VENV := $(CURDIR)/target/bench-venv
 PEERS_VENV := $(CURDIR)/target/bench-peers-venv
 CLIENTS_VENV := $(CURDIR)/target/clients-venv
+NEWEST_VENV := $(CURDIR)/target/newest-venv
 EXAMPLE_VENV := $(CURDIR)/target/example-venv
 SITE_VENV := $(CURDIR)/target/site-venv
 PACKAGING := $(CURDIR)/target/packaging-venv
@@ -28,7 +29,7 @@ AS_MATURIN = PYTHON_SYS_EXECUTABLE=$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 \
 RELEASE ?=
 # The number of test processes. Many tests wait for servers and timers, so it exceeds two cores.
 JOBS ?= 4
-PARTS ?= rust python faults torture browsers clients upgrade servers
+PARTS ?= rust python faults torture browsers clients newest upgrade servers
 SEED ?=
 SEEDS ?=
 FOLDER ?= docs
@@ -43,7 +44,7 @@ STAGES = MAKE="$(MAKE)" .ci/stages
 
 .PHONY: help test test-long lint lint-rust lint-python test-rust test-python
 .PHONY: build-tests build-rust-tests build-python-tests check-types
-.PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-upgrade long-servers
+.PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
 .PHONY: fix quick python wheel demo demo-build example released bench bench-peers bench-docs bench-growth bench-counts
 .PHONY: licences wheels try-wheel sdist check-systems workflows
@@ -114,6 +115,18 @@ long-faults long-torture:
 
 long-clients: $(CLIENTS_VENV)/ready
 	$(CLIENTS_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients
+
+# The newest releases of the libraries whose private names we use, even beyond the supported ones.
+NEWEST := langgraph langgraph-checkpoint langchain-core pydantic-ai-slim 'psycopg[binary]' chromadb
+long-newest: $(VENV)/ready
+	$(PYTHON) -m venv --clear $(NEWEST_VENV)
+	$(BIN)/uv pip install --quiet --python $(NEWEST_VENV)/bin/python -r requirements-dev.txt || \
+		$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -r requirements-dev.txt
+	$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --upgrade $(NEWEST)
+	cp -R $(VENV)/lib/python3*/site-packages/unanimity* $(NEWEST_VENV)/lib/python3*/site-packages/
+	$(NEWEST_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=python tests/python/transactions/test_enlist*.py \
+		$(addprefix tests/python/frameworks/test_,langgraph*.py pydantic_ai*.py private_names.py)
+	$(NEWEST_VENV)/bin/pytest $(PYTEST_OPTIONS) --part=clients -k chroma tests/python/stores
 
 long-upgrade: released
 	$(BIN)/pytest --part=upgrade

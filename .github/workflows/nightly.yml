@@ -11,7 +11,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rust, python, faults, torture, browsers, clients, upgrade, servers]
+        part: [rust, python, faults, torture, browsers, clients, newest, upgrade, servers]
     runs-on: ubuntu-latest
     timeout-minutes: 120
     env:

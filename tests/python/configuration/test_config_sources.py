@@ -9,6 +9,7 @@ import pytest
 from config_files import ROOT, read
 from test_config import DESIGN
 from unanimity import ConfigError, CoordinationConfig
+from unanimity._base.secrets import Secrets
 from unanimity._config.keys import KEYS, TABLE
 
 
@@ -76,9 +77,11 @@ def test_a_mapping_is_read_as_a_file_is() -> None:
         assert (config.journal, config.setting("cluster").where) == ("x.db", "mapping")
 
 
-def test_a_secret_is_read_from_its_file_without_the_line_break_at_its_end(tmp_path: Path) -> None:
+@pytest.mark.parametrize("content", [b"%s\n", b"%s\n\n", b"%s \n", b"\r\n %s\t\r\n\r\n"])
+def test_a_secret_is_read_from_its_file_without_whitespace(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "secret"
-    path.write_bytes(b"0123456789abcdef\n")
+    path.write_bytes(content % b"0123456789abcdef")
+    assert Secrets.of_file(path).all() == (b"0123456789abcdef",)
     for config in (
         read(f"{ROOT}  secret_file: {path}\n"),
         read(ROOT, UNANIMITY_SECRET_FILE=str(path)),

@@ -192,6 +192,15 @@ mod tests {
     }
 
     #[test]
+    fn a_file_is_read_without_whitespace_and_also_as_older_nodes_read_it() {
+        let read = |content: &[u8]| Secrets::of_file(content).unwrap().0;
+        assert_eq!(read(b"sixteen bytes...\n"), [secret("sixteen bytes...")]);
+        let both = [secret("sixteen bytes..."), secret("sixteen bytes... \n")];
+        assert_eq!(read(b"sixteen bytes... \n\n"), both);
+        assert_eq!(read(b"\0binary bytes... "), [secret("\0binary bytes... ")]);
+    }
+
+    #[test]
     fn a_tag_holds_for_one_frame_at_one_place_in_one_direction() {
         let own = secret("the secret of the cluster");
         let mut sender = own.seal(Role::Caller, TRANSCRIPT);

@@ -1,0 +1,256 @@
+"""An outage is recognized whichever client reports it, and whatever wraps the error."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+
+from unanimity import Participant, Permanent, Saga, durable
+from unanimity._base.outages import is_outage
+from unanimity.testing import memory_service
+
+pytestmark = pytest.mark.skipif(
+    sys.version_info < (3, 11), reason="platform: exception groups need Python 3.11"
+)
+AT_ONCE = durable.Backoff(0.001, 1, 0.001)
+
+
+def status(code: int) -> bytes:
+    return f"HTTP/1.1 {code} Status\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{{}}".encode()
+
+
+@contextmanager
+def server(response: bytes | None) -> Iterator[int]:
+    """Yield a port that sends this and closes each connection, or that refuses connections."""
+
+    def serve() -> None:
+        while not is_done.is_set():
+            with suppress(OSError), listener.accept()[0] as connection:
+                connection.settimeout(0.2)
+                with suppress(TimeoutError):
+                    connection.recv(65536)
+                connection.sendall(response)
+                connection.shutdown(socket.SHUT_WR)
+                while connection.recv(65536):
+                    pass
+
+    is_done, thread = threading.Event(), threading.Thread(target=serve)
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        if response is None:
+            yield listener.getsockname()[1]
+            return
+        listener.listen()
+        listener.settimeout(0.02)
+        thread.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            is_done.set()
+            thread.join()
+
+
+def error_of(call: Callable[[int], Any], response: bytes | None) -> Exception:
+    with server(response) as port, pytest.raises(Exception) as raised:
+        call(port)
+    return raised.value
+
+
+def url(port: int) -> str:
+    return f"http://127.0.0.1:{port}/"
+
+
+def by_httpx(port: int) -> None:
+    import httpx
+
+    httpx.get(url(port), trust_env=False, verify=False).raise_for_status()
+
+
+def by_httpx2(port: int) -> None:
+    import httpx2
+
+    httpx2.get(url(port), trust_env=False, verify=False).raise_for_status()
+
+
+def by_async_httpx2_in_a_task_group(port: int) -> None:
+    import httpx2
+
+    async def get() -> None:
+        async with httpx2.AsyncClient(trust_env=False, verify=False) as client:
+            (await client.get(url(port))).raise_for_status()
+
+    async def call() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(get())
+
+    asyncio.run(call())
+
+
+def by_model_client(make: Any, port: int) -> None:
+    import httpx2
+
+    http = httpx2.Client(trust_env=False, verify=False)
+    with make(base_url=url(port), api_key="test", max_retries=0, http_client=http) as client:
+        client.models.list()
+
+
+def by_openai(port: int) -> None:
+    import openai
+
+    by_model_client(openai.OpenAI, port)
+
+
+def by_anthropic(port: int) -> None:
+    import anthropic
+
+    by_model_client(anthropic.Anthropic, port)
+
+
+def by_requests(port: int) -> None:
+    import requests
+
+    with requests.Session() as session:
+        session.trust_env = False
+        session.get(url(port), timeout=60).raise_for_status()
+
+
+def by_urllib(port: int) -> None:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        with opener.open(url(port), timeout=60) as response:
+            response.read()
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
+
+
+def by_aiohttp(port: int) -> None:
+    import aiohttp
+
+    async def call() -> None:
+        async with aiohttp.ClientSession(raise_for_status=True) as session:
+            await (await session.get(url(port))).read()
+
+    asyncio.run(call())
+
+
+def by_redis(port: int) -> None:
+    import redis
+    from redis.backoff import NoBackoff
+    from redis.retry import Retry
+
+    redis.Redis("127.0.0.1", port, retry=Retry(NoBackoff(), 0)).ping()
+
+
+def by_pymysql(port: int) -> None:
+    import pymysql
+
+    pymysql.connect(host="127.0.0.1", port=port, user="test")
+
+
+def by_psycopg(port: int) -> None:
+    import psycopg
+
+    psycopg.connect(host="127.0.0.1", port=port, user="test", password="test", sslmode="disable")
+
+
+def by_sqlalchemy(port: int) -> None:
+    import sqlalchemy
+
+    sqlalchemy.create_engine(f"mysql+pymysql://test@127.0.0.1:{port}").connect()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        *(by_httpx, by_httpx2, by_async_httpx2_in_a_task_group, by_openai, by_requests, by_urllib),
+        *(pytest.param(it, marks=pytest.mark.long("clients")) for it in (by_aiohttp, by_anthropic)),
+    ],
+)
+def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) -> None:
+    truncated = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart"
+    for response in (None, b"", truncated, *map(status, (429, 503, 529))):
+        assert is_outage(error := error_of(call, response)), (response, error)
+    for response in (b"SSH-2.0\r\n\r\n", *map(status, (400, 401, 500))):
+        assert not is_outage(error := error_of(call, response)), (response, error)
+
+
+@pytest.mark.parametrize("call", [by_redis, by_pymysql, by_psycopg, by_sqlalchemy])
+def test_a_database_that_refuses_or_drops_a_connection_is_an_outage(call: Any) -> None:
+    for response in (None, b""):
+        assert is_outage(error := error_of(call, response)), (response, error)
+
+
+# ---- groups --------------------------------------------------------------------------------------
+
+
+class Declined(Exception): ...
+
+
+def group(*errors: Exception) -> Exception:
+    return ExceptionGroup("outer", [ExceptionGroup("inner", errors)])  # noqa: F821
+
+
+async def attempts_of(errors: list[Exception], **options: Any) -> tuple[int, list[str], bool]:
+    """Raise the errors in a step. Return its attempts, what was undone, and its success."""
+    attempts, undone = [], []
+
+    async def undo(*_: Any, **__: Any) -> None:
+        undone.append("step")
+
+    @durable.step(backoff=AT_ONCE, compensation=undo, **options)
+    async def step() -> None:
+        attempts.append(1)
+        if errors:
+            raise errors.pop(0)
+
+    @durable.workflow
+    async def job() -> None:
+        await step()
+
+    async with memory_service(workflows=[job]) as service:
+        try:
+            await (await service.start_workflow(job)).result(30)
+        except ExceptionGroup:  # noqa: F821
+            return len(attempts), undone, False
+    return len(attempts), undone, True
+
+
+async def test_an_outage_or_a_delay_in_a_group_uses_up_no_retry() -> None:
+    wrapped = LookupError()
+    wrapped.__cause__ = group(ConnectionResetError())
+    for error in (group(KeyError(), ConnectionRefusedError()), wrapped):
+        assert await attempts_of([error] * 5) == (6, [], True)
+    assert await attempts_of([group(durable.RetryAfter(0))], max_retries=0) == (2, [], True)
+
+
+async def test_a_permanent_error_in_a_group_is_not_retried() -> None:
+    options = {"max_retries": 3, "permanent": (Declined,)}
+    assert await attempts_of([group(Declined())], **options) == (1, [], False)
+    # The task that raised the other error may have had an effect.
+    assert await attempts_of([group(Declined(), KeyError())], **options) == (1, ["step"], False)
+    assert await attempts_of([group(KeyError())], **options) == (2, [], True)
+
+
+async def test_a_saga_step_does_not_retry_a_permanent_error_in_a_group() -> None:
+    desk, attempts = Participant("desk"), []
+
+    @desk.step
+    def charge() -> None:
+        attempts.append(1)
+        raise group(Permanent("declined"))
+
+    async with memory_service({"desk": desk}) as service:
+        saga = Saga()
+        saga.step(charge.bind(), compensation=None, max_retries=3)
+        assert not await saga.run(service)
+    assert attempts == [1]
