@@ -18,6 +18,7 @@ pub mod run;
 pub mod schedule;
 pub mod size;
 pub mod sleep;
+pub mod sql;
 pub mod step;
 pub mod stream;
 pub mod time;

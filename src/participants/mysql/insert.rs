@@ -5,6 +5,7 @@
 //! must have a single list of values that contains only placeholders, numbers and single words such
 //! as NULL and DEFAULT.
 
+use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::value::Value;
 
 /// The maximum number of placeholders that MySQL accepts.
@@ -76,26 +77,10 @@ impl<'a> Insert<'a> {
     }
 }
 
-/// Returns the offset just after VALUES, or `None` if a comment or literal precedes it.
+/// Returns the offset just after VALUES, or `None` if a string precedes it.
 fn end_of_values(text: &str) -> Option<usize> {
-    let mut is_name = false;
-    let mut word = 0;
-    for (at, letter) in text.char_indices() {
-        match letter {
-            '`' => (is_name, word) = (!is_name, at + 1),
-            _ if is_name => {}
-            '\'' | '"' | '#' | '/' => return None,
-            '-' if text[at..].starts_with("--") => return None,
-            letter if letter.is_alphanumeric() || letter == '_' || letter == '$' => {}
-            letter => {
-                if ["values", "value"].iter().any(|it| text[word..at].eq_ignore_ascii_case(it)) {
-                    return Some(at);
-                }
-                word = at + letter.len_utf8();
-            }
-        }
-    }
-    None
+    let mut head = tokens(text, Syntax::Mysql).take_while(|token| token.kind != Kind::String);
+    head.find(|token| token.is(&["values", "value"])).map(|token| token.end())
 }
 
 #[cfg(test)]

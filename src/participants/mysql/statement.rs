@@ -4,6 +4,7 @@
 //! transaction, or modify a connection that is reused afterwards. The server also rejects them
 //! inside an XA transaction, even in procedures, but only after the earlier statements have run.
 
+use crate::model::sql::{Kind, Syntax, tokens};
 use crate::participants::sql::statement::reject_statement;
 
 /// Returns the reason why a statement cannot be part of a coordination, if any.
@@ -75,38 +76,12 @@ pub(super) enum Token<'a> {
 impl<'a> Words<'a> {
     /// Returns the next token.
     pub(super) fn token(&mut self) -> Option<Token<'a>> {
-        loop {
-            let text = self.0;
-            let first = text.chars().next()?;
-            let rest = &text[first.len_utf8()..];
-            match first {
-                '`' => {
-                    let (name, rest) = rest.split_once('`').unwrap_or((rest, ""));
-                    self.0 = rest;
-                    return Some(Token::Word(name));
-                }
-                '\'' | '"' => self.0 = skip_literal(rest, first),
-                '#' => self.0 = skip_line(rest),
-                '-' if is_comment(rest) => self.0 = skip_line(rest),
-                '/' if rest.starts_with("*!") || rest.starts_with("*M!") => {
-                    let text = rest.trim_start_matches(['*', 'M', '!']);
-                    self.0 = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
-                }
-                '/' if rest.starts_with('*') => {
-                    self.0 = rest[1..].split_once("*/").map_or("", |(_, rest)| rest);
-                }
-                letter if is_word_char(letter) => {
-                    let end = text.find(|letter| !is_word_char(letter)).unwrap_or(text.len());
-                    self.0 = &text[end..];
-                    return Some(Token::Word(&text[..end]));
-                }
-                blank if blank.is_whitespace() => self.0 = rest,
-                sign => {
-                    self.0 = rest;
-                    return Some(Token::Symbol(sign));
-                }
-            }
-        }
+        let next = tokens(self.0, Syntax::Mysql).find(|token| token.kind != Kind::String)?;
+        self.0 = &self.0[next.end()..];
+        Some(match next.kind {
+            Kind::Word | Kind::QuotedName | Kind::Number => Token::Word(next.unquoted()),
+            _ => Token::Symbol(next.text.chars().next()?),
+        })
     }
 }
 
@@ -120,36 +95,6 @@ impl Iterator for Words<'_> {
             }
         }
     }
-}
-
-fn is_word_char(letter: char) -> bool {
-    letter.is_alphanumeric() || letter == '_' || letter == '$'
-}
-
-/// Whether a dash starts a comment. It must be followed by a second dash, and then by whitespace, a
-/// control character or the end of the text. Otherwise both dashes are operators, as in `1--1`.
-fn is_comment(rest: &str) -> bool {
-    let after = rest.strip_prefix('-').map(|after| after.chars().next());
-    after.is_some_and(|next| next.is_none_or(|next| next.is_whitespace() || next.is_control()))
-}
-
-fn skip_line(text: &str) -> &str {
-    text.split_once('\n').map_or("", |(_, rest)| rest)
-}
-
-/// Returns the text after a literal. A doubled quote is treated as the start of another literal,
-/// which has the same effect.
-fn skip_literal(text: &str, quote: char) -> &str {
-    let mut is_escaped = false;
-    for (at, letter) in text.char_indices() {
-        match letter {
-            _ if is_escaped => is_escaped = false,
-            '\\' => is_escaped = true,
-            _ if letter == quote => return &text[at + 1..],
-            _ => {}
-        }
-    }
-    ""
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! transaction, or modify a connection that is reused afterwards. Invariant: a caller's values
 //! never become part of the statement text.
 
-use crate::participants::sql::placeholders::nested_comment;
+use crate::model::sql::{Kind, Syntax, Token, calls_only_pure_functions, tokens};
 use crate::participants::sql::statement::reject_statement;
 
 /// Returns the reason why a statement cannot be part of a coordination, if any.
@@ -32,10 +32,12 @@ pub(super) fn refusal(statement: &str) -> Option<String> {
 /// Effects hidden in a view are rolled back, and the server rejects writes.
 pub(super) fn is_read(statement: &str) -> bool {
     let (first, _) = leading_words(statement);
-    let words = statement.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    matches!(first.as_str(), "select" | "values" | "table")
-        && !words.into_iter().any(|word| word.eq_ignore_ascii_case("for"))
-        && calls_only_pure_functions(statement)
+    // Where a string with a backslash ends depends on `standard_conforming_strings`.
+    if !matches!(first.as_str(), "select" | "values" | "table") || statement.contains('\\') {
+        return false;
+    }
+    let all: Vec<Token<'_>> = tokens(statement, Syntax::Postgres).collect();
+    !all.iter().any(|token| token.is(&["for"])) && calls_only_pure_functions(&all)
 }
 
 /// Whether a statement may change the tables or settings that determine how later statements are
@@ -51,7 +53,8 @@ pub(super) fn may_affect_later_statements(statement: &str) -> bool {
 }
 
 /// Whether a statement may leave a temporary object or a cursor in the session. That could shadow a
-/// table for the connection's next user, or make the same statement fail next time.
+/// table for the connection's next user, or make the same statement fail next time. Strings are
+/// searched too, because the body of a `DO` block is one.
 pub(super) fn taints_session(statement: &str) -> bool {
     let words = statement.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is = |word: &str, any: &[&str]| any.iter().any(|it| word.eq_ignore_ascii_case(it));
@@ -65,200 +68,6 @@ pub(super) fn taints_session(statement: &str) -> bool {
     })
 }
 
-/// Words that may precede an opening parenthesis: keywords, type names and pure functions.
-const PURE_WORDS: &[&str] = &[
-    "abs",
-    "age",
-    "all",
-    "and",
-    "any",
-    "array",
-    "array_agg",
-    "array_length",
-    "array_position",
-    "array_to_string",
-    "as",
-    "avg",
-    "between",
-    "bit",
-    "bool_and",
-    "bool_or",
-    "btrim",
-    "by",
-    "cardinality",
-    "case",
-    "cast",
-    "ceil",
-    "ceiling",
-    "char",
-    "char_length",
-    "character",
-    "coalesce",
-    "concat",
-    "concat_ws",
-    "count",
-    "current_setting",
-    "date",
-    "date_part",
-    "date_trunc",
-    "decimal",
-    "dense_rank",
-    "distinct",
-    "div",
-    "else",
-    "encode",
-    "except",
-    "exists",
-    "exp",
-    "extract",
-    "filter",
-    "first_value",
-    "float",
-    "floor",
-    "format",
-    "from",
-    "generate_series",
-    "greatest",
-    "hashtext",
-    "having",
-    "ilike",
-    "in",
-    "initcap",
-    "intersect",
-    "interval",
-    "is",
-    "join",
-    "json_agg",
-    "json_array_length",
-    "json_build_object",
-    "jsonb_agg",
-    "jsonb_array_elements",
-    "jsonb_array_elements_text",
-    "jsonb_array_length",
-    "jsonb_build_array",
-    "jsonb_build_object",
-    "jsonb_each",
-    "jsonb_each_text",
-    "jsonb_extract_path_text",
-    "jsonb_object_keys",
-    "jsonb_set",
-    "jsonb_typeof",
-    "lag",
-    "last_value",
-    "lead",
-    "least",
-    "left",
-    "length",
-    "like",
-    "limit",
-    "ln",
-    "log",
-    "lower",
-    "lpad",
-    "ltrim",
-    "make_date",
-    "make_interval",
-    "max",
-    "md5",
-    "min",
-    "mod",
-    "not",
-    "now",
-    "nullif",
-    "numeric",
-    "octet_length",
-    "offset",
-    "on",
-    "or",
-    "over",
-    "overlay",
-    "position",
-    "power",
-    "rank",
-    "regexp_match",
-    "regexp_replace",
-    "repeat",
-    "replace",
-    "reverse",
-    "right",
-    "round",
-    "row",
-    "row_number",
-    "row_to_json",
-    "rpad",
-    "rtrim",
-    "select",
-    "set",
-    "sets",
-    "sign",
-    "some",
-    "split_part",
-    "sqrt",
-    "stddev",
-    "string_agg",
-    "string_to_array",
-    "strpos",
-    "substr",
-    "substring",
-    "sum",
-    "then",
-    "time",
-    "timestamp",
-    "timestamptz",
-    "to_char",
-    "to_date",
-    "to_json",
-    "to_jsonb",
-    "to_number",
-    "to_timestamp",
-    "trim",
-    "trunc",
-    "union",
-    "unnest",
-    "upper",
-    "using",
-    "values",
-    "varchar",
-    "when",
-    "where",
-    "width_bucket",
-    "with",
-];
-
-/// Checks each word that precedes an opening parenthesis. Returns false for text that is hard to
-/// parse, which only costs performance.
-fn calls_only_pure_functions(statement: &str) -> bool {
-    let (mut before, mut last) = (String::new(), String::new());
-    let mut rest = statement;
-    while let Some(next) = rest.chars().next() {
-        if rest.starts_with("--") {
-            rest = rest.find(['\n', '\r']).map_or("", |end| &rest[end..]);
-        } else if rest.starts_with("/*") {
-            rest = &rest[nested_comment(rest)..];
-        } else if next == '\'' {
-            let Some(end) = rest[1..].find('\'') else { return false };
-            (rest, last) = (&rest[end + 2..], String::new());
-        } else if next.is_alphanumeric() || next == '_' {
-            let (word, after) = word(rest);
-            (before, last, rest) = (last, word, after);
-        } else if matches!(next, '\\' | '"') || rest.starts_with("$$") {
-            return false;
-        } else {
-            if next == '(' && !last.is_empty() {
-                let is_name = before == "as";
-                if !is_name && PURE_WORDS.binary_search(&last.as_str()).is_err() {
-                    return false;
-                }
-            }
-            if !next.is_whitespace() {
-                last.clear();
-            }
-            rest = &rest[next.len_utf8()..];
-        }
-    }
-    true
-}
-
 /// Whether a statement may set the transaction's modes, which is only possible before the first
 /// query.
 pub(super) fn may_choose_modes(statement: &str) -> bool {
@@ -268,27 +77,10 @@ pub(super) fn may_choose_modes(statement: &str) -> bool {
 /// Returns the first two words in lowercase, skipping whitespace, comments, empty statements and
 /// parentheses.
 fn leading_words(statement: &str) -> (String, String) {
-    let (first, rest) = word(statement);
-    (first, word(rest).0)
-}
-
-fn word(text: &str) -> (String, &str) {
-    let text = skip(text);
-    let end = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
-    (text[..end].to_lowercase(), &text[end..])
-}
-
-fn skip(mut text: &str) -> &str {
-    loop {
-        text = text.trim_start_matches(|c: char| c.is_whitespace() || c == ';' || c == '(');
-        if let Some(comment) = text.strip_prefix("--") {
-            text = comment.find(['\n', '\r']).map_or("", |end| &comment[end..]);
-        } else if text.starts_with("/*") {
-            text = &text[nested_comment(text)..];
-        } else {
-            return text;
-        }
-    }
+    let all = tokens(statement, Syntax::Postgres).filter(|token| !token.is(&[";", "("]));
+    let mut words = all.take_while(|token| token.kind == Kind::Word);
+    let mut next = || words.next().map(|word| word.text.to_lowercase()).unwrap_or_default();
+    (next(), next())
 }
 
 /// Builds a string literal that is correct regardless of `standard_conforming_strings`. Ids never
@@ -332,7 +124,6 @@ mod tests {
     fn only_plain_selects_look_like_reads() {
         assert!(is_read("(SELECT 1)") && is_read("values (1)"));
         assert!(!is_read("SELECT 1 FROM t\nFOR UPDATE") && !is_read("WITH a AS (SELECT 1) DELETE"));
-        assert!(PURE_WORDS.is_sorted());
         for statement in [
             "SELECT count(*), 'f(x)' FROM t WHERE a IN ($1, $2) AND (b) -- f(x)",
             "SELECT q.a FROM (SELECT max (b) FROM t) AS q(a) WHERE a = $1::numeric(9, 2)",

@@ -6,12 +6,8 @@
 
 use std::ops::Range;
 
-/// The lexical rules of a database.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Syntax {
-    Postgres,
-    Sqlite,
-}
+pub(crate) use crate::model::sql::Syntax;
+use crate::model::sql::{Kind, Token, tokens};
 
 /// How a statement uses a placeholder.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -47,33 +43,9 @@ pub(crate) struct Placeholder {
     pub(crate) is_only_item: bool,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Kind {
-    Word,
-    Placeholder,
-    Operator,
-    Literal,
-    Punctuation,
-    /// Before the first token, or after the last.
-    Edge,
-}
-
-#[derive(Clone, Copy)]
-struct Token<'a> {
-    kind: Kind,
-    text: &'a str,
-    start: usize,
-}
-
-impl Token<'_> {
-    fn is(&self, any: &[&str]) -> bool {
-        any.iter().any(|text| self.text.eq_ignore_ascii_case(text))
-    }
-
-    /// Whether this can be the name of a column. `END` closes a `CASE` expression.
-    fn is_name(&self) -> bool {
-        self.kind == Kind::Word && !self.is(&["end", "null"])
-    }
+/// Whether a token can be the name of a column. `END` closes a `CASE` expression.
+fn is_name(token: Token<'_>) -> bool {
+    matches!(token.kind, Kind::Word | Kind::QuotedName) && !token.is(&["end", "null"])
 }
 
 const EQUALITIES: &[&str] = &["=", "==", "<>", "!="];
@@ -101,14 +73,13 @@ enum Clause {
 
 /// Returns the placeholders of a statement, in order.
 pub(crate) fn placeholders(statement: &str, syntax: Syntax) -> Vec<Placeholder> {
-    let tokens = tokens(statement, syntax);
-    let edge = Token { kind: Kind::Edge, text: "", start: 0 };
+    let tokens: Vec<Token<'_>> = tokens(statement, syntax).collect();
     let mut frame = Frame { items: Usage::Other, clause: Clause::Other };
     let (mut outer, mut found, mut numbering) = (Vec::new(), Vec::new(), Numbering::default());
     for (position, token) in tokens.iter().enumerate() {
         let near = |offset: isize| {
             let token = position.checked_add_signed(offset).and_then(|at| tokens.get(at));
-            token.copied().unwrap_or(edge)
+            token.copied().unwrap_or(Token::EDGE)
         };
         match token.kind {
             Kind::Word => frame.clause = clause_after(token, frame.clause),
@@ -170,7 +141,7 @@ fn items<'a>(near: &impl Fn(isize) -> Token<'a>, clause: Clause) -> Usage {
         Usage::Extreme
     } else if before.is(&["in"]) {
         let subject = if near(-2).is(&["not"]) { near(-3) } else { near(-2) };
-        if subject.is_name() { Usage::EqualsColumn } else { Usage::Compared }
+        if is_name(subject) { Usage::EqualsColumn } else { Usage::Compared }
     } else {
         Usage::Other
     }
@@ -179,14 +150,14 @@ fn items<'a>(near: &impl Fn(isize) -> Token<'a>, clause: Clause) -> Usage {
 /// Returns the usage of the current token. `near` returns the token at an offset from it.
 fn usage<'a>(near: &impl Fn(isize) -> Token<'a>, frame: &Frame) -> Usage {
     let (before, after) = (near(-1), near(1));
-    let is_column_before = |offset| near(offset).is_name() && !near(offset - 1).is(ARITHMETIC);
+    let is_column_before = |offset| is_name(near(offset)) && !near(offset - 1).is(ARITHMETIC);
     if after.is(&["::"]) || after.is(&["as"]) && before.is(&["("]) && near(-2).is(&["cast"]) {
         return Usage::Cast;
     }
     if before.is(&["||", "limit", "offset"]) || after.is(&["||"]) {
         return Usage::Converted;
     }
-    if before.is(ARITHMETIC) && near(-2).is_name() && !after.is(ARITHMETIC) {
+    if before.is(ARITHMETIC) && is_name(near(-2)) && !after.is(ARITHMETIC) {
         return Usage::ColumnOperand;
     }
     if before.is(ARITHMETIC) || after.is(ARITHMETIC) {
@@ -208,7 +179,7 @@ fn usage<'a>(near: &impl Fn(isize) -> Token<'a>, frame: &Frame) -> Usage {
     if let Some(offset) = bounded {
         return if is_column_before(offset) { Usage::BoundsColumn } else { Usage::Compared };
     }
-    let is_column_after = near(2).is_name() && !near(3).is(&["("]) && !near(3).is(ARITHMETIC);
+    let is_column_after = is_name(near(2)) && !near(3).is(&["("]) && !near(3).is(ARITHMETIC);
     if after.is(EQUALITIES) && is_column_after {
         return Usage::EqualsColumn;
     }
@@ -240,91 +211,6 @@ impl<'a> Numbering<'a> {
         self.count = self.count.max(number);
         number.saturating_sub(1)
     }
-}
-
-/// Splits a statement into tokens, without whitespace and comments.
-fn tokens(statement: &str, syntax: Syntax) -> Vec<Token<'_>> {
-    let (mut tokens, mut start) = (Vec::new(), 0);
-    while let Some(first) = statement[start..].chars().next() {
-        let rest = &statement[start..];
-        let (kind, length) = next_token(rest, first, syntax);
-        tokens.extend(kind.map(|kind| Token { kind, text: &rest[..length], start }));
-        start += length;
-    }
-    tokens
-}
-
-/// Returns the kind and the length of the token that `text` starts with.
-fn next_token(text: &str, first: char, syntax: Syntax) -> (Option<Kind>, usize) {
-    let is_postgres = syntax == Syntax::Postgres;
-    let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii();
-    let through = |from: usize, end: &str| {
-        text[from..].find(end).map_or(text.len(), |at| from + at + end.len())
-    };
-    let run = |from: usize, has: &dyn Fn(char) -> bool| {
-        text[from..].find(|c| !has(c)).map_or(text.len(), |at| from + at)
-    };
-    let operators = if is_postgres { "+-*/<>=~!@#%^&|?:" } else { "+-*/<>=~!%&|" };
-    let (kind, length) = match first {
-        _ if first.is_ascii_whitespace() => return (None, 1),
-        '-' if text.starts_with("--") => return (None, through(2, "\n")),
-        '/' if text.starts_with("/*") && is_postgres => return (None, nested_comment(text)),
-        '/' if text.starts_with("/*") => return (None, through(2, "*/")),
-        '\'' => (Kind::Literal, through(1, "'")),
-        'e' | 'E' if is_postgres && text[1..].starts_with('\'') => (Kind::Literal, escaped(text)),
-        '"' => (Kind::Word, through(1, "\"")),
-        '`' if !is_postgres => (Kind::Word, through(1, "`")),
-        '[' if !is_postgres => (Kind::Word, through(1, "]")),
-        '?' if !is_postgres => (Kind::Placeholder, run(1, &|c| c.is_ascii_digit())),
-        ':' | '@' | '$' if !is_postgres => (Kind::Placeholder, run(1, &is_letter)),
-        '$' if text[1..].starts_with(|c: char| c.is_ascii_digit()) => {
-            (Kind::Placeholder, run(1, &|c| c.is_ascii_digit()))
-        }
-        '$' => {
-            let tag = through(1, "$");
-            (Kind::Literal, through(tag, &text[..tag]))
-        }
-        '0'..='9' => (Kind::Literal, run(1, &|c| is_letter(c) || c == '.')),
-        _ if is_letter(first) => (Kind::Word, run(0, &|c| is_letter(c) || c == '$')),
-        _ if operators.contains(first) => {
-            let operator = &text[..run(1, &|c| operators.contains(c))];
-            let comment = ["--", "/*"].iter().filter_map(|start| operator.find(start)).min();
-            (Kind::Operator, comment.unwrap_or(operator.len()))
-        }
-        _ => (Kind::Punctuation, first.len_utf8()),
-    };
-    (Some(kind), length)
-}
-
-/// Returns the length of a block comment. They nest in PostgreSQL.
-pub(crate) fn nested_comment(text: &str) -> usize {
-    let bytes = text.as_bytes();
-    let (mut depth, mut at) = (0_u32, 0);
-    while at + 1 < bytes.len() {
-        match &bytes[at..at + 2] {
-            b"/*" => (depth, at) = (depth + 1, at + 2),
-            b"*/" => (depth, at) = (depth - 1, at + 2),
-            _ => at += 1,
-        }
-        if depth == 0 {
-            return at;
-        }
-    }
-    text.len()
-}
-
-/// Returns the length of an `E'...'` string, in which a backslash escapes the next character.
-fn escaped(text: &str) -> usize {
-    let bytes = text.as_bytes();
-    let mut at = 2;
-    while at < bytes.len() {
-        match (bytes[at], bytes.get(at + 1)) {
-            (b'\\', _) | (b'\'', Some(b'\'')) => at += 2,
-            (b'\'', _) => return at + 1,
-            _ => at += 1,
-        }
-    }
-    text.len()
 }
 
 #[cfg(test)]
