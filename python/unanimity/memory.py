@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, fields
 from datetime import datetime
@@ -570,7 +570,13 @@ class Memory(AsyncResource):
         await self.start()
         return await MemoryComparison(self._core).run(repair, embed, changed_since)
 
-    async def erase(self, subject: str | UUID | int) -> Erasure:
+    async def erase(
+        self,
+        subject: str | UUID | int,
+        *,
+        checked: Collection[str] = (),
+        confirmed: Collection[str] = (),
+    ) -> Erasure:
         """Delete everything that belongs to a subject. See `CoordinationService.erase`.
 
         Changes that are already in progress, in any process on this journal, are waited for and
@@ -584,7 +590,13 @@ class Memory(AsyncResource):
             raise InvalidRequest(
                 "columns= does not specify which column holds the subject of a fact"
             )
-        receipt = await self.service.erase(name, self.keys, column=self._stores.subject_column)
+        receipt = await self.service.erase(
+            name,
+            self.keys,
+            column=self._stores.subject_column,
+            checked=checked,
+            confirmed=confirmed,
+        )
         if self._stores.vectors is not None:
             from ._memory.adoption import unowned_embeddings
 

@@ -25,7 +25,7 @@ from ._exceptions import ConfigError
 from ._stores.listing import pages_of
 from ._stores.operations import AddOperation, KeyValueOperations
 from ._stores.staged_duties import StagedDuties, in_thread, staging_at
-from ._stores.staging import Change, Refused
+from ._stores.staging import Change, CheckFailed, Refused
 from ._stores.staging_sqlite import TextStaging
 
 __all__ = ["StagedStore"]
@@ -272,12 +272,12 @@ def change_of(
     if kind != "check":
         raise Refused(f"unknown operation {kind!r}; this store supports put, delete and check")
     if "exists" in operation and (current is not None) is not bool(operation["exists"]):
-        raise Refused(
-            f"the check failed: {key} {'exists' if current is not None else 'does not exist'}"
+        raise CheckFailed(
+            operation, f"{key} {'exists' if current is not None else 'does not exist'}"
         )
     if "value" in operation and not compare(current, operation["value"]):
-        raise Refused(
-            f"the check failed: {key} is {_shown(current)}, expected {_shown(operation['value'])}"
+        raise CheckFailed(
+            operation, f"{key} is {_shown(current)}, expected {_shown(operation['value'])}"
         )
     if "exists" not in operation and "value" not in operation:
         raise Refused(f"the check operation for {key} requires 'value' or 'exists'")

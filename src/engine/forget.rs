@@ -14,7 +14,8 @@
 //!
 //! Each service clears its own stores. Services that share a journal run this at the same interval,
 //! so the journal keeps a coordination for two extra rounds. A coordination that involves another
-//! service's store is removed by that service.
+//! service's store is removed by that service. A run or a choreographed saga stays for as long as
+//! one of its parts does ([`crate::journal::removal`]).
 //!
 //! Invariants: `waiting` is sorted by sequence number. The journal removes a coordination only
 //! after all of its stores have been cleared, or a year later. While any cluster member runs
@@ -26,8 +27,11 @@ use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
+use crate::journal::removal::{Removal, needs_clearing, with_parts};
 use crate::journal::{HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::notes::WORKFLOWS_STORE;
+use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 use crate::participants::{EndedCoordination, ParticipantError};
 
@@ -135,7 +139,7 @@ pub(super) async fn remove_old_coordinations(core: Weak<Core>, age: Duration) {
         let until = Clock::start().now() - age;
         let history = History::of(&live);
         drop(live);
-        let removal = Removal { longer: interval * 2, is_on_demand: false };
+        let removal = Policy { longer: interval * 2, is_on_demand: false };
         let removes_by_id = history.journal.removes_by_id();
         let cleared = history.clear_stores(until, removes_by_id.then_some(removal)).await;
         if let Err(error) = &cleared {
@@ -166,28 +170,38 @@ impl Coordinator {
     ) {
         let (history, until) = (History::of(&self.core), Clock::start().now() - age);
         self.core.ports.runtime.spawn_boxed(async move {
-            let removal = removes.then_some(Removal { longer: Duration::ZERO, is_on_demand: true });
+            let removal = removes.then_some(Policy { longer: Duration::ZERO, is_on_demand: true });
             reply.send(history.clear_stores(until, removal).await);
         });
     }
 
-    /// Clears these coordinations from the stores, skipping any that have not finished.
-    pub fn clear_stores_of(&self, ids: Vec<CoordinationId>, reply: Reply<Result<(), EngineError>>) {
-        let (history, until) = (History::of(&self.core), Clock::start().now());
-        self.core.ports.runtime.spawn_boxed(async move {
-            reply.send(history.clear_stores_of(&ids, until).await);
+    /// Removes these coordinations with all of their parts, first from the stores and then from the
+    /// journal. Responds with the number removed, and the ids of those that remain.
+    pub fn remove(
+        &self,
+        ids: Vec<CoordinationId>,
+        reply: Reply<Result<(u64, Vec<CoordinationId>), EngineError>>,
+    ) {
+        let history = History::of(&self.core);
+        self.after_records(move |core| {
+            core.ports.runtime.spawn_boxed(async move { reply.send(history.remove(&ids).await) });
         });
+    }
+
+    /// Overwrites everything that the journal's files still have of removed and dropped records.
+    pub fn purge(&self, reply: Reply<Result<u64, EngineError>>) {
+        let (none, reply) = (Removable::WithIds([].into()), reply.from_answer(|count| Ok(count?)));
+        self.core.ports.journal.retain_some(Duration::ZERO, none, u64::MAX, reply);
     }
 }
 
 /// How the journal removes coordinations whose stores have been cleared.
 #[derive(Clone, Copy)]
-struct Removal {
+struct Policy {
     /// The extra retention time, which lets other services clear their stores.
     longer: Duration,
-    /// Whether an operator requested the removal. If so, coordinations without steps are removed
-    /// even if another service has one of their stores, because that store cleans up its own data
-    /// automatically.
+    /// Whether an operator requested the removal. If so, coordinations are removed even if another
+    /// service has one of their stores, except as [`needs_clearing`] says.
     is_on_demand: bool,
 }
 
@@ -207,16 +221,16 @@ impl History {
         }
     }
 
-    /// Clears coordinations that had finished by `until` from the stores. If `removal` is set, the
+    /// Clears coordinations that had finished by `until` from the stores. If `policy` is set, the
     /// journal then removes those that were cleared. An error from one store does not stop the
     /// others, and is returned at the end.
     async fn clear_stores(
         &self,
         until: Timestamp,
-        removal: Option<Removal>,
+        policy: Option<Policy>,
     ) -> Result<(), EngineError> {
         let (mut began_until, mut seen) = (until, HashSet::new());
-        let mut outcome = Ok(());
+        let (mut outcome, mut removal) = (Ok(()), Removal::default());
         loop {
             if Core::running(&self.core).is_none() {
                 return Err(EngineError::Closed);
@@ -236,21 +250,13 @@ impl History {
             let is_last = page.len() < PAGE;
             let fresh: Vec<&StoredCoordination> =
                 page.iter().filter(|stored| !seen.contains(&stored.request.id)).collect();
-            let ended: Vec<_> =
-                fresh.into_iter().filter(|stored| had_ended(stored, until)).collect();
-            let (mut removable, done) = self.clear(&ended, until).await?;
+            let (cleared, done) = self.clear(&fresh, until).await?;
             outcome = outcome.and(done);
-            if removal.is_some_and(|removal| removal.is_on_demand) {
-                let without_steps = ended.iter().filter(|stored| !stored.request.kind.has_steps());
-                removable.extend(without_steps.map(|stored| stored.request.id.clone()));
-            }
-            if let Some(removal) = removal
-                && !removable.is_empty()
-            {
-                let age = Clock::start().now().since(until) + removal.longer;
-                let these = Removable::WithIds(removable.into());
-                let journal = &self.journal;
-                answer_of(|reply| journal.retain_some(age, these, u64::MAX, reply)).await?;
+            if let Some(Policy { longer, is_on_demand }) = policy {
+                // A part begins after its whole, so it is on the same page or an earlier one.
+                let requests = removable(&fresh, &cleared, until, is_on_demand, &mut removal);
+                let age = Clock::start().now().since(until) + longer;
+                removal.remove(&*self.journal, requests, age).await?;
             }
             if is_last {
                 return outcome;
@@ -259,38 +265,40 @@ impl History {
         }
     }
 
-    /// Clears these coordinations from the stores, if they had finished by `until`.
-    async fn clear_stores_of(
+    async fn remove(
         &self,
         ids: &[CoordinationId],
-        until: Timestamp,
-    ) -> Result<(), EngineError> {
-        let mut outcome = Ok(());
-        for some in ids.chunks(PAGE) {
-            let mut found: Vec<StoredCoordination> = Vec::with_capacity(some.len());
-            for id in some {
-                let stored: Result<Option<StoredCoordination>, JournalError> =
-                    answer_of(|reply| self.journal.find(id.clone(), reply)).await;
-                found.extend(stored?);
-            }
-            let ended: Vec<_> = found.iter().filter(|stored| had_ended(stored, until)).collect();
-            let (_, done) = self.clear(&ended, until).await?;
-            outcome = outcome.and(done);
+    ) -> Result<(u64, Vec<CoordinationId>), EngineError> {
+        let (journal, mut removal) = (&*self.journal, Removal::default());
+        let found = with_parts(journal, ids).await?;
+        let (until, mut requests) = (Clock::start().now(), Vec::new());
+        for some in found.chunks(PAGE) {
+            let some: Vec<&StoredCoordination> = some.iter().rev().collect();
+            let (cleared, done) = self.clear(&some, until).await?;
+            done?;
+            requests.extend(removable(&some, &cleared, until, true, &mut removal));
         }
-        outcome
+        let removed = removal.remove(journal, requests, Duration::ZERO).await?;
+        let mut kept = Vec::new();
+        for some in found.chunks(PAGE).filter(|_| removed < found.len() as u64) {
+            let ids: Vec<_> = some.iter().map(|stored| stored.request.id.clone()).collect();
+            let gone = answer_of(|reply| journal.find_unknown(ids.clone(), reply)).await?;
+            kept.extend(ids.into_iter().filter(|id| !gone.contains(id)));
+        }
+        Ok((removed, kept))
     }
 
-    /// Clears this service's stores. Returns the coordinations that were cleared from all of their
-    /// stores, and the last store error.
+    /// Clears those coordinations that had finished by `until` from this service's stores. Returns
+    /// the ones of which no store has anything left, and the last store error.
     async fn clear(
         &self,
-        ended: &[&StoredCoordination],
+        found: &[&StoredCoordination],
         until: Timestamp,
-    ) -> Result<(Vec<CoordinationId>, Result<(), EngineError>), EngineError> {
+    ) -> Result<(HashSet<CoordinationId>, Result<(), EngineError>), EngineError> {
         let mut by_store: HashMap<&StoreName, Vec<EndedCoordination>> = HashMap::new();
-        let mut clearable = Vec::with_capacity(ended.len());
-        for stored in ended {
-            if self.is_needed(stored, until).await? {
+        let mut clearable = Vec::with_capacity(found.len());
+        for stored in found {
+            if !had_ended(stored, until) || self.is_needed(stored, until).await? {
                 continue;
             }
             clearable.push(*stored);
@@ -309,8 +317,10 @@ impl History {
                 Err(error) => outcome = Err(EngineError::Store { store: name.to_string(), error }),
             }
         }
-        clearable
-            .retain(|stored| stored.request.stores.iter().all(|store| cleared.contains(store)));
+        clearable.retain(|stored| {
+            let is_clear = |it| cleared.contains(it) || is_only_in_journal(&stored.request, it);
+            stored.request.stores.iter().all(is_clear)
+        });
         Ok((clearable.into_iter().map(|stored| stored.request.id.clone()).collect(), outcome))
     }
 
@@ -326,6 +336,34 @@ impl History {
             answer_of(|reply| self.journal.find(root, reply)).await;
         Ok(found?.is_some_and(|saga| !had_ended(&saga, until)))
     }
+}
+
+/// Selects the coordinations to remove, oldest first, and tells the removal which ones stay.
+fn removable(
+    newest_first: &[&StoredCoordination],
+    cleared: &HashSet<CoordinationId>,
+    until: Timestamp,
+    is_on_demand: bool,
+    removal: &mut Removal,
+) -> Vec<Arc<CoordinationRequest>> {
+    let mut requests = Vec::new();
+    for stored in newest_first.iter().rev() {
+        let request = &stored.request;
+        let may_skip_stores = is_on_demand && had_ended(stored, until) && !needs_clearing(request);
+        if may_skip_stores || cleared.contains(&request.id) {
+            requests.push(Arc::clone(request));
+        } else {
+            removal.keep(request);
+        }
+    }
+    requests
+}
+
+/// Whether a store stands for a workflow or its inbox, which keep nothing outside the journal.
+fn is_only_in_journal(request: &CoordinationRequest, store: &StoreName) -> bool {
+    let mut operations = request.operations_of(store);
+    store.as_str().starts_with("workflow ")
+        || store.as_str() == WORKFLOWS_STORE && operations.all(|it| it.body.get("run").is_some())
 }
 
 fn had_ended(stored: &StoredCoordination, until: Timestamp) -> bool {

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::{HistoryFilter, JournalError, JournalStatus, Removable, StoredCoordination};
+use crate::journal::search::{Search, Traced, TracedEvent};
+use crate::journal::{
+    HistoryFilter, Journal, JournalError, JournalStatus, Removable, StoredCoordination,
+};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
@@ -412,16 +415,8 @@ impl Coordinator {
         self.core.ports.journal.history(filter, reply.from_answer(|found| Ok(found?)));
     }
 
-    /// Removes finished coordinations from the journal. Responds with the count once the journal's
-    /// files contain no trace of them.
-    pub fn remove(&self, ids: Vec<CoordinationId>, reply: Reply<Result<u64, EngineError>>) {
-        let (these, reply) =
-            (Removable::WithIds(ids.into()), reply.from_answer(|count| Ok(count?)));
-        self.core.ports.journal.retain_some(Duration::ZERO, these, u64::MAX, reply);
-    }
-
-    /// Erases the data of the events at these positions. Responds with the count, like
-    /// [`Coordinator::remove`].
+    /// Erases the data of the events at these positions. Responds with the count, once the
+    /// journal's files contain no trace of it.
     pub fn remove_event_data(&self, positions: Vec<u64>, reply: Reply<Result<u64, EngineError>>) {
         let data = Removable::EventData(positions.into());
         let reply = reply.from_answer(|count| Ok(count?));
@@ -441,5 +436,56 @@ impl Coordinator {
     /// Reads the journal's status.
     pub fn journal_status(&self, reply: Reply<Result<JournalStatus, EngineError>>) {
         self.core.ports.journal.status(reply.from_answer(|status| Ok(status?)));
+    }
+}
+
+type Traces<T> = Reply<Result<Vec<T>, EngineError>>;
+
+/// The searches of an erasure. They see the records that the engine has already produced.
+impl Coordinator {
+    /// See [`Search::find`].
+    pub fn find_traces(&self, search: Arc<Search>, names: Vec<String>, reply: Traces<Traced>) {
+        self.search(reply, move |journal| async move { search.find(&*journal, names).await });
+    }
+
+    /// See [`Search::read_with_parts`].
+    pub fn read_traces(
+        &self,
+        search: Arc<Search>,
+        ids: Vec<CoordinationId>,
+        reply: Traces<Traced>,
+    ) {
+        self.search(
+            reply,
+            move |journal| async move { search.read_with_parts(&*journal, &ids).await },
+        );
+    }
+
+    /// See [`Search::find_events`].
+    pub fn find_events(
+        &self,
+        search: Arc<Search>,
+        streams: HashSet<String>,
+        reply: Traces<TracedEvent>,
+    ) {
+        self.search(
+            reply,
+            move |journal| async move { search.find_events(&*journal, &streams).await },
+        );
+    }
+
+    fn search<T: Send + 'static, Work>(
+        &self,
+        reply: Traces<T>,
+        start: impl FnOnce(Arc<dyn Journal>) -> Work + Send + 'static,
+    ) where
+        Work: Future<Output = Result<Vec<T>, JournalError>> + Send + 'static,
+    {
+        self.after_records(move |core| {
+            let work = start(Arc::clone(&core.ports.journal));
+            core.ports
+                .runtime
+                .spawn_boxed(async move { reply.send(work.await.map_err(Into::into)) });
+        });
     }
 }

@@ -34,10 +34,12 @@ pub mod postgres;
 mod progress;
 mod queue;
 mod reads;
+pub mod removal;
 pub mod replicated;
 mod row;
 mod rules;
 pub mod runs;
+pub mod search;
 mod sleep;
 pub mod sqlite;
 pub mod streams;
@@ -266,11 +268,6 @@ pub struct HistoryFilter {
 }
 
 impl HistoryFilter {
-    /// Whether a coordination with these JSON columns may contain one of the search strings.
-    fn may_match(&self, operations: &str, metadata: &str, steps: &str) -> bool {
-        self.texts.as_ref().is_none_or(|texts| texts.match_columns([operations, metadata, steps]))
-    }
-
     /// Whether sleeping runs are excluded.
     fn excludes_sleeping(&self) -> bool {
         self.open && !self.asleep
@@ -441,9 +438,9 @@ pub fn open_on_full_disk(
 pub enum Removable {
     /// All finished coordinations.
     All,
-    /// Only coordinations without steps. Stores remember the steps of other coordinations until
-    /// they are asked to forget them, and would mistake a new coordination with the same id for the
-    /// old one.
+    /// Only coordinations without steps that are not part of a run. Stores remember the steps of
+    /// other coordinations until they are asked to forget them, and would mistake a new
+    /// coordination with the same id for the old one.
     WithoutSteps,
     /// Only coordinations with these ids.
     WithIds(Arc<[CoordinationId]>),
@@ -454,14 +451,19 @@ pub enum Removable {
 }
 
 impl Removable {
+    /// Whether this only asks to overwrite the traces of records that are already gone.
+    fn is_purge(&self) -> bool {
+        matches!(self, Self::WithIds(ids) if ids.is_empty())
+    }
+
     /// The SQL condition on rows of `coordination_transactions`. Must agree with
-    /// `CoordinationType::has_steps`.
+    /// [`removal::needs_clearing`].
     fn condition(&self) -> Cow<'static, str> {
         match self {
             Self::All => "true".into(),
-            Self::WithoutSteps => {
-                "coordination_type IN ('two_phase_commit', 'event_sourcing')".into()
-            }
+            Self::WithoutSteps => "coordination_type IN ('two_phase_commit', 'event_sourcing') \
+                 AND CAST(metadata AS TEXT) NOT LIKE '%\"unanimity.run\":%'"
+                .into(),
             Self::EventData(_) => "false".into(),
             Self::WithIds(ids) if ids.is_empty() => "false".into(),
             Self::WithIds(ids) => {

@@ -10,44 +10,63 @@ use aho_corasick::AhoCorasick;
 use super::StoredCoordination;
 use super::row::RequestColumns;
 
+/// The positions of the searched columns in a selected row, which are the same in SQLite and
+/// PostgreSQL: the id, the operations, the metadata, the reason, the outcome and the summaries.
+pub(super) const SEARCHED_COLUMNS: [usize; 7] = [0, 3, 7, 15, 16, 17, 18];
+
 /// A set of search strings. A coordination matches if it contains one of them as a complete word:
-/// as a value, in a key such as `facts/7.txt`, or in a statement.
+/// as a value, in a key such as `facts/7.txt`, in a statement, in its id or in an error message.
 #[derive(Clone, Debug)]
-pub struct Texts(Arc<AhoCorasick>);
+pub struct Texts {
+    finder: Arc<AhoCorasick>,
+    /// The number of patterns at the start that also match inside a word.
+    fragments: usize,
+}
 
 impl Texts {
     /// Builds a matcher. Returns `None` if there are too many strings for one matcher.
-    pub fn new(texts: &[String]) -> Option<Self> {
-        let encoded = texts.iter().filter(|text| !text.is_empty()).flat_map(|text| {
-            let json = serde_json::to_string(text).unwrap_or_default();
+    pub fn new(words: &[String]) -> Option<Self> {
+        Self::with_fragments(words, &[])
+    }
+
+    /// Like [`Self::new`], with further strings that match anywhere in the stored JSON.
+    pub fn with_fragments(words: &[String], fragments: &[String]) -> Option<Self> {
+        let encoded = words.iter().filter(|word| !word.is_empty()).flat_map(|word| {
+            let json = serde_json::to_string(word).unwrap_or_default();
             let json = json.trim_start_matches('"').strip_suffix('"').unwrap_or_default();
             // In an SQL statement, single quotes are doubled.
             let in_sql = json.contains('\'').then(|| json.replace('\'', "''"));
-            std::iter::once(json.to_owned()).chain(in_sql)
+            let plain = (json != word).then(|| word.clone());
+            std::iter::once(json.to_owned()).chain(in_sql).chain(plain)
         });
-        AhoCorasick::new(encoded).ok().map(|finder| Self(Arc::new(finder)))
+        let finder = AhoCorasick::new(fragments.iter().cloned().chain(encoded)).ok()?;
+        Some(Self { finder: Arc::new(finder), fragments: fragments.len() })
     }
 
-    /// Whether any of the strings occurs in these JSON columns.
-    pub(super) fn match_columns(&self, columns: [&str; 3]) -> bool {
+    /// Whether any of the strings occurs in these columns.
+    pub(super) fn match_columns<'a>(&self, columns: impl IntoIterator<Item = &'a str>) -> bool {
         columns.into_iter().any(|column| self.match_json(column))
     }
 
     /// Whether any of the strings occurs in this JSON.
     pub(super) fn match_json(&self, json: &str) -> bool {
         let bytes = json.as_bytes();
-        let mut found = self.0.find_overlapping_iter(json);
-        found.any(|found| is_word_start(bytes, found.start()) && is_word_end(bytes, found.end()))
+        self.finder.find_overlapping_iter(json).any(|found| {
+            found.pattern().as_usize() < self.fragments
+                || is_word_start(bytes, found.start()) && is_word_end(bytes, found.end())
+        })
     }
 
     /// Whether any of the strings occurs in a coordination. A coordination that cannot be encoded
     /// counts as a match.
     pub(super) fn match_stored(&self, stored: &StoredCoordination) -> bool {
         let request = RequestColumns::of(&stored.request, false);
-        let (Ok(request), Ok(steps)) = (request, serde_json::to_string(&stored.steps)) else {
+        let results = (&stored.steps, &stored.stores, &stored.outcome, &stored.reason);
+        let (Ok(request), Ok(results)) = (request, serde_json::to_string(&results)) else {
             return true;
         };
-        self.match_columns([&request.operations, &request.metadata, &steps])
+        let id = stored.request.id.as_str();
+        self.match_columns([id, &request.operations, &request.metadata, &results])
     }
 }
 

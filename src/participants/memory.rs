@@ -182,7 +182,7 @@ impl State {
             return Ok(call.committed_before());
         }
         let raised = self.check_fences(&call.fences)?;
-        self.check(&operations)?;
+        self.check(&operations, Some(call))?;
         self.fences.extend(raised);
         if !operations.iter().any(KeyOperation::is_write) {
             return Ok(Vote::ReadOnly);
@@ -219,7 +219,11 @@ impl State {
 
     /// Verifies that no other transaction holds any of the keys, and that each check passes given
     /// the operations before it.
-    fn check(&self, operations: &[KeyOperation<'_>]) -> Result<(), String> {
+    fn check(
+        &self,
+        operations: &[KeyOperation<'_>],
+        call: Option<&PrepareCall>,
+    ) -> Result<(), String> {
         // Only checks need to know the effects of earlier operations.
         let has_checks = operations.iter().any(|operation| !operation.is_write());
         let mut effects: HashMap<&str, Option<&Value>> = HashMap::new();
@@ -247,6 +251,7 @@ impl State {
                         Expected::Exists(exists) => found.is_some() == exists,
                     };
                     if !holds {
+                        call.inspect(|call| call.report_failed_check(operation.id));
                         let what = describe_failed_check(expected, found.is_some());
                         return Err(operation.refuse(what));
                     }
@@ -392,7 +397,7 @@ impl State {
             )));
         }
         let existed = slot.is_some_and(|slot| slot.value.is_some());
-        self.check(&[operation])
+        self.check(&[operation], None)
             .map_err(|what| barrier::failed(barrier::prefix_compensation(call, what)))?;
         match operation.action {
             Action::Put(value) => {

@@ -131,6 +131,9 @@ pub trait Caller: Any + Send + Sync {
     /// Receives the rows that an operation's statement returned during prepare. A retried statement
     /// delivers them again. They are only valid once the coordination has committed.
     fn take_result(&self, operation: &str, result: Value);
+
+    /// Learns that a `check`, or the `expect_rows` of a statement, has failed during prepare.
+    fn take_failed_check(&self, _operation: &str) {}
 }
 
 /// See [`Caller`].
@@ -162,6 +165,13 @@ impl PrepareCall {
         let Some(caller) = &self.attachment else { return };
         let affected = i64::try_from(affected).unwrap_or(i64::MAX);
         caller.take_result(operation, barrier::sql_result(affected, Some(rows)));
+    }
+
+    /// Tells the caller that this operation has found other data than it expects.
+    pub(crate) fn report_failed_check(&self, operation: &str) {
+        if let Some(caller) = &self.attachment {
+            caller.take_failed_check(operation);
+        }
     }
 
     /// The transaction id.

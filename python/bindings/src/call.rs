@@ -40,6 +40,8 @@ pub(crate) struct Caller {
     pub(crate) cause: Mutex<Option<Py<PyAny>>>,
     /// The results of the operations' statements.
     pub(crate) results: Mutex<BTreeMap<String, Value>>,
+    /// The ids of the operations whose checks have failed.
+    pub(crate) failed_checks: Mutex<Vec<String>>,
 }
 
 impl participants::Caller for Caller {
@@ -47,12 +49,17 @@ impl participants::Caller for Caller {
         let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
         results.insert(operation.to_owned(), result);
     }
+
+    fn take_failed_check(&self, operation: &str) {
+        let mut failed = self.failed_checks.lock().unwrap_or_else(PoisonError::into_inner);
+        failed.push(operation.to_owned());
+    }
 }
 
 impl Caller {
     pub(crate) fn new(context: Py<PyAny>, operations: Vec<Py<PyAny>>) -> Self {
-        let (cause, results) = Default::default();
-        Self { context, operations, cause, results }
+        let (cause, results, failed_checks) = Default::default();
+        Self { context, operations, cause, results, failed_checks }
     }
 
     pub(crate) fn of(attachment: Option<&Attachment>) -> Option<&Self> {
@@ -382,7 +389,16 @@ impl PendingCall {
     pub(crate) fn returned(self, answer: &Bound<'_, PyAny>) -> PyResult<()> {
         let origin = || format!("{}: {}()", self.method.owner, self.method.name);
         match self.reply {
-            CallReply::Vote(reply) => reply.send(vote_of(answer, origin)),
+            CallReply::Vote(reply) => {
+                let vote = vote_of(answer, origin);
+                if let (Vote::Abort { .. }, Some(caller)) = (&vote, &self.attachment)
+                    && let Ok(id) =
+                        answer.getattr("_failed_check").and_then(|it| it.extract::<String>())
+                {
+                    caller.take_failed_check(&id);
+                }
+                reply.send(vote);
+            }
             CallReply::Acknowledgement(decision, reply) => {
                 reply.send(acknowledgement_of(answer, decision, origin));
             }

@@ -120,6 +120,12 @@ fn result_to_python(
         cause.as_ref().map(|cause| cause.clone_ref(py))
     });
     let made = records::result(py, result, cause.as_ref())?;
+    if let Some(caller) = caller.filter(|_| !result.outcome.is_success()) {
+        let failed = caller.failed_checks.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if !failed.is_empty() {
+            made.setattr(py, "_failed_checks", failed)?;
+        }
+    }
     if let Some(caller) = caller.filter(|_| result.outcome.is_success()) {
         let results = caller.results.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if !results.is_empty() {
@@ -373,14 +379,6 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Asks the stores to forget those of these coordinations that have finished.
-    fn clear_stores_of(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
-        let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
-        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
-        self.engine(py)?.clear_stores_of(ids, reply);
-        Ok(())
-    }
-
     fn resolve(
         &self,
         py: Python<'_>,
@@ -506,13 +504,22 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Removes finished coordinations from the journal, and completes the future with their number.
+    /// Removes finished coordinations with their parts. Completes the future with their number, and
+    /// the ids that remain.
     fn remove(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
         let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
-        let reply = reply_to_future(&self.bridge, future, |py, count: u64| {
-            Ok(count.into_pyobject(py)?.into_any().unbind())
-        });
+        let reply =
+            reply_to_future(&self.bridge, future, |py, done: (u64, Vec<CoordinationId>)| {
+                let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
+                Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
+            });
         self.engine(py)?.remove(ids, reply);
+        Ok(())
+    }
+
+    /// Overwrites what the journal's files still have of removed and dropped records.
+    fn purge(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
+        self.engine(py)?.purge(reply_to_future(&self.bridge, future, |py, _: u64| Ok(py.None())));
         Ok(())
     }
 
@@ -701,6 +708,13 @@ impl Coordinator {
         self.engine.get().ok_or_else(|| {
             errors::exception(py, "ServiceClosed", "the service is not started", &[])
         })
+    }
+
+    pub(crate) fn engine_and_bridge(
+        &self,
+        py: Python<'_>,
+    ) -> PyResult<(&Arc<Engine>, &Arc<Shared>)> {
+        Ok((self.engine(py)?, &self.bridge))
     }
 
     /// Parses an id. If it is invalid, no coordination can have it, so the future is completed with

@@ -21,6 +21,7 @@ mod enlisted;
 mod errors;
 mod events;
 mod explain;
+mod footprints;
 mod locks;
 mod logging;
 mod moving;
@@ -95,6 +96,7 @@ fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<streams::Streams>()?;
     module.add_class::<traces::Tracer>()?;
     module.add_class::<whole_reads::WholeRead>()?;
+    footprints::register(module)?;
     locks::register(module)?;
     numbers::register(module)?;
     watch::register(module)?;

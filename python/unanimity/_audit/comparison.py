@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING, Any
 from .._base.batches import batches
 from .._base.ids import mint
 from .._coordination.internals import Internals
+from .._engine import Change
 from .._exceptions import InvalidRequest, LockTimeout
 from .._runtime.bridge import in_thread
 from .._runtime.cleanup import run_to_completion
 from .._types import CoordinationRequest, CoordinationType
-from .keys import Operation, StoredContent, StoreKeys, keys_of
+from .keys import Operation, StoredContent, StoreKeys, keys_of, syntaxes_of
 from .open_coordinations import OpenCoordinations
 from .report import KINDS, Comparison, Difference
 from .spool import Spool
@@ -160,7 +161,9 @@ class Comparer:
         for operation in await self._open_coordinations.operations():
             for store in self._stores:
                 if store.name == operation.get("store"):
-                    open_ids.update(store.ids_in(operation))
+                    open_ids.update(
+                        store.ids_in(Change(operation, syntaxes_of(self._service.stores)))
+                    )
         return open_ids
 
     # ---- repairs --------------------------------------------------------------------------------

@@ -6,8 +6,7 @@ conversation that may belong to the subject is either deleted or listed in the r
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator
 from hashlib import sha256
 from time import time
 from typing import TYPE_CHECKING, Any, Protocol
@@ -19,10 +18,11 @@ from .._base.formatting import count_of
 from .._base.weak import live_members
 from .._tables import Table
 from ..stores import PostgresStore, SqliteStore, SqlStore
-from .records import records_of
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
+    from .._engine import Change, Trace
+    from .person import Person
 
 __all__ = [
     "CHECKPOINT_NOTE",
@@ -44,8 +44,6 @@ CREATE_ERASURES = (
     f"CREATE TABLE IF NOT EXISTS {ERASURES} (digest TEXT PRIMARY KEY, mark TEXT, erased_at BIGINT)"
 )
 _TABLES = ("memory_checkpoints", "memory_checkpoint_values", "memory_checkpoint_writes")
-_CHANGE = re.compile(rf"(INSERT INTO|DELETE FROM) ({'|'.join(_TABLES)}) ")
-_DELETE_THREAD = f"DELETE FROM {_TABLES[0]} WHERE thread = "
 # A marker must outlive the nodes that were running at the time of its erasure.
 _MARK_SECONDS = 7 * 24 * 3600
 _THREADS_PER_BATCH = 200
@@ -102,18 +100,13 @@ async def erasure_mark(store: SqlStore, subject: str) -> str | None:
     return str(rows[0]["mark"]) if rows else None
 
 
-def _may_change_checkpoints(operation: Mapping[str, Any]) -> bool:
-    statement = operation.get("statement")
-    # For a long statement, the journal may store only a digest.
-    return isinstance(statement, dict) or _CHANGE.match(str(statement)) is not None
-
-
 class Conversations:
     """The conversations in the store that maps ids to subjects, for the duration of one erasure."""
 
-    def __init__(self, service: ServiceCore, name: str, subject: str) -> None:
+    def __init__(self, service: ServiceCore, name: str, person: Person) -> None:
         """Use the store called `name`."""
-        self._service, self._name, self._subject = service, name, subject
+        self._service, self._name, self._subject = service, name, person.text
+        self._person = person
         self._store = service.stores[name]
         self.deleted: set[str] = set()
         """The threads that this erasure or `delete_thread` has deleted."""
@@ -147,7 +140,9 @@ class Conversations:
         select = " UNION ".join(f"SELECT DISTINCT thread FROM {table}" for table in _TABLES)
         stored = {row["thread"] for row in await self._store.fetch(select)}
         subjects = {thread: _subjects_of(thread, owners) for thread in stored | running}
-        own = {thread for thread, found in subjects.items() if self._subject in found}
+        own = {
+            thread for thread, found in subjects.items() if set(found) & set(self._person.spellings)
+        }
         for some in batches(sorted(own & stored), _THREADS_PER_BATCH):
             await self._execute(
                 *[
@@ -175,24 +170,23 @@ class Conversations:
     async def _deleted_before(self) -> set[str]:
         """Return the deleted threads still in the journal. Their subject may be unknown."""
         return {
-            operation["parameters"][0]
-            async for record in records_of(self._service, texts=[_DELETE_THREAD])
-            for operation in self._changes_in(record)
-            if str(operation["statement"]).removeprefix(_DELETE_THREAD) in ("?", "$1")
+            change.values[0]
+            for trace in await self._person.find([_TABLES[0]])
+            for change in self._changes_in(trace)
+            if change.names == ["delete", "from", _TABLES[0], "where", "thread"]
         }
 
-    def concerns(self, record: Mapping[str, Any]) -> bool:
+    def concerns(self, trace: Trace) -> bool:
         """Whether a coordination changed a deleted conversation."""
-        return any(one["parameters"][0] in self.deleted for one in self._changes_in(record))
+        return any(change.values[0] in self.deleted for change in self._changes_in(trace))
 
-    def _changes_in(self, record: Mapping[str, Any]) -> list[dict[str, Any]]:
-        return [
-            operation
-            for operation in record["operations"]
-            if operation.get("store") == self._name
-            and _may_change_checkpoints(operation)
-            and isinstance(next(iter(operation.get("parameters") or ()), None), str)
-        ]
+    def _changes_in(self, trace: Trace) -> Iterator[Change]:
+        """Yield the statements on the checkpoints. Their first value is the thread."""
+        for change in trace.changes:
+            # For a long statement, the journal may store only a digest.
+            is_named = not change.names or not set(_TABLES).isdisjoint(change.names)
+            if change.store == self._name and change.values and is_named:
+                yield change
 
     async def _execute(self, *statements: tuple[str, list[Any]]) -> None:
         async with self._service.transaction() as tx:

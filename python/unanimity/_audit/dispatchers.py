@@ -7,9 +7,7 @@ it to, and then reads the records again. Invariant: no schedule is changed or de
 from __future__ import annotations
 
 import asyncio
-import json
-import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -18,49 +16,49 @@ from .._base.formatting import count_of
 from .._base.ids import mint
 from .._base.workflow_names import is_dispatcher
 from .._coordination.internals import Internals
-from .._engine import COMPACT_TOPIC, schedule_in
-from .records import read_records, run_rows_with, strings_in
+from .._engine import COMPACT_TOPIC
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
-    from .._engine import Coordinator
+    from .._engine import Coordinator, Trace
+    from .person import Person
 
-__all__ = ["Dispatchers", "is_named_in"]
+__all__ = ["Dispatchers"]
 
 _POLL_SECONDS = 0.05
 _NAMED_MAX = 5
-# The suffixes that the engine appends to an id: a scheduled time, and the numbers of calls.
-_GENERATED = re.compile(r"(@\d{4}-[\d-]+T[\d:.]+Z)?(//\d+)*$")
-
-
-def is_named_in(id: str, subject: str) -> bool:
-    """Whether an id contains the subject as a word, as `tidy-ann` contains `ann`."""
-    word = rf"(?<![^\W_]){re.escape(subject)}(?![^\W_])"
-    return re.search(word, _GENERATED.sub("", id)) is not None
 
 
 class Dispatchers:
     """The queues and schedules of a journal, during one erasure."""
 
-    def __init__(self, service: ServiceCore, subject: str, timeout_seconds: float) -> None:
+    def __init__(self, service: ServiceCore, person: Person, timeout_seconds: float) -> None:
         """Wait at most `timeout_seconds` for the owners."""
-        self._service, self._subject = service, subject
+        self._service, self._person = service, person
         self._timeout_seconds = timeout_seconds
+        self.locations: list[str] = []
+        """The queues and schedules that `erase` has reported."""
 
-    async def erase(self, run_ids: Collection[str]) -> list[str]:
-        """Drop the records about the subject and its finished runs. Returns what remains."""
-        request_id, mentioning = mint(), []
-        for id in await self._containing([self._subject, *run_ids]):
-            if self._mentions(await read_records(self._service, id)):
-                mentioning.append(id)
-            await Internals(self._service).call_engine(partial(_compact, id, request_id))
-        if mentioning and await self._may_have_owner():
-            await self._wait_for_compaction(mentioning, request_id)
-        return await self._left(mentioning, request_id)
-
-    async def _containing(self, texts: list[str]) -> list[str]:
-        rows = run_rows_with(self._service, texts)
-        return [row["id"] async for row in rows if is_dispatcher(row["id"])]
+    async def erase(self, found: list[Trace], run_ids: Collection[str]) -> list[str]:
+        """Drop the records about the person and their finished runs. Returns what remains."""
+        request_id = mint()
+        traces = await self._person.find(run_ids) if run_ids else found
+        traces = [it for it in traces if is_dispatcher(it.id)]
+        for trace in traces:
+            await Internals(self._service).call_engine(partial(_compact, trace.id, request_id))
+        ids = [it.id for it in traces if it.mention]
+        if not ids:
+            return []
+        deadline = monotonic() + (self._timeout_seconds if await self._may_have_owner() else 0)
+        traces = await self._person.read(ids)
+        # The request is dropped together with the obsolete records.
+        while any(request_id in it.messages for it in traces) and monotonic() < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
+            traces = await self._person.read(ids)
+        person = self._person
+        traces = [it for it in traces if it.mention and not person.is_checked("journal", it.id)]
+        self.locations = [person.location("journal", it.id) for it in traces]
+        return self._left(traces, request_id)
 
     async def _may_have_owner(self) -> bool:
         internals = Internals(self._service)
@@ -69,27 +67,10 @@ class Dispatchers:
         status: Any = await internals.call_engine(lambda it, future: it.journal_status(future))
         return len(status["instances_alive"]) > 1
 
-    async def _wait_for_compaction(self, ids: list[str], request_id: str) -> None:
-        """Wait until the request is gone, which is dropped together with the obsolete records."""
-        deadline = monotonic() + self._timeout_seconds
-        for id in ids:
-            while request_id in (await read_records(self._service, id) or ""):
-                if monotonic() >= deadline:
-                    return
-                await asyncio.sleep(_POLL_SECONDS)
-
-    async def _left(self, ids: list[str], request_id: str) -> list[str]:
-        defined, obsolete, in_use = [], 0, 0
-        for id in ids:
-            records = await read_records(self._service, id)
-            if records is None or not self._mentions(records):
-                continue
-            if self._is_in_current_definition(records):
-                defined.append(id)
-            elif request_id in records:
-                obsolete += 1
-            else:
-                in_use += 1
+    def _left(self, traces: list[Trace], request_id: str) -> list[str]:
+        defined = [it.id for it in traces if it.is_defined_by_subject]
+        obsolete = sum(request_id in it.messages for it in traces if it.id not in defined)
+        in_use = len(traces) - len(defined) - obsolete
         left = []
         if defined:
             # The receipt must not reveal a schedule's own id, which may name the person.
@@ -112,42 +93,6 @@ class Dispatchers:
                 "them finish, then erase again"
             )
         return left
-
-    def _mentions(self, records: str | None) -> bool:
-        parts = () if records is None else _parts_of(json.loads(records))
-        return any(map(self._is_in, parts))
-
-    def _is_in_current_definition(self, records: str) -> bool:
-        definitions = [it for it in _parts_of(json.loads(records)) if isinstance(it, dict)]
-        # Messages follow the history, and the latest definition in either is the current one.
-        return bool(definitions and schedule_in(records)) and self._is_in(definitions[-1])
-
-    def _is_in(self, part: str | dict[str, Any]) -> bool:
-        if isinstance(part, str):
-            return is_named_in(part, self._subject)
-        values = strings_in([part["arguments"], part["metadata"]])
-        return is_named_in(part["plan"]["id"], self._subject) or self._subject in values
-
-
-def _parts_of(stored: Any) -> Iterator[str | dict[str, Any]]:
-    """Yield the run ids and the schedule definitions in records, in order.
-
-    The format is defined in `src/model/queue.rs` and `src/model/schedule.rs`.
-    """
-    if isinstance(stored, list):
-        for inner in stored:
-            yield from _parts_of(inner)
-    elif isinstance(stored, dict) and "plan" in stored:
-        yield stored
-    elif isinstance(stored, dict):
-        for name, inner in stored.items():
-            if name == "member":
-                yield inner[0][0]
-            elif name == "ticket":
-                yield inner[0]
-            elif name in ("successor", "last_run", "run_ended") and inner is not None:
-                yield inner
-            yield from _parts_of(inner)
 
 
 def _compact(id: str, request_id: str, engine: Coordinator, future: asyncio.Future[bool]) -> None:

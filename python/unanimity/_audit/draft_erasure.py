@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, UnanimityError
 from .._tables import Operation
 from .draft_tables import SUBJECT, DraftTables, Name, draft_tables_of, topic_of
+from .person import CERTAIN, POSSIBLE, Person
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -22,14 +24,16 @@ __all__ = ["DraftErasure"]
 class DraftErasure:
     """Voids a subject's drafts. The caller holds the erasure locks of `stores`."""
 
-    def __init__(self, service: ServiceCore, subject: str, first: str) -> None:
+    def __init__(self, service: ServiceCore, person: Person, first: str) -> None:
         """`first` is the store that maps ids to subjects."""
-        self._service, self._subject = service, subject
+        self._service, self._person = service, person
         self._candidates = sorted(draft_tables_of(service.stores), key=lambda it: it.store != first)
         self._tables: list[DraftTables] = []
         self.stores = [tables.store for tables in self._candidates]
         self.ids: set[str] = set()
         """The erased drafts, whose titles and reasons the journal may still contain."""
+        self.uncertain: set[str] = set()
+        """The drafts that may be about the person, and have not been reviewed."""
 
     async def find_tables(self) -> list[str]:
         """Look for the tables, and return a message for each store that cannot be read."""
@@ -51,9 +55,44 @@ class DraftErasure:
         return [
             {**operation, "store": tables.store}
             for tables in self._tables
-            for operation in await tables.erase(self._subject, {(SUBJECT, self._subject), *names})
+            for operation in await self._erase(tables, names)
             if owners.setdefault(operation["listed_as"], tables.store) == tables.store
         ]
+
+    async def _erase(self, tables: DraftTables, ids: set[Name]) -> list[Operation]:
+        person, operations = self._person, []
+        subjects = {(SUBJECT, it) for it in person.spellings}
+        # A number may also be a key or an id, so only its position in the content can tell.
+        certain = ids if person.is_integer else ids | subjects
+        mentions: dict[str, int] = {}
+        async for id, names, content in tables.all_parts():
+            mention = CERTAIN if names & certain else self._mention_in(content)
+            mention = max(mention, POSSIBLE * bool(names & subjects))
+            mentions[id] = max(mention, mentions.get(id, 0))
+        for row in await tables.select("1 = 1"):
+            id = row["id"]
+            people = [it for it in ("decided_by", "reviewers") if row[it] in person.spellings]
+            if people:
+                operations.append(tables.update(row, **dict.fromkeys(people)))
+            mention = max(mentions.get(id, 0), person.mention_in([row["title"], row["reason"]]))
+            if mention == CERTAIN or (mention and person.is_confirmed("drafts", id)):
+                operations += tables.void(row)
+                continue
+            if mention and not person.is_checked("drafts", id):
+                self.uncertain.add(id)
+            if row["state"] == "collecting":
+                # Its next addition may contain data that was read before the erasure.
+                operations += tables.mark(row, certain)
+        return operations
+
+    def _mention_in(self, content: str) -> int:
+        if (mention := self._person.mention_in(content)) != CERTAIN:
+            return mention
+        # A memory has listed its subjects in the names, so an equal string of its own is an id.
+        addition = json.loads(content)
+        changes = [it for it in addition["changes"] if it["layer"] is None]
+        others = json.dumps([addition["operations"], addition["result"], changes])
+        return max(POSSIBLE, self._person.mention_in(others))
 
     async def notify_runs(self) -> None:
         """Wake the runs that wait for a decision on an erased draft. This is idempotent."""

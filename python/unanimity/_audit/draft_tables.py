@@ -1,4 +1,4 @@
-"""The tables that store drafts, and their part of an erasure.
+"""The tables that store drafts.
 
 Invariant: every writer holds the store's erasure lock, shared, and the lock of its draft.
 """
@@ -6,7 +6,7 @@ Invariant: every writer holds the store's erasure lock, shared, and the lock of 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
@@ -29,7 +29,7 @@ _TEXT_COLUMNS = (
     *("title", "state", "reviewers", "digest", "created_at", "expires_at", "waiting_run"),
     *("decided_by", "decided_at", "reason", "outdated_keys", "transaction_id", "erasure_marks"),
 )
-_PARTS_PER_PAGE = 500
+_PARTS_PER_PAGE = 100
 
 
 def topic_of(id: str) -> str:
@@ -129,32 +129,20 @@ class DraftTables:
         rows = await self._table.fetch(f"{select} ORDER BY position", id, after)
         return {row["position"]: row["content"] for row in rows}
 
-    async def erase(self, subject: str, names: set[Name]) -> list[Operation]:
-        """Return the operations that void the drafts that contain one of these names."""
-        ids, operations = await self._containing(names), []
-        for row in await self.select("1 = 1"):
-            if row["decided_by"] == subject:
-                operations.append(self.update(row, decided_by=None))
-            if row["id"] in ids or row["title"] == subject:
-                operations += self.void(row)
-            elif row["state"] == "collecting":
-                # Its next addition may contain data that was read before the erasure.
-                known = set(json.loads(row["erasure_marks"] or "[]"))
-                if (marks := known | erasure_marks(row["id"], names)) != known:
-                    operations.append(self.update(row, erasure_marks=json.dumps(sorted(marks))))
-        return operations
+    def mark(self, row: Mapping[str, Any], names: Iterable[Name]) -> list[Operation]:
+        """Return the operations that make a draft reject an addition with one of these names."""
+        known = set(json.loads(row["erasure_marks"] or "[]"))
+        marks = known | erasure_marks(row["id"], names)
+        return [] if marks == known else [self.update(row, erasure_marks=json.dumps(sorted(marks)))]
 
-    async def _containing(self, names: set[Name]) -> set[str]:
+    async def all_parts(self) -> AsyncIterator[tuple[str, set[Name], str]]:
+        """Yield the draft, the names and the content of every addition."""
         select = (
-            f"SELECT draft, position, names FROM {_PARTS} WHERE (draft, position) > (?, ?) "
-            f"ORDER BY draft, position LIMIT {_PARTS_PER_PAGE}"
+            f"SELECT draft, position, names, content FROM {_PARTS} "
+            f"WHERE (draft, position) > (?, ?) ORDER BY draft, position LIMIT {_PARTS_PER_PAGE}"
         )
-        ids, after = set[str](), ("", 0)
+        after = "", 0
         while rows := await self._table.fetch(select, *after):
             after = rows[-1]["draft"], rows[-1]["position"]
-            ids |= {
-                it["draft"]
-                for it in rows
-                if not names.isdisjoint(map(tuple, json.loads(it["names"])))
-            }
-        return ids
+            for row in rows:
+                yield row["draft"], set(map(tuple, json.loads(row["names"]))), row["content"]

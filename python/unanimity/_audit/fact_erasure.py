@@ -1,13 +1,14 @@
 """The part of an erasure that covers derived facts and the log of changes.
 
-The tables are found by name, so that the command line erases as much as a `Memory` does.
+The tables are found by name, so that the command line erases as much as a `Memory` does. Invariant:
+a fact that was partly derived from a person's data stays linked to the person's digest until an
+erasure has seen it revised or forgotten, and has deleted its old versions.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Collection
 
 from .._facts.change_log import ChangeLog
 from .._facts.links import DOCUMENT, FACT, Links, LinkTable
@@ -20,6 +21,7 @@ from .._facts.provenance import (
     propagate,
 )
 from .._tables import Operation, Table
+from .person import Person
 
 __all__ = ["FactErasure"]
 
@@ -27,52 +29,90 @@ __all__ = ["FactErasure"]
 class FactErasure:
     """Plans the consequences of deleting a subject's facts. The caller holds the erasure lock."""
 
-    def __init__(self, table: Table, subject: str) -> None:
+    def __init__(self, table: Table, person: Person) -> None:
         """`table` maps ids to subjects."""
-        self._table, self._subject = table, subject
+        self._table, self._person = table, person
+        self._erasures = table.companion("erasures")
         self._links, self._log = LinkTable(table), ChangeLog(table)
         self._subjects: dict[str, str | None] = {}
         self.stale: set[str] = set()
         """The facts that remain, but were partly derived from deleted ones."""
         self.logged: set[str] = set()
-        """The facts whose changes are removed from the log."""
+        """The facts whose changes are removed from the log and the journal."""
 
     async def plan(self, ids: Collection[str]) -> tuple[list[str], list[Operation]]:
         """Return the derived facts to delete with `ids`, and the other necessary operations."""
         derived, operations = [], []
-        if ids and await self._links.exists():
+        has_links, pending = await self._links.exists(), await self._pending()
+        if ids and has_links:
             for id, links in (await self._affected(set(ids))).items():
                 if links is None:
                     derived.append(id)
                 else:
                     self.stale.add(id)
                     operations += self._links.write(id, self._subjects[id], links)
-        if await self._log.exists():
-            logged = await self._log.ids_about(self._subject, [*ids, *derived])
+        deleted = {*ids, *derived}
+        logged = await self._with_descendants(pending) if has_links else set(pending)
+        if has_log := await self._log.exists():
+            for subject in self._person.spellings:
+                logged |= await self._log.ids_about(subject, deleted | logged)
             operations += self._log.erase(sorted(logged))
-            self.logged |= logged
-            remaining = sorted(logged.difference(ids, derived))
-            operations += await self._old_versions(remaining)
-            if remaining and await self._links.exists():
-                # These may have lost their source before the erasure.
-                found = await self._links.read(remaining)
-                self.stale |= {id for id, (_, links) in found.items() if links.is_stale}
-        return derived, operations
+        remaining = sorted(logged - deleted)
+        if remaining and has_links:
+            # These may have lost their source before this erasure.
+            found = await self._links.read(remaining)
+            self.stale |= {id for id, (_, links) in found.items() if links.is_stale}
+        self.stale -= deleted
+        self.logged |= logged | self.stale
+        if has_log:
+            operations += await self._old_versions(remaining, pending - self.stale)
+        return derived, operations + await self._replace_pending(pending)
 
-    async def _old_versions(self, remaining: list[str]) -> list[Operation]:
+    async def _pending(self) -> set[str]:
+        """Read the facts that earlier erasures of the person have left stale."""
+        if not await self._table.has_column(self._erasures, "digest"):
+            return set()
+        select = f"SELECT id FROM {self._table.quoted(self._erasures)} WHERE digest = ?"
+        return {row["id"] for row in await self._table.fetch(select, self._person.digest)}
+
+    async def _replace_pending(self, pending: set[str]) -> list[Operation]:
+        table, digest, name = self._table, self._person.digest, self._table.quoted(self._erasures)
+        operations = []
+        if self.stale and not await table.has_column(self._erasures, "digest"):
+            columns = "digest TEXT, id TEXT, format INTEGER, PRIMARY KEY (digest, id)"
+            operations.append(
+                table.execute(f"CREATE TABLE {name} ({columns}){table.without_rowid}")
+            )
+        delete = f"DELETE FROM {name} WHERE digest = ? AND id = ?"
+        insert = f"INSERT INTO {name} (digest, id, format) VALUES (?, ?, 1)"
+        for statement, ids in ((delete, pending - self.stale), (insert, self.stale - pending)):
+            operations += [table.execute(statement, digest, id) for id in sorted(ids)]
+        return operations
+
+    async def _with_descendants(self, ids: set[str]) -> set[str]:
+        found, level = set(ids), ids
+        while level:
+            level = await derived_ids(self._links, [(FACT, id) for id in level]) - found
+            found |= level
+        return found
+
+    async def _old_versions(self, remaining: list[str], revised: set[str]) -> list[Operation]:
         """Delete the earlier versions of facts that once had the subject or its sources.
 
         Only the log knows whose a version is, so a later erasure could not find any that stayed.
         """
         table, states = self._table, await self._log.last_states(remaining)
         history = table.quoted(f"{table.bare_name}_history")
+        select = f"SELECT * FROM {history} WHERE id IN (...) ORDER BY since"
+        rows = await table.fetch_among(select, sorted({*states, *revised}))
+        # If a revision has been pruned from the log, its version is the latest.
+        current = {row["id"]: (row["text"], json.loads(row["metadata"])) for row in rows}
+        current |= {id: it and (it["text"], it["metadata"]) for id, it in states.items()}
         delete = f"DELETE FROM {history} WHERE id = ? AND since = ?"
         return [
             table.execute(delete, row["id"], row["since"])
-            for row in await table.fetch_among(
-                f"SELECT * FROM {history} WHERE id IN (...)", [*states]
-            )
-            if (row["text"], json.loads(row["metadata"])) != _content(states[row["id"]])
+            for row in rows
+            if (row["text"], json.loads(row["metadata"])) != current[row["id"]]
         ]
 
     async def _affected(self, ids: set[str]) -> dict[str, Links | None]:
@@ -87,7 +127,3 @@ class FactErasure:
             return {id: links for id, (_, links) in found.items()}
 
         return await propagate(versions, read_derived)
-
-
-def _content(fact: Mapping[str, Any] | None) -> tuple[Any, Any] | None:
-    return None if fact is None else (fact["text"], fact["metadata"])

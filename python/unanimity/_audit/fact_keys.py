@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Any
 
 from .._client_stores.falkor import FalkorStore
+from .._engine import Change
 from .._exceptions import InvalidRequest
 from .._facts.graph import GraphStore, index_key
 from .._facts.links import Links
@@ -134,17 +135,14 @@ class FactKeys(GraphKeys):
         """Return the entities that belong to no fact."""
         return sorted(name for [name] in await self._rows("e", self._unused, self._entity, {}))
 
-    def covers(self, operation: Operation) -> bool:
-        """Whether the statement mentions the memory's nodes."""
-        return super().covers(operation) or "MemoryEntity" in str(operation.get("statement"))
+    async def is_own(self, table: Sequence[str]) -> bool:
+        """Whether this is a label of the memory's nodes."""
+        return table[0] in ("MemoryFact", "MemoryEntity")
 
-    def ids_in(self, operation: Operation) -> Iterator[str]:
+    def ids_in(self, change: Change) -> Iterator[str]:
         """Yield the fact's id, but not its entities, whose names may be the ids of other facts."""
-        id = (operation.get("parameters") or {}).get("id")
-        if id is not None and id == operation.get("key") and self.covers(operation):
-            yield str(id)
-        else:
-            yield from super().ids_in(operation)
+        if not {"memoryfact", "memoryentity"}.isdisjoint(change.names):
+            yield from [change.key] if change.key in change.values else change.values
 
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Check that the id is still present, or still absent."""

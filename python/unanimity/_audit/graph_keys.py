@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from .._client_stores.falkor import FalkorStore
+from .._engine import Change
 from .._exceptions import InvalidRequest
 from .._facts.graph import GraphStore
 from .keys import Operation, StoredContent, StoreKeys, is_number
-from .literals import literals_of
 
 __all__ = ["GraphKeys", "LadybugKeys"]
 
@@ -69,15 +69,14 @@ class GraphKeys(StoreKeys):
     def _matching(self) -> str:
         return f"{self._nodes} WHERE {self._id} IN $ids"
 
-    def covers(self, operation: Operation) -> bool:
-        """Whether the statement mentions the label."""
-        return self._label in str(operation.get("statement"))
+    async def is_own(self, table: Sequence[str]) -> bool:
+        """Whether this is the label."""
+        return table[0] == self._label
 
-    def ids_in(self, operation: Operation) -> Iterator[str]:
-        """Yield all values in a statement, since finding the id would require parsing Cypher."""
-        if self.covers(operation):
-            yield from _scalars(operation.get("parameters"))
-            yield from literals_of(operation["statement"])
+    def ids_in(self, change: Change) -> Iterator[str]:
+        """Yield all values of a statement that names the label, since any of them may be an id."""
+        if self._label.lower() in change.names:
+            yield from change.values
 
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Check that the node is still as it was read, or still absent."""
@@ -138,13 +137,3 @@ class LadybugKeys(GraphKeys):
 
 def _quoted(name: str) -> str:
     return f"`{name.replace('`', '')}`"
-
-
-def _scalars(value: Any) -> Iterator[str]:
-    if isinstance(value, dict):
-        value = list(value.values())
-    if isinstance(value, (list, tuple)):
-        for inner in value:
-            yield from _scalars(inner)
-    elif isinstance(value, (str, int)):
-        yield str(value)

@@ -9,22 +9,30 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
+from uuid import UUID
 
 from .._base.batches import batches
 from .._client_stores.falkor import FalkorStore
 from .._client_stores.ladybug import LadybugStore
-from .._engine import values_to_json
-from .._exceptions import InvalidRequest
+from .._engine import Change, values_to_json
+from .._exceptions import InvalidRequest, StoreError
 from .._facts.graph import LOCATION, is_graph_store
 from .._stores import own_method
 from .._stores.key_pattern import KeyPattern
 from .._tables import Table
-from ..stores import SqlStore
-from .literals import literals_of
+from ..stores import SqliteStore, SqlStore
 
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.
@@ -74,12 +82,16 @@ class StoreKeys(ABC):
         """Read the current content of the given ids."""
 
     @abstractmethod
-    def ids_in(self, operation: Operation) -> Iterator[str]:
+    def ids_in(self, change: Change) -> Iterator[str]:
         """Yield the values in an operation on this store that may be ids."""
 
-    def covers(self, operation: Operation) -> bool:
-        """Whether an operation changes only data that is keyed by these ids."""
-        return next(self.ids_in(operation), None) is not None
+    async def is_own(self, table: Sequence[str]) -> bool:
+        """Whether the ids are kept in the table, or under the label, that a statement names."""
+        return False
+
+    async def present(self, ids: list[str]) -> Collection[str]:
+        """Return those of some arbitrary strings that are ids in this store."""
+        return await self.read(ids)
 
     @abstractmethod
     def check(self, id: str, found: StoredContent | None) -> Operation:
@@ -139,9 +151,9 @@ class KeyValueKeys(StoreKeys):
         """Return the key for an id."""
         return self._pattern.key_of(id)
 
-    def ids_in(self, operation: Operation) -> Iterator[str]:
+    def ids_in(self, change: Change) -> Iterator[str]:
         """Yield the id in the operation's key."""
-        if id := self._pattern.id_of(str(operation.get("key"))):
+        if change.key is not None and (id := self._pattern.id_of(change.key)):
             yield id
 
     def check(self, id: str, found: StoredContent | None) -> Operation:
@@ -224,24 +236,57 @@ class TableKeys(StoreKeys):
         rows = await self._rows(f"{self._select} IN ({placeholders})", native_ids)
         return {str(id): found for id, found in rows}
 
-    async def ids_of(self, column: str, subject: str) -> list[str]:
-        """Return the ids of the rows in which `column` equals `subject`."""
-        [placeholder] = self._table.placeholders(1)
-        condition = f"IS NOT NULL AND {self._table.quoted(column)} = {placeholder}"
-        return [str(id) for id, _ in await self._rows(f"{self._select} {condition}", [subject])]
+    async def present(self, ids: list[str], null_column: str | None = None) -> Collection[str]:
+        """With `null_column`, return only the ids of rows that have no value in that column."""
+        table = self._table
+        more = "" if null_column is None else f" AND {table.quoted(null_column)} IS NULL"
+        await self.read([])
+        if self._has_numbers is None or not (values := self._native_ids(ids)):
+            return ()
+        select = f"SELECT {table.id} AS id FROM {table.name} WHERE "
+        try:
+            rows = await table.fetch_among(f"{select}{table.id} IN (...){more}", values)
+        except StoreError:
+            # A column of a type such as uuid rejects other strings.
+            rows = await table.fetch_among(
+                f"{select}{as_text(table, table.id)} IN (...){more}", ids
+            )
+        return {str(row["id"]) for row in rows}
 
-    def covers(self, operation: Operation) -> bool:
-        """Whether the statement mentions the table."""
-        return self._table.bare_name in str(operation.get("statement"))
+    async def ids_of(self, column: str, spellings: Sequence[str]) -> list[str]:
+        """Return the ids of the rows in which `column` is the subject, in any of its forms."""
+        table, subject = self._table, spellings[0]
+        values: list[Any] = [*spellings]
+        is_uuid, left = len(spellings) > 1, table.quoted(column)
+        if isinstance(table.store, SqliteStore):
+            # A column of SQLite can hold values of any type, and does not convert them.
+            values += [int(subject)] if is_number(subject) and abs(int(subject)) < 2**63 else []
+            values += [subject.encode(), *([UUID(subject).bytes] if is_uuid else [])]
+        condition = f"{left} IN ({', '.join(table.placeholders(len(values)))})"
+        if is_uuid and table.store._dialects[0] == "mysql":
+            condition += f" OR {left} = UNHEX('{UUID(subject).hex}')"
+        rows = await self._rows(f"{self._select} IS NOT NULL AND ({condition})", values)
+        return [str(id) for id, _ in rows]
 
-    def ids_in(self, operation: Operation) -> Iterator[str]:
-        """Yield all values in a statement, since finding the id would require parsing SQL."""
-        if not self.covers(operation):
-            return
-        for parameter in operation.get("parameters") or ():
-            values = parameter if isinstance(parameter, list) else [parameter]
-            yield from (str(value) for value in values if isinstance(value, (str, int)))
-        yield from literals_of(operation["statement"])
+    async def is_own(self, table: Sequence[str]) -> bool:
+        """Whether the database resolves a name to this table."""
+        own, store = self._table, self._table.store
+        name = ".".join(map(own.quoted, table))
+        if isinstance(store, SqliteStore):
+            return len({it.lower().removeprefix("`main`.") for it in (name, own.name)}) == 1
+        if name == own.name or table[-1] != own.bare_name:
+            return name == own.name
+        if own.is_postgres:
+            select = "SELECT 1 WHERE to_regclass($1) = to_regclass($2)"
+            return bool(await store.fetch(select, [name, own.name]))
+        [row] = await store.fetch("SELECT DATABASE() AS name")
+        return len({it.removeprefix(f"{own.quoted(row['name'])}.") for it in (name, own.name)}) == 1
+
+    def ids_in(self, change: Change) -> Iterator[str]:
+        """Yield all values of a statement that names the table, since any of them may be an id."""
+        # The journal may have only the digest of a long statement.
+        if self._table.bare_name.lower() in change.names or not change.names:
+            yield from change.values
 
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Check that the row still exists, or is still absent."""
@@ -282,6 +327,20 @@ class TableKeys(StoreKeys):
                 "expect_rows": 1,
             }
         ]
+
+
+def as_text(table: Table, column: str) -> str:
+    """Return an expression that converts a quoted column of any type to text."""
+    return f"CAST({column} AS {'CHAR' if table.store._dialects[0] == 'mysql' else 'TEXT'})"
+
+
+def syntaxes_of(stores: Mapping[str, Any]) -> dict[str, str]:
+    """Return the syntax of each store that runs statements."""
+    return {
+        name: store._dialects[0] if isinstance(store, SqlStore) else "cypher"
+        for name, store in stores.items()
+        if isinstance(store, SqlStore) or is_graph_store(store)
+    }
 
 
 def is_number(id: str) -> bool:

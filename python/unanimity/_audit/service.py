@@ -5,13 +5,15 @@ This module has only signatures and defaults. The implementation is imported on 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 from .._coordination.service import ServiceCore
 from .._exceptions import InvalidRequest
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from .comparison import Rebuild
     from .erasure import Erasure
     from .report import Comparison
@@ -73,11 +75,13 @@ class AuditedService(ServiceCore):
 
     async def erase(
         self,
-        subject: str,
+        subject: str | UUID | int,
         keys: Mapping[str, str] | None = None,
         *,
         column: str | None = None,
         patience: float = 10.0,
+        checked: Collection[str] = (),
+        confirmed: Collection[str] = (),
     ) -> Erasure:
         """Atomically delete a person's data from all stores, and then from the journal.
 
@@ -86,11 +90,17 @@ class AuditedService(ServiceCore):
         person's ids. The stores are then read again, and the journal removes the finished
         coordinations that contain the person or the ids. Returns a receipt that records how much
         was deleted and when that was verified, but contains none of the data.
+
+        The receipt lists whatever could be neither removed nor ruled out, and so does every later
+        one. After reviewing such `locations`, pass those that hold none of the person's data as
+        `checked`, and the records, events and drafts that are the person's as `confirmed`.
         """
         from .erasure import erase
 
         known, known_column = self._keys(keys)
-        return await erase(self, subject, known, column or known_column, patience)
+        return await erase(
+            self, subject, known, column or known_column, patience, checked, confirmed
+        )
 
     def _keys(self, keys: Mapping[str, str] | None) -> tuple[Mapping[str, str], str]:
         if keys is not None:

@@ -1,137 +1,129 @@
-"""Finds changes that coordinations made outside the keys that an erasure deletes.
+"""Finds the locations that a person's coordinations wrote to, and that an erasure does not delete.
 
-A person's data may also be in other stores of the service, in other tables of the same store, or
-under other keys. It may be under an id that has no row. The only evidence is in the person's
-coordinations, so they are examined before the journal removes them.
+A person's data may also be in other stores of the service, in other tables of the same store, under
+other keys, or under an id that has no row. Invariant: every lasting change is either covered by the
+erasure's keys, or becomes a location.
 """
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Collection
+from typing import TYPE_CHECKING
 
-from .._base.batches import batches
-from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, workflows_in
-from .._stores import own_method
+from .._facts.marks import NOTED_IDS, OWN_PREFIX
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_PREFIX
-from .effects import LastingOperations
-from .keys import KeyValueKeys, StoreKeys
-from .records import NOTED_IDS
+from .keys import KeyValueKeys, StoreKeys, TableKeys
+from .leftovers import Leftovers, Location
 
 if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
+    from .._engine import Change, Trace
 
-__all__ = ["UncoveredChanges"]
-
-_IDS_PER_BATCH = 200
-# Matches SQL statements that store no data, and read-only Cypher statements.
-_STORES_NOTHING = re.compile(
-    r"\s*(SELECT\b|DELETE\b|DROP\b|ALTER\b|CREATE\s+(TABLE|INDEX|UNIQUE|VIEW|EXTENSION|SCHEMA)\b"
-    r"|MATCH\b(?!.*\b(SET|CREATE|MERGE)\b))",
-    re.IGNORECASE | re.DOTALL,
-)
+__all__ = ["UncoveredChanges", "is_of_known_people"]
 
 
 class UncoveredChanges:
-    """Counts, for each store, the coordinations that changed it outside the known keys."""
+    """Sorts the changes of the person's coordinations."""
 
-    def __init__(self, service: ServiceCore, stores: list[StoreKeys], table: StoreKeys) -> None:
-        """`stores` describes the keys that the erasure deletes, and `table` says whose they are."""
-        self._service, self._table = service, table
+    def __init__(self, stores: list[StoreKeys], table: TableKeys, derived: Collection[str]) -> None:
+        """`table` says whose the ids in `stores` are. `derived` facts are reported separately."""
         self._keys = {store.name: store for store in stores}
-        self._lasting = LastingOperations()
-        self._counts: dict[str, int] = {}
-        self._written_ids: dict[str, set[str]] = {}
+        self._table, self._derived = table, derived
+        self._is_own: dict[tuple[str, ...], bool] = {}
 
-    async def add(self, record: dict[str, Any]) -> None:
-        """Examine a coordination that contains the person's data. Add the newest first."""
-        # Projections are rebuilt from events, and the erasure clears the events.
-        if record["coordination_type"] == "event_sourcing":
-            return
-        # The erasure deletes or reports conversations separately.
-        if CHECKPOINT_NOTE in record["metadata"]:
-            return
-        operations = self._lasting.of(record)
-        for operation in operations:
-            keys = self._keys.get(str(operation.get("store")))
-            is_write = not _is_read(operation) and operation.get("type") != "delete"
-            if is_write and isinstance(keys, KeyValueKeys):
-                self._written_ids.setdefault(keys.name, set()).update(keys.ids_in(operation))
-        names = {
-            str(operation.get("store"))
-            for operation in operations
-            if self._is_uncovered(operation, NOTED_IDS in record["metadata"])
-            and await self._may_exist(operation)
+    async def add_to(self, leftovers: Leftovers, traces: list[Trace]) -> None:
+        """Add the locations that these finished coordinations have written to."""
+        # A hop of a choreographed saga is undone by another coordination.
+        undone = {
+            (trace.whole, change.operation_id)
+            for trace in traces
+            for change in trace.changes
+            if trace.kind == "eventual_consistency" and change.is_applied and not change.is_lasting
         }
-        for name in names:
-            self._counts[name] = self._counts.get(name, 0) + 1
+        for trace in traces:
+            if trace.kind == "saga_choreography":
+                leftovers.add(Location("bus", "", ""))
+            # The erasure deletes or reports conversations separately.
+            if CHECKPOINT_NOTE in trace.metadata:
+                continue
+            for change in trace.changes:
+                if change.is_lasting and (trace.whole, change.operation_id) not in undone:
+                    async for location in self._locations(trace, change):
+                        leftovers.add(location, change)
 
-    def _is_uncovered(self, operation: dict[str, Any], is_memory: bool) -> bool:
-        if _is_read(operation) or _STORES_NOTHING.match(str(operation.get("statement"))):
-            return False
-        if str(operation.get("listed_as")).startswith(DRAFT_PREFIX):
-            return False
-        store = str(operation.get("store"))
-        if workflows_in([store]) or (store == INBOX_STORE and store not in self._service.stores):
-            # A workflow keeps its data only in the journal.
-            return False
-        keys = self._keys.get(store)
-        if keys is not None and is_memory and isinstance(operation.get("statement"), dict):
-            # The journal has only the digest of a long statement. `Memory` tags its own.
-            return "listed_as" not in operation and "key" not in operation
-        return keys is None or not keys.covers(operation)
+    async def _locations(self, trace: Trace, change: Change) -> AsyncIterator[Location]:
+        store, keys = change.store, self._keys.get(change.store)
+        if trace.kind == "event_sourcing":
+            yield Location("stream", "", change.stream or "")
+            yield Location("projection", store, "projection")
+        elif store == INBOX_STORE and change.run is not None:
+            if change.has_payload:
+                yield Location("run", "", change.run)
+        elif change.stores_nothing or workflows_in([store]) or _is_of_draft(change):
+            pass
+        elif change.has_statement:
+            async for location in self._of_statement(trace, change, keys):
+                yield location
+        elif isinstance(keys, KeyValueKeys) and (id := next(keys.ids_in(change), None)):
+            yield Location("id", store, id)
+        elif change.key is not None and change.kind == "put":
+            yield Location("key", store, change.key)
+        else:
+            yield Location("unknown", store, change.key or "unknown")
 
-    async def _may_exist(self, operation: dict[str, Any]) -> bool:
-        """Whether an operation's key still has a value. Assumes so if the operation has no key."""
-        store = self._service.stores.get(str(operation.get("store")))
-        key = operation.get("key")
-        if store is None or not isinstance(key, str) or own_method(store, "get") is None:
-            return True
-        try:
-            return await store.get(key) is not None
-        except Exception:
-            # The key cannot be read right now, so assume that it exists.
-            return True
+    async def _of_statement(
+        self, trace: Trace, change: Change, keys: StoreKeys | None
+    ) -> AsyncIterator[Location]:
+        fact = _fact_of(trace, change) if keys is not None else None
+        if not change.is_understood and fact is None:
+            yield Location("unknown", change.store, "unknown")
+        for table in change.tables:
+            if keys is not None and await self._is_covered(keys, table):
+                if fact is None:
+                    ids = list(keys.ids_in(change))
+                else:
+                    # A memory commits the changes of several callers together.
+                    ids = [fact] if change.mention and fact not in self._derived else []
+                for id in ids:
+                    yield Location("row" if keys is self._table else "id", change.store, id)
+            elif fact is None or not _is_companion(keys, table[-1]):
+                yield Location("table", change.store, ".".join(table), tuple(table))
 
-    async def _keys_without_row(self, name: str) -> str | None:
-        """Return a message if written keys still exist in a store, but their ids have no row."""
-        count = 0
-        try:
-            for ids in batches(sorted(self._written_ids[name]), _IDS_PER_BATCH):
-                if present := list(await self._keys[name].read(ids)):
-                    count += len(set(present).difference(await self._table.read(present)))
-        except Exception as error:
-            # Raising would lose the receipt, and the error's message may contain personal data.
-            return (
-                f"keys in store '{name}' that could not be checked for a row in "
-                f"'{self._table.name}', because a read failed with {type(error).__name__}. Run "
-                "`unanimity compare` once both stores are available"
-            )
-        if not count:
-            return None
-        return (
-            f"{count_of(count, 'key')} in store '{name}', written together with the person's "
-            f"data, but without a row in '{self._table.name}'. List such keys with `unanimity "
-            "compare`, and delete the person's manually"
-        )
-
-    async def left(self) -> list[str]:
-        """Return a message for each store that may still contain the person's data."""
-        without_row = [
-            message
-            for name in sorted(self._written_ids)
-            if (message := await self._keys_without_row(name))
-        ]
-        return without_row + [
-            f"{'other data' if name in self._keys else 'data'} in store '{name}': "
-            f"{count_of(count, 'coordination')} changed this store together with the person's "
-            "data, at a location that keys= does not cover. Delete the person's data there "
-            "manually"
-            for name, count in sorted(self._counts.items())
-        ]
+    async def _is_covered(self, keys: StoreKeys, table: list[str]) -> bool:
+        if (name := (keys.name, *table)) not in self._is_own:
+            self._is_own[name] = await keys.is_own(table)
+        return self._is_own[name]
 
 
-def _is_read(operation: dict[str, Any]) -> bool:
-    return operation.get("type") == "check" or operation.get("access") == "read"
+def is_of_known_people(trace: Trace) -> bool:
+    """Whether all changes that may mention the person are to data that states its subject."""
+    if CHECKPOINT_NOTE in trace.metadata:
+        return True
+    owned = {id for id, subject in trace.metadata.get(NOTED_IDS, ()) if subject is not None}
+    names = (
+        it.listed_as or it.key or "" for it in trace.changes if it.mention and it.has_statement
+    )
+    has_other_keys = any(
+        it.mention and not it.has_statement and not any(id in (it.key or "") for id in owned)
+        for it in trace.changes
+    )
+    is_owned = all(it in owned or it.startswith(OWN_PREFIX) for it in names)
+    return NOTED_IDS in trace.metadata and is_owned and not has_other_keys
+
+
+def _fact_of(trace: Trace, change: Change) -> str | None:
+    """Return the name with which a `Memory` has tagged its statement, or None for any other."""
+    return change.listed_as or change.key if NOTED_IDS in trace.metadata else None
+
+
+def _is_of_draft(change: Change) -> bool:
+    return (change.listed_as or "").startswith(DRAFT_PREFIX)
+
+
+def _is_companion(keys: StoreKeys | None, table: str) -> bool:
+    """Whether a memory keeps this table next to the one in `keys`, and erases it with that one."""
+    if not isinstance(keys, TableKeys):
+        return False
+    own = keys._table
+    return table == f"{own.bare_name}_history" or table.startswith(own.companion(""))

@@ -9,8 +9,10 @@ counts the execution in a dedicated node, which makes the commit idempotent.
 from __future__ import annotations
 
 import os
+import time
 import uuid
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from .._base.extras import needed
@@ -19,7 +21,7 @@ from .._exceptions import ConfigError
 from .._stores.clients import Client, checked_text
 from .._stores.operations import AddOperation, GraphOperations
 from .._stores.staged_duties import StagedDuties, in_thread, staging_at
-from .._stores.staging import Change, Refused
+from .._stores.staging import Change, CheckFailed, Refused
 from .._stores.vectors import plain_json
 from .._values.capture import snapshot
 
@@ -38,6 +40,9 @@ _ONCE = (
 )
 _FORCE_ROLLBACK = "RETURN point({latitude: 100 + unanimity_rows, longitude: 0})"
 _EXPECTED_ERROR = "latitude should be within"
+# The server appends its recent queries to a stream about every three seconds.
+_TELEMETRY_SECONDS = 15
+_POLL_SECONDS = 0.1
 # Errors that are transient, or that go away once a permission is granted.
 _TRANSIENT_ERRORS = (
     "OOM",
@@ -127,6 +132,53 @@ class FalkorStore(StagedDuties):
                 if "already indexed" not in str(error):
                     raise
 
+    def _clean_traces(self, keys: list[str]) -> list[str]:
+        """Clear the graph's logs of recent and of slow queries, which include their parameters."""
+        stream, left = f"telemetry{{{self._name}}}", []
+        try:
+            is_current = self._wait_for_telemetry(stream)
+            self._client.get().connection.delete(stream)
+        except self._response_error:
+            is_current = False
+        if not is_current:
+            left.append(
+                f"recent queries with their parameters in the key {stream} of FalkorDB, which "
+                "could not be cleared; let the user run XREVRANGE and DEL on that key, or delete "
+                "it and start the server with CMD_INFO no"
+            )
+        try:
+            self.graph.slowlog_reset()
+        except self._response_error as error:
+            if "empty key" not in str(error):
+                left.append(
+                    f"slow queries in FalkorDB; run GRAPH.SLOWLOG {self._name} RESET, or restart "
+                    "the server"
+                )
+        return left
+
+    def _wait_for_telemetry(self, stream: str) -> bool:
+        """Wait until the server has written all earlier queries. Returns whether it has."""
+        client, mark = self._client.get(), uuid.uuid4().hex
+        # The user may lack the permission to read settings.
+        with suppress(self._response_error):
+            if not (client.config_get("CMD_INFO") and client.config_get("MAX_INFO_QUERIES")):
+                return True
+        try:
+            self.graph.ro_query(f"RETURN '{mark}'")
+        except self._response_error as error:
+            return "empty key" in str(error)
+        deadline, first = time.monotonic() + _TELEMETRY_SECONDS, None
+        while time.monotonic() < deadline:
+            entries = client.connection.xrevrange(stream)
+            # On a busy server, later queries push the mark out. A stream that has been replaced
+            # entirely has had its flush too.
+            ids = {id for id, _ in entries}
+            if mark in str(entries) or (first and ids and first.isdisjoint(ids)):
+                return True
+            first = first or ids
+            time.sleep(_POLL_SECONDS)
+        return False
+
     def _close_all(self) -> None:
         super()._close_all()
         self._client.close()
@@ -156,9 +208,9 @@ class FalkorStore(StagedDuties):
                 if kind == "check":
                     found = bool(graph.ro_query(statement, parameters).result_set)
                     if found is not bool(operation.get("exists", True)):
-                        raise Refused(
-                            "the check failed: the query returned "
-                            f"{'a row' if found else 'no rows'}: {statement}"
+                        raise CheckFailed(
+                            operation,
+                            f"the query returned {'a row' if found else 'no rows'}: {statement}",
                         )
                     continue
                 wrapped = _STATEMENT.format(statement.strip().rstrip(";"))

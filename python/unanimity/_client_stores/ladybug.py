@@ -17,7 +17,7 @@ from .._base.extras import needed
 from .._exceptions import ConfigError, InvalidRequest
 from .._stores.operations import AddOperation, GraphOperations
 from .._stores.staged_duties import StagedDuties, in_thread, staging_at
-from .._stores.staging import Change, Refused
+from .._stores.staging import Change, CheckFailed, Refused
 from .._values.capture import snapshot
 from .ladybug_database import shared_database
 from .ladybug_statements import checked_parameters
@@ -151,9 +151,9 @@ class LadybugStore(StagedDuties):
     def _check(self, operation: dict[str, Any]) -> None:
         [rows] = self._read([(operation.get("statement"), operation.get("parameters"))])
         if bool(rows) is not bool(operation.get("exists", True)):
-            raise Refused(
-                f"the check failed: the query returned {'a row' if rows else 'no rows'}: "
-                f"{operation['statement']}"
+            raise CheckFailed(
+                operation,
+                f"the query returned {'a row' if rows else 'no rows'}: {operation['statement']}",
             )
 
     @contextmanager

@@ -14,6 +14,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote
 
+from .._base import erasures
 from .._base.forks import cached_property
 from .._base.formatting import count_of, is_blank
 from .._exceptions import UnanimityError
@@ -116,6 +117,7 @@ class Console:
         self._pages = PageCache()
         self._confirmations: dict[str, str] = {}
         """Confirmation messages of recent actions, for the pages that they redirect to."""
+        self._erasures = erasures.count
         self._changed: deque[str] = deque(maxlen=_CHANGED_MAX)
         self._stuck = "", 0.0
         """The number of stuck coordinations (empty if none), and when that value expires."""
@@ -126,6 +128,11 @@ class Console:
         if found is not None:
             return found
         visit.set(Visit(request.base, request.can_change))
+        if self._erasures != erasures.count:
+            self._erasures = erasures.count
+            self._pages.forget()
+            self._confirmations.clear()
+            self._changed.clear()
         if request.method == "POST":
             answer = self._act(request)
             self._pages.forget()

@@ -2,7 +2,8 @@
 
 Every open page refreshes every few seconds, and many people may be viewing the same one.
 Invariants: a page that a user opens, or that a button leads to, is always rendered fresh; an
-automatic refresh may be a few seconds stale, and a slow page is rendered less often.
+automatic refresh may be a few seconds stale, and a slow page is rendered less often; an expired
+page, which may show erased data, is dropped at the next request.
 """
 
 from __future__ import annotations
@@ -28,6 +29,10 @@ class _Entry:
     response: Response | None = None
     until: float = 0.0
 
+    @property
+    def is_fresh(self) -> bool:
+        return time.monotonic() < self.until
+
 
 class PageCache:
     """The latest response for each page."""
@@ -41,6 +46,8 @@ class PageCache:
         """Render a page. An automatic refresh may get the cached response instead."""
         key = request.base, request.can_change, request.path, request.query
         with self._lock:
+            for other in self._entries.values():
+                other.response = other.response if other.is_fresh else None
             entry = self._entries.pop(key, None) or _Entry()
             # Reinsert the key, so that the least recently used pages come first.
             self._entries[key] = entry
@@ -49,7 +56,7 @@ class PageCache:
         if "x-renew" not in request.headers:
             return self._render(entry, make)
         with entry.lock:
-            response = entry.response if time.monotonic() < entry.until else None
+            response = entry.response if entry.is_fresh else None
             response = response or self._render(entry, make)
         tag = _etag_of(response)
         if request.headers.get("if-none-match") == tag:

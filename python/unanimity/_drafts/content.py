@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Protocol
 
 from .._coordination.internals import Internals, TransactionInternals
 from .._engine import values_from_json
-from .._exceptions import InvalidRequest, InvalidUse
+from .._exceptions import InvalidRequest, InvalidUse, TransactionAborted
 from .._stores.names import name_in
 from .._stores.similarity import is_same_vector
 from .changes import KeyChange
@@ -106,14 +105,14 @@ class Content:
             return value_digest(current) == noted
         return _is_stored_as(self._service.stores[store], noted["point"], current)
 
-    def rejected_by(self, message: str) -> Keys:
-        """Return the checks that a store's message reports as failed, by key or statement."""
-        is_count = "expect_rows" in message
-        operations = [it for it in self._all("operations") if is_count or it["type"] == "check"]
-        named = [it for it in operations if f"'{it['operation_id']}'" in message]
-        if not named and (failed := re.search("the check failed: (.*)", message, re.DOTALL)):
+    def rejected_by(self, error: TransactionAborted) -> Keys:
+        """Return the checks that have failed in an aborted transaction, by key or statement."""
+        failed, operations = getattr(error.result, "_failed_checks", ()), self._all("operations")
+        named = [it for it in operations if it["operation_id"] in failed]
+        if not named:
+            # A custom or remote store can only name the operation in its message.
             checks = [it for it in operations if it["type"] == "check"]
-            named = [it for it in checks if _is_named(it, failed[1])]
+            named = [it for it in checks if f"'{it['operation_id']}'" in str(error)]
         return [(it["store"], it.get("key") or it.get("statement") or it["type"]) for it in named]
 
     async def invert(self, tx: DraftTransaction) -> Keys:
@@ -137,12 +136,6 @@ class Content:
         for layer, records in await self._layers():
             changed += await layer.invert(tx, records)
         return changed
-
-
-def _is_named(check: Mapping[str, Any], reason: str) -> bool:
-    if "statement" in check:
-        return check["statement"] in reason
-    return reason.startswith(f"{check.get('key')} ")
 
 
 def _is_stored_as(store: Any, written: Any, current: Any) -> bool:

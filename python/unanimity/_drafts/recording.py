@@ -15,13 +15,11 @@ from inspect import isawaitable, iscoroutine
 from typing import TYPE_CHECKING, Any
 
 from .._audit.draft_tables import SUBJECT, Name
-from .._audit.literals import literals_of
-from .._audit.records import strings_in
 from .._base.arguments import checked_text
 from .._base.workflow_names import INBOX_STORE
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
-from .._engine import values_to_json
+from .._engine import Change, texts_in, values_to_json
 from .._exceptions import InvalidRequest, InvalidUse
 from .._runtime.bridge import in_step_thread
 from .._runtime.noted_calls import noted_by
@@ -220,12 +218,15 @@ def has_values(change: Mapping[str, Any]) -> bool:
 
 def _names_in(operations: Sequence[Mapping[str, Any]], others: list[Any]) -> set[Name]:
     """Any value may be a subject, and any value of a statement may be an id in its store."""
-    names = {(SUBJECT, it) for it in strings_in(others)}
-    for operation in operations:
-        values = [it for k, it in operation.items() if k not in (*_STRUCTURAL_FIELDS, "type")]
-        values += literals_of(operation.get("statement"))
-        if isinstance(parameters := operation.get("parameters"), (list, tuple)):
-            values += [str(it) for it in parameters if type(it) is int]
-        scopes = (SUBJECT, operation["store"]) if "statement" in operation else (SUBJECT,)
-        names |= {(scope, it) for it in strings_in(values) for scope in scopes}
+    try:
+        names = {(SUBJECT, it) for it in texts_in(others)}
+        for operation in operations:
+            values = [it for k, it in operation.items() if k not in (*_STRUCTURAL_FIELDS, "type")]
+            names |= {(SUBJECT, it) for it in texts_in(values)}
+            if "statement" in operation:
+                ids = [*Change(operation, {}).values, *texts_in(values)]
+                names |= {(operation["store"], it) for it in ids}
+    except ValueError:
+        # Storing the addition fails too, with an error that has the path to the value.
+        return set()
     return {name for name in names if len(name[1]) <= _NAME_LENGTH_MAX}

@@ -27,11 +27,11 @@ from .._audit.draft_tables import (
     erasure_marks,
     topic_of,
 )
-from .._audit.locks import ERASURE_KEY
 from .._base.times import sortable_time
 from .._coordination.internals import Internals, TransactionInternals
 from .._engine import values_from_json, values_to_json
 from .._exceptions import ConfigError, InvalidRequest, TransactionAborted, UnanimityError
+from .._facts.marks import ERASURE_KEY
 from .._tables import Operation
 from .._types import Outcome
 from .._workflows.causes import is_temporary
@@ -278,7 +278,7 @@ class StoredDraft:
             [keys] = error.args
         except TransactionAborted as error:
             is_rejected = error.code in _REJECTIONS and not is_temporary(error)
-            if not is_rejected or not (keys := (await self.content()).rejected_by(str(error))):
+            if not is_rejected or not (keys := (await self.content()).rejected_by(error)):
                 raise
         return await self._transition(lambda tx, row: work(tx, row, keys))
 

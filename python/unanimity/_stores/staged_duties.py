@@ -35,7 +35,15 @@ from . import (
     PrepareResult,
 )
 from .refusals import denial_of, refusal_of
-from .staging import Change, Refused, RefusedForNow, StagedDataLost, Staging, holder_of_step
+from .staging import (
+    Change,
+    CheckFailed,
+    Refused,
+    RefusedForNow,
+    StagedDataLost,
+    Staging,
+    holder_of_step,
+)
 from .staging_postgres import PostgresStaging
 from .staging_sqlite import FileStaging
 
@@ -221,7 +229,10 @@ class StagedDuties(IStorageStore):
                     self._discard_begun(changes)
                     raise
             except Refused as refused:
-                return PrepareResult(self.store_name, "ABORT", str(refused))
+                result = PrepareResult(self.store_name, "ABORT", str(refused))
+                if isinstance(refused, CheckFailed):
+                    vars(result)["_failed_check"] = refused.operation_id
+                return result
         return PrepareResult(self.store_name, "COMMIT")
 
     def _checked_changes(

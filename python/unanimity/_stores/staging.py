@@ -64,6 +64,15 @@ class Refused(Exception):
     """The operations were rejected, and nothing was staged."""
 
 
+class CheckFailed(Refused):
+    """A `check` operation has found other data than it expects."""
+
+    def __init__(self, operation: Mapping[str, Any], found: str) -> None:
+        """`found` describes the data."""
+        super().__init__(f"the check failed: {found}")
+        self.operation_id: str | None = operation.get("operation_id")
+
+
 class StagedDataLost(Exception):
     """The staged data was lost, so it can never be applied."""
 

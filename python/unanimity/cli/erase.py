@@ -19,6 +19,8 @@ def erase_verb(arguments: Namespace) -> int:
     """Erase the subject and print the receipt. Returns 1 if any data remains."""
     keys = by_name(arguments.keys, "KEYS", "rows=facts.id or files=facts/{}.txt")
     options = {"subject": arguments.subject, "keys": keys, "column": arguments.column}
+    # A service of an earlier release does not know these arguments.
+    options |= {name: it for name in ("checked", "confirmed") if (it := getattr(arguments, name))}
     if is_in_cluster(arguments.journal):
         erasure = _erase_in_cluster(arguments, options)
     else:

@@ -1,11 +1,11 @@
 """`unanimity gc`: remove old finished coordinations, as services do automatically.
 
 It performs the same cleanup that a service runs periodically (`retention.finished_days`), but on
-demand and for any age. The given stores forget the coordinations first. Sagas and eventual
-operations are kept if their stores are not given, because a store would mistake a new operation
-with the same id for the old one. Invariants: open coordinations are never removed; each batch is a
-short transaction, so other writers can proceed between batches; an interrupted run leaves the
-journal consistent.
+demand and for any age. The given stores forget the coordinations first. Sagas, eventual operations
+and the transactions of workflow runs are kept if their stores are not given, because a store would
+mistake a new operation with the same id for the old one. A run is kept with its parts. Invariants:
+open coordinations are never removed; each batch is a short transaction, so other writers can
+proceed between batches; an interrupted run leaves the journal consistent.
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ import asyncio
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._base.batches import batches
 from .._base.formatting import count_of
-from .._base.workflow_names import INBOX_STORE, workflows_in
+from .._base.workflow_names import INBOX_STORE, RUN_KEY, workflows_in
 from .._coordination.internals import Internals
 from .._history.export import pages
 from .._history.records import history_filter
@@ -35,12 +34,11 @@ from .services import all_in_cluster, is_in_cluster
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
     from .._control.source import Reader
-    from .._engine import Coordinator, JournalReader
+    from .._engine import JournalReader
 
 _DAY = 86_400.0
 # The default of retention.finished_days.
 _RETENTION_DAYS = 30.0
-_FINISHED = ("committed", "aborted", "failed")
 _WITHOUT_STEPS = ("two_phase_commit", "event_sourcing")
 
 
@@ -89,9 +87,8 @@ def gc_verb(arguments: Namespace) -> int:
 
 
 def _print_kept(kept: int, *, is_clustered: bool) -> None:
-    noun = "saga or eventually consistent coordination"
     say(
-        f"{count_of(kept, noun, 'sagas and eventually consistent coordinations')} "
+        f"{count_of(kept, 'coordination')} "
         f"{'is' if kept == 1 else 'are'} kept, because their steps are recorded in stores that "
         f"{'no single service here uses' if is_clustered else 'were not specified'}, or that are "
         "not responding; "
@@ -115,12 +112,9 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
     with open_journal(journal) as reader:
         old = reader.count_ended(age, True)
         kept = old - reader.count_ended(age, False)
-        runs, run_stores = _runs_in(_old_with_steps(reader, age) if kept else ())
-        if arguments.dry_run and (stores or runs) and kept:
-            kept = _count_kept(reader, age, [stores.keys(), run_stores])
-    if runs and not arguments.dry_run:
-        asyncio.run(_remove_runs(journal, runs, arguments.batch))
-    if stores and not arguments.dry_run:
+        if arguments.dry_run and kept:
+            kept = _count_kept(reader, age, [stores.keys()])
+    if (stores or kept) and not arguments.dry_run:
         asyncio.run(_clear_stores(journal, stores, arguments.settings, age))
     with open_journal(journal) as reader:
         given_back = 0
@@ -147,51 +141,26 @@ def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
     return _Removal(max(0, old - kept), kept, reader.status())
 
 
-def _count_kept(reader: Reader, age: float, stores: Iterable[AbstractSet[str]]) -> int:
+def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) -> int:
     """Count the coordinations that must be kept because no one set in `stores` has all their
     stores.
     """
-    return sum(
-        not any(known >= set(row["participating_stores"]) for known in stores)
-        for row in _old_with_steps(reader, age)
-    )
-
-
-def _old_with_steps(reader: Reader, age: float) -> Iterator[dict[str, Any]]:
-    """Yield the outlines of the old coordinations whose stores may remember steps."""
-    before = (time.time() - age) * 1e6
-    for row in pages(reader, history_filter(_FINISHED, None, None, None, 1, outline=True)):
-        is_old = row["completed_at"] is not None and row["completed_at"] <= before
-        if is_old and row["coordination_type"] not in _WITHOUT_STEPS:
-            yield row
-
-
-def _runs_in(rows: Iterable[dict[str, Any]]) -> tuple[list[str], set[str]]:
-    """Return the ids and the stores of workflow runs, and of their records from earlier releases.
-
-    These stores keep nothing outside the journal, so they need not be given.
-    """
-    ids, names = [], set()
-    for row in rows:
-        stores = row["participating_stores"]
-        is_message = stores == [INBOX_STORE] and "//inbox/" in row["coordination_id"]
-        if is_message or len(stores) == len(workflows_in(stores)) == 1:
-            ids.append(row["coordination_id"])
-            names.update(stores)
-    return ids, names
-
-
-async def _remove_runs(journal: str, ids: list[str], batch: int) -> None:
-    """Remove finished runs. The journal keeps those whose parents are still open."""
-    from .._service import CoordinationService
-
-    def remove(some: list[str], engine: Coordinator, future: asyncio.Future[int]) -> None:
-        engine.remove(some, future)
-
-    config = {"retention": {"finished_days": None}}
-    async with CoordinationService({}, journal=journal, config=config) as service:
-        for some in batches(ids, batch):
-            await Internals(service).call_engine(partial(remove, some))
+    before, count, held = (time.time() - age) * 1e6, 0, Counter[str]()
+    # Parts are newer than their run, so they come first.
+    for row in pages(reader, history_filter(None, None, None, None, 1)):
+        if row["completed_at"] is None:
+            # The parts of an open run do not count as old.
+            count -= held[row["coordination_id"]]
+        if row["completed_at"] is None or row["completed_at"] > before:
+            continue
+        run, names = row["metadata"].get(RUN_KEY), row["participating_stores"]
+        needed = {it for it in names if it != INBOX_STORE and not workflows_in([it])}
+        is_remembered = run is not None or row["coordination_type"] not in _WITHOUT_STEPS
+        is_clear = not is_remembered or any(known >= needed for known in stores)
+        if not is_clear or row["coordination_id"] in held:
+            count += 1
+            held[run] += 1
+    return count
 
 
 def _age(arguments: Namespace) -> float:

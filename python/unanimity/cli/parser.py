@@ -512,6 +512,11 @@ def _add_erase(verbs: Verbs) -> None:
         default="subject",
         help="the column that identifies the person (default: %(default)s)",
     )
+    for name, meaning in (
+        ("--checked", "a location in an earlier receipt that has none of the person's data"),
+        ("--confirmed", "a record, event or draft in an earlier receipt that is the person's"),
+    ):
+        erase.add_argument(name, metavar="LOCATION", action="append", help=f"{meaning}; repeatable")
     _add_stores(erase)
 
 

@@ -10,6 +10,7 @@ use tokio_postgres::Row;
 use super::error::{Connection, Result, StorageError};
 use super::values::{Timestamptz, stores_in};
 use crate::journal::row::{CoordinationRow, invalid, json};
+use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, OpenCoordination, StoredCoordination};
 use crate::model::ids::{InstanceId, StoreName};
 use crate::model::record::Record;
@@ -111,7 +112,13 @@ impl StoredRow {
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
 pub(super) fn may_match(row: &Row, filter: &HistoryFilter) -> Result<bool> {
-    Ok(filter.texts.is_none() || filter.may_match(get(row, 3)?, get(row, 7)?, get(row, 18)?))
+    let Some(texts) = &filter.texts else { return Ok(true) };
+    for index in SEARCHED_COLUMNS {
+        if get::<Option<&str>>(row, index)?.is_some_and(|column| texts.match_json(column)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The row's sort key in chronological order.

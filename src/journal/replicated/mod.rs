@@ -383,7 +383,7 @@ impl Journal for ReplicatedJournal {
             is_old
                 && match &removable {
                     Removable::All => true,
-                    Removable::WithoutSteps => !stored.request.kind.has_steps(),
+                    Removable::WithoutSteps => !super::removal::needs_clearing(&stored.request),
                     Removable::WithIds(ids) => ids.contains(&stored.request.id),
                     Removable::EventData(_) => false,
                 }

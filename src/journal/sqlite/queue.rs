@@ -52,7 +52,8 @@ pub(super) enum TableResult {
     /// The number of old coordinations that were removed.
     Removed(Result<usize>),
     /// The removed rows have been erased from the table files, which are durable up to `through`.
-    Erased { through: i64, done: Result<()> },
+    /// The result is false if a reader has kept some of them in the write-ahead log.
+    Erased { through: i64, done: Result<bool> },
 }
 
 /// The work for one iteration of the writer.

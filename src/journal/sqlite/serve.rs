@@ -183,8 +183,7 @@ impl Writer {
         reply: JournalReply<u64>,
     ) {
         let cutoff = now() - age;
-        // An empty list requests the erasure of the records that runs have dropped.
-        self.needs_erasure |= matches!(&removable, Removable::WithIds(ids) if ids.is_empty());
+        self.needs_erasure |= removable.is_purge();
         self.removals.push_back(Removal { cutoff, removable, removed: 0, at_most, reply });
     }
 
@@ -313,18 +312,26 @@ impl Writer {
 
     /// Removes the segments that contain removed records, once those have been erased from the
     /// table files.
-    fn erased(&mut self, through: i64, done: Result<()>) {
+    fn erased(&mut self, through: i64, done: Result<bool>) {
         let removal = self.maintenance.removing.take();
-        let erased = done.and_then(|()| {
+        let erased = done.and_then(|is_complete| {
             self.under_lock(|writer| {
                 let Some(log) = &mut writer.log else { return Ok(()) };
                 log.renew()?;
                 // Later records leave the log when they are applied to the tables.
                 log.remove_through(through).map_err(|error| LogError::Io(error).into())
             })
+            .map(|()| is_complete)
         });
-        match erased {
-            Ok(()) => self.needs_erasure = false,
+        let failure = match erased {
+            Ok(true) => None,
+            Ok(false) => Some(JournalError::Unavailable {
+                path: self.path.clone(),
+                reason:
+                    "another process is reading it, so removed records stay in its write-ahead \
+                         log; try again when that read has finished"
+                        .to_owned(),
+            }),
             Err(error) => {
                 let error = error.at(&self.path);
                 tracing::warn!(
@@ -332,10 +339,14 @@ impl Writer {
                     "deleted journal data has not been overwritten on disk yet; will retry at the \
                      next cleanup"
                 );
+                Some(error)
             }
-        }
+        };
+        self.needs_erasure = failure.is_some();
         if let Some(removal) = removal {
-            removal.reply.send(Ok(removal.removed));
+            // A caller that only asked for the erasure must learn that it has failed.
+            let failure = failure.filter(|_| removal.removable.is_purge());
+            removal.reply.send(failure.map_or(Ok(removal.removed), Err));
         }
     }
 

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::{Result, StorageError};
 use crate::journal::row::{self, CoordinationRow};
+use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::time::Timestamp;
@@ -95,7 +96,14 @@ pub(super) fn read(row: &Row<'_>) -> Result<StoredCoordination> {
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
 pub(super) fn may_match(row: &Row<'_>, filter: &HistoryFilter) -> Result<bool> {
-    Ok(filter.texts.is_none() || filter.may_match(text(row, 3)?, text(row, 7)?, text(row, 18)?))
+    let Some(texts) = &filter.texts else { return Ok(true) };
+    for index in SEARCHED_COLUMNS {
+        let column = row.get_ref(index)?.as_str_or_null().map_err(rusqlite::Error::from)?;
+        if column.is_some_and(|column| texts.match_json(column)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {

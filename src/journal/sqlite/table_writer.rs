@@ -137,9 +137,9 @@ impl Tables {
     }
 
     /// Erases the remaining copies of removed rows: those in the write-ahead log, and those that
-    /// version 0.1.0 left in the file's free space.
-    fn erase(&mut self) -> Result<()> {
-        let Location::File(file) = &self.location else { return Ok(()) };
+    /// version 0.1.0 left in the file's free space. Returns whether the former are all gone.
+    fn erase(&mut self) -> Result<bool> {
+        let Location::File(file) = &self.location else { return Ok(true) };
         if !log::is_overwritten(&self.connection)? {
             let bytes = query::space(&self.connection)?.bytes;
             if bytes > AUTO_VACUUM_BYTES_MAX {
@@ -156,8 +156,10 @@ impl Tables {
             }
         }
         // If another process is reading old pages right now, they survive until the next erasure.
-        self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?;
-        self.sync()
+        let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
+        let is_busy: bool = self.connection.query_row(checkpoint, [], |row| row.get(0))?;
+        self.sync()?;
+        Ok(!is_busy)
     }
 
     /// Rewrites the file without its free space. Returns the number of bytes freed.

@@ -376,7 +376,7 @@ impl GroupCommitter {
         let raised = self.fences.check(guard, &call.fences)?;
         log.ledger().map_err(explain)?.check_free(&operations, &call.fences)?;
         // The checks already passed once, but without the lock.
-        let plan = plan::plan(&self.area.root, &operations)?;
+        let plan = plan::plan(&self.area.root, &operations, Some(call))?;
         self.fences.remember(guard, raised).map_err(explain)?;
         if plan.effects.is_empty() {
             guard.check().map_err(explain)?;

@@ -12,6 +12,7 @@ use super::entry::Effect;
 use super::key::{self, KeyTarget};
 use crate::model::operation::Operation;
 use crate::model::value::Value;
+use crate::participants::PrepareCall;
 use crate::participants::key_value::{Action, Expected, KeyOperation, describe_failed_check};
 
 /// The new content of a key; `None` deletes it.
@@ -27,7 +28,11 @@ pub(super) struct Plan<'a> {
 }
 
 /// Runs the checks, and computes the final content of each key.
-pub(super) fn plan<'a>(root: &Path, operations: &[KeyOperation<'a>]) -> Result<Plan<'a>, String> {
+pub(super) fn plan<'a>(
+    root: &Path,
+    operations: &[KeyOperation<'a>],
+    call: Option<&PrepareCall>,
+) -> Result<Plan<'a>, String> {
     let mut plan = Plan { effects: Vec::new(), contents: Vec::new(), sources: Vec::new() };
     let mut indexes: HashMap<&str, usize> = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
@@ -38,7 +43,10 @@ pub(super) fn plan<'a>(root: &Path, operations: &[KeyOperation<'a>]) -> Result<P
             Action::Delete => None,
             Action::Check(expected) => {
                 let planned = indexes.get(operation.key).map(|index| plan.contents[*index]);
-                check(expected, planned, &found).map_err(refuse)?;
+                if let Some(failure) = failure(expected, planned, &found).map_err(refuse)? {
+                    call.inspect(|call| call.report_failed_check(operation.id));
+                    return Err(operation.refuse(failure));
+                }
                 continue;
             }
         };
@@ -82,13 +90,13 @@ fn bytes_of(value: &Value) -> Option<&[u8]> {
     }
 }
 
-/// Evaluates a check. `planned` is the result of the transaction's earlier operations on the key,
-/// if any.
-fn check(
+/// Describes why a check fails, if it does. `planned` is the result of the transaction's earlier
+/// operations on the key, if any.
+fn failure(
     expected: Expected<'_>,
     planned: Option<Content<'_>>,
     found: &KeyTarget,
-) -> Result<(), String> {
+) -> Result<Option<&'static str>, String> {
     let exists = match planned {
         Some(content) => content.is_some(),
         None => matches!(found, KeyTarget::File(_)),
@@ -105,7 +113,7 @@ fn check(
                 && read(found)?.as_deref() == Some(wanted)
         }
     };
-    if holds { Ok(()) } else { Err(describe_failed_check(expected, exists).to_owned()) }
+    Ok((!holds).then(|| describe_failed_check(expected, exists)))
 }
 
 /// Checks that no key in the transaction is an ancestor of another.

@@ -191,7 +191,7 @@ impl GroupCommitter {
         for operation in &operations {
             plan::check_operation(operation).map_err(|what| operation.refuse(what))?;
         }
-        let plan = plan::plan(&self.area.root, &operations)?;
+        let plan = plan::plan(&self.area.root, &operations, Some(call))?;
         if !plan.effects.is_empty() {
             failpoint::hit("store_prepare", call.store.as_str());
         }

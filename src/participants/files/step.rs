@@ -85,7 +85,7 @@ impl GroupCommitter {
         }
         let existed = matches!(key::find(&self.area.root, operation.key), Ok(KeyTarget::File(_)));
         let operations = [operation];
-        let mut plan = match plan::plan(&self.area.root, &operations) {
+        let mut plan = match plan::plan(&self.area.root, &operations, None) {
             Ok(plan) => plan,
             Err(what) => return barrier::failed(barrier::prefix_compensation(call, what)),
         };

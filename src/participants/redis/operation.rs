@@ -67,6 +67,11 @@ impl<'a> ScriptOperation<'a> {
         ))
     }
 
+    /// The id of the operation.
+    pub(super) fn id(&self) -> &str {
+        self.operation.id
+    }
+
     /// The error for a failed check. `found` is the Redis type of the key's value.
     pub(super) fn check_failed(&self, found: &str) -> String {
         match self.operation.action {

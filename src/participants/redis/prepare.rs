@@ -85,7 +85,10 @@ fn read(words: &ScriptResponse, call: &PrepareCall, operations: &[ScriptOperatio
         "commit" => Vote::Commit,
         "read_only" => Vote::ReadOnly,
         "held" => of_operation(&|operation| operation.held_by(&words.text(2))),
-        "check" => of_operation(&|operation| operation.check_failed(&words.text(2))),
+        "check" => of_operation(&|operation| {
+            call.report_failed_check(operation.id());
+            operation.check_failed(&words.text(2))
+        }),
         "forbidden" => of_operation(&|operation| operation.forbidden()),
         "outdated" => outdated_token(words, &call.fences),
         "conflict" => abort(describe_conflict(words)),

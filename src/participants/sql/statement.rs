@@ -11,7 +11,6 @@ use crate::participants::{NAMED_PARAMETERS, PrepareCall, parameters};
 use super::habits::{self, Database};
 
 /// The statement of an operation.
-#[derive(Debug)]
 pub(crate) struct Statement<'a> {
     pub(crate) operation: &'a str,
     pub(crate) text: &'a str,
@@ -21,6 +20,8 @@ pub(crate) struct Statement<'a> {
     pub(crate) many: Option<bool>,
     /// The expected total number of affected rows, across all executions.
     pub(crate) expect_rows: Option<u64>,
+    /// The transaction, unless this is a step.
+    call: Option<&'a PrepareCall>,
 }
 
 impl<'a> Statement<'a> {
@@ -30,7 +31,9 @@ impl<'a> Statement<'a> {
         refusal: fn(&str) -> Option<String>,
         database: Database,
     ) -> Result<Vec<Self>, String> {
-        call.operations().map(|operation| Self::read(operation, refusal, database)).collect()
+        let read =
+            |operation| Ok(Self { call: Some(call), ..Self::read(operation, refusal, database)? });
+        call.operations().map(read).collect()
     }
 
     /// Parses an operation. `refusal` returns the reason why a statement cannot be part of a
@@ -96,7 +99,14 @@ impl<'a> Statement<'a> {
                 ));
             }
         };
-        Ok(Self { operation: &operation.id, text, parameters: values, many, expect_rows })
+        Ok(Self {
+            operation: &operation.id,
+            text,
+            parameters: values,
+            many,
+            expect_rows,
+            call: None,
+        })
     }
 
     /// Returns the values for each execution, if all parameters are lists.
@@ -112,6 +122,7 @@ impl<'a> Statement<'a> {
     /// Returns an error message if `rows` differs from the expected number of affected rows.
     pub(crate) fn mismatch(&self, rows: u64) -> Option<String> {
         let expected = self.expect_rows.filter(|expected| *expected != rows)?;
+        self.call.inspect(|call| call.report_failed_check(self.operation));
         let reason = format!("affected {rows} rows, but expect_rows is {expected}");
         Some(refused(self.operation, &reason))
     }

@@ -15,6 +15,7 @@ use super::decimals::with_casts;
 use super::foreign_keys;
 use super::schema::TABLES;
 use crate::model::operation::Operation;
+use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::value::{Typed, Value};
 use crate::participants::parameters::{self, AMBIGUOUS_LIST};
 use crate::participants::sql::habits::{self, Database};
@@ -136,18 +137,8 @@ fn check_first_word(text: &str) -> Result<(), String> {
 
 /// Returns the first word, skipping whitespace and comments.
 fn first_word(text: &str) -> &str {
-    let mut rest = text;
-    loop {
-        rest = rest.trim_start_matches([' ', '\t', '\n', '\r', '\x0c', '\u{feff}']);
-        if let Some(comment) = rest.strip_prefix("--") {
-            rest = comment.split_once('\n').map_or("", |(_, after)| after);
-        } else if let Some(comment) = rest.strip_prefix("/*") {
-            rest = comment.split_once("*/").map_or("", |(_, after)| after);
-        } else {
-            let end = rest.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(rest.len());
-            return &rest[..end];
-        }
-    }
+    let first = tokens(text, Syntax::Sqlite).next().filter(|token| token.kind == Kind::Word);
+    first.map_or("", |token| token.text)
 }
 
 /// The content of a staged row.
@@ -224,11 +215,11 @@ pub(super) fn apply(
         let refuse = |what: String| {
             format!("operation '{}' (statement {index} of this store): {what}", statement.operation)
         };
-        let call = call.filter(|call| call.wants_rows(&statement.text));
-        let rows_max = if call.is_some() { usize::MAX } else { 0 };
+        let receiver = call.filter(|call| call.wants_rows(&statement.text));
+        let rows_max = if receiver.is_some() { usize::MAX } else { 0 };
         let (rows, returned) =
             execute(connection, statement, rows_max).map_err(|error| refuse(error.to_string()))?;
-        if let Some(call) = call {
+        if let Some(call) = receiver {
             call.deliver_result(
                 &statement.operation,
                 rows.unsigned_abs(),
@@ -236,6 +227,7 @@ pub(super) fn apply(
             );
         }
         if let Some(expected) = statement.expect_rows.filter(|expected| *expected != rows) {
+            call.inspect(|call| call.report_failed_check(&statement.operation));
             return Err(refuse(format!("affected {rows} rows, but expect_rows is {expected}")));
         }
     }

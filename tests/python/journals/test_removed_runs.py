@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import signal
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
@@ -142,6 +144,32 @@ def test_an_id_that_gc_has_removed_starts_a_new_run(journal: Journal) -> None:
             assert [it.id for it in (await again.describe()).messages] == ["new"]
 
     asyncio.run(main())
+
+
+def ids_in(journal: Journal) -> list[str]:
+    done = run("list", "--json", "--journal", journal.address)
+    return sorted(it["coordination_id"] for it in json.loads(done.stdout))
+
+
+@pytest.mark.parametrize("journal", sized(gate=["file"], long=["file", "postgres"]), indirect=True)
+def test_gc_removes_a_run_only_after_its_parts(journal: Journal, tmp_path: Path) -> None:
+    async def main() -> None:
+        async with journal.service() as service:
+            for where in ("statement", "result"):
+                await start(service, where)
+            await asyncio.to_thread(wait_until_recorded, "--journal", journal.address)
+
+    asyncio.run(main())
+    gc = "gc", "--older-than", "0s", "--journal", journal.address, "--json"
+    # The store has a marker of the run's transaction.
+    for more in (["--dry-run"], []):
+        done = json.loads(run(*gc, *more).stdout)
+        assert (done["old"], done["kept"]) == (1, 2)
+    gc += "--store", f"rows=sqlite:{tmp_path / 'rows.db'}"
+    assert run(*gc, UNANIMITY_CRASH_AT="removal").returncode == -signal.SIGKILL
+    assert ids_in(journal) == ["statement"]
+    assert run(*gc).returncode == 0
+    journal.assert_has_only()
 
 
 def test_erase_finds_a_person_anywhere_in_a_history(journal: Journal, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from unanimity import (
     PrepareResult,
     StoreError,
 )
-from unanimity._audit.erasure import NOTED_IDS
+from unanimity._facts.marks import NOTED_IDS
 from unanimity.staged import StagedStore
 from unanimity.stores import FileStore, MemoryStore, PostgresStore, RedisStore, SqliteStore
 
@@ -370,8 +370,8 @@ def test_an_erased_person_is_in_no_file(tmp_path: Path):
             keys = {"rows": "facts.id", "files": "facts/{}.txt", "cache": "fact:{}", "shelf": "{}"}
             receipt = await service.erase(PERSON, keys)
             # No row says whose `fact:4` is, so it is kept and reported.
-            [left] = receipt.left
-            assert left.startswith("1 key in store 'cache'") and not receipt.is_complete
+            left = ["store/cache/fact:4", "store/ledger/projection", "events/letters/2"]
+            assert receipt.locations == left and not receipt.is_complete
             assert {one.store: one.deleted for one in receipt.stores} == dict.fromkeys(keys, 1)
             assert receipt.events == 1
             assert receipt.journal >= 6
@@ -382,7 +382,8 @@ def test_an_erased_person_is_in_no_file(tmp_path: Path):
             assert await stores["files"].get_text("facts/2.txt") == "a letter of Charles"
             events = await service.read_stream("letters")
             assert [event.data for event in events] == [{}, {"by": "Charles"}]
-            again = await service.erase(PERSON, keys)
+            assert (await service.erase(PERSON, keys)).locations == left
+            again = await service.erase(PERSON, keys, checked=left)
             assert again.journal == 0 and again.is_complete
         assert files_with(PERSON, tmp_path) == []
 
@@ -402,7 +403,8 @@ def test_an_erasure_reports_data_that_it_cannot_remove(tmp_path: Path):
         async with CoordinationService(stores_in(tmp_path), journal=journal) as service:
             receipt = await service.erase(PERSON, KEYS)
             # The table has rowids that VACUUM may change.
-            [journal_words, file_words] = receipt.left
+            [journal_words, _, file_words] = receipt.left
+            assert receipt.locations == ["journal/mail-1", "store/mail/letter"]
             assert "1 coordination with steps" in journal_words and "VACUUM" in file_words
             assert await service.describe("mail-1") is not None
 

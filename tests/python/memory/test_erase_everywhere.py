@@ -115,7 +115,7 @@ async def test_a_rejected_operation_does_not_make_an_id_the_subjects(service, ki
     receipt = await service.erase("ann", WITH_CACHE)
     assert await service.describe("of-ann") is None
     assert await service.describe("of-bob") is not None
-    assert receipt.left == []
+    assert receipt.locations == ["bus"] * (kind == "saga_choreography")
 
 
 @pytest.mark.parametrize("is_caught", [False, True])
@@ -148,7 +148,7 @@ async def test_data_that_an_aborted_saga_left_behind_is_reported(service, kind, 
     undo = {"type": "put", "key": "visitor", "value": "nobody"}
     visit = put("visitor", "ann", compensation=undo if step == "compensated" else None)
     await abort(service, kind, *[visit, REJECTED][:: -1 if step == "never run" else 1])
-    receipt = await service.erase("ann", WITH_CACHE)
+    receipt = await service.erase("ann", WITH_CACHE, checked=["bus"])
     is_left = await service.stores["cache"].get("visitor") == "ann"
     assert is_left == (step == "not undone")
     assert ["other data in store 'cache'" in it for it in receipt.left] == [True] * is_left
@@ -170,7 +170,7 @@ async def test_a_step_that_does_not_name_the_subject_is_removed_and_reported(
         await abort(service, kind, *steps)
     async with service.transaction("tidy") as tx:
         tx.on("cache").delete("fact:gone")
-    [left] = (await service.erase("ann", WITH_CACHE)).left
+    [left] = (await service.erase("ann", WITH_CACHE, checked=["bus"])).left
     assert left.startswith(report)
     history = await service.history()
     assert [it.coordination_id for it in history if "of-" in it.coordination_id] == ["of-bob"]
@@ -187,8 +187,8 @@ async def test_the_id_of_an_erased_run_starts_a_new_run(service, depth, child_id
     await result_for("ann", "her diary")
     await until_finished(service, "run")
     await until_finished(service, "independent-9")
-    [left] = (await service.erase("ann", WITH_CACHE)).left
-    assert left.startswith("other data in store 'cache'")
+    receipt = await service.erase("ann", WITH_CACHE)
+    assert receipt.locations == ["store/cache/note", "journal/independent-9"]
     assert "her diary" not in (await service.history()).to_json()
     assert await service.describe("independent-9") is not None
     assert await result_for("cy", "new") == "new"
@@ -203,7 +203,7 @@ async def test_a_key_that_cannot_be_read_is_reported_as_unchecked(service, monke
         tx.on("cache").put("fact:jam", "ann")
     monkeypatch.setattr(service.stores["cache"], "get", fail)
     [left] = (await service.erase("ann", WITH_CACHE)).left
-    assert "could not be checked" in left and "ConnectionError" in left and "jam" not in left
+    assert "could not be checked" in left and "ConnectionError" in left and "response" not in left
 
 
 async def test_a_key_of_someone_elses_row_is_not_reported(service):
@@ -232,7 +232,7 @@ async def test_the_events_of_someone_elses_id_keep_their_data(stores, make_servi
         receipt = await service.erase("ann", WITH_CACHE)
         events = await service.read_stream("tea")
     assert [it.data for it in events] == [{"stars": 5} if has_row else {}, {}]
-    assert [it.startswith("events in 1 stream") for it in receipt.left] == [True] * has_row
+    assert receipt.locations == ["store/ledger/projection", *["events/tea/1"] * has_row]
 
 
 async def test_every_parked_event_is_searched(stores):

@@ -13,8 +13,7 @@ import pytest
 from cluster_service import ClusterService
 from server_places import free_ports
 from unanimity import CoordinationService, SqliteStore, durable
-from unanimity._audit.dispatchers import is_named_in
-from unanimity._audit.records import run_rows_with
+from unanimity._audit.person import Person
 from unanimity._engine import schedule_id
 from unanimity._workflows.runtime import SETTINGS
 from waiting import PATIENCE, until
@@ -77,7 +76,7 @@ def files_with_person(folder: Path) -> str:
 
 async def assert_erased(service: CoordinationService, folder: Path) -> None:
     assert await left_by_erase(service) == []
-    assert [it["id"] async for it in run_rows_with(service, [PERSON])] == []
+    assert [it.id for it in await Person(service, PERSON, [], (), ()).find()] == []
     assert PERSON not in (await service.history()).to_json()
     await until(lambda: not files_with_person(folder), "no file has a copy")
 
@@ -203,9 +202,3 @@ async def test_a_suspended_run_is_reported_and_a_suspended_queue_is_compacted(
             await complete(service, id)
         await until_suspended(service, "unanimity.queue/imports")
         await assert_erased(service, tmp_path)
-
-
-def test_only_a_word_in_the_chosen_part_of_an_id_names_a_person() -> None:
-    assert is_named_in("tidy_ann@2030-01-12T00:00:00Z//3", "ann")
-    assert not is_named_in("planning", "ann")
-    assert not is_named_in("tidy@2030-12-01T00:00:00Z//12", "12")

@@ -144,6 +144,14 @@ def test_a_service_repairs_and_erases_the_graph_without_a_memory(
             _, entities, _, relations = await stored_graph(store)
             assert entities == [["Acme"], ["Oslo"]]
             assert relations == [["office", "Acme", "is in", "Oslo"]]
+            if store.store_name == "falkor":
+                stream = f"telemetry{{{store.graph.name}}}"
+                assert store._wait_for_telemetry(stream)
+                logs = store._client.get().connection.xrange(stream), store.graph.slowlog()
+                assert "Annika" not in str(logs)
+            again = await service.erase("ann", memory.keys)
+            assert again.locations == ["store/graph/traces"] * (store.store_name == "ladybug")
+            assert (await service.erase("ann", memory.keys, checked=again.locations)).is_complete
         for file in filter(Path.is_file, tmp_path.iterdir()):
             assert b"Annika" not in file.read_bytes() or file.name in str(receipt.left), file
 

@@ -1,0 +1,226 @@
+//! The footprints of operations and coordinations, for erasure, comparison and drafts.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use unanimity::journal::search::{self, Traced, TracedEvent};
+use unanimity::model::sql::Syntax;
+use unanimity::model::value::Value;
+use unanimity::protocol::footprint::{self, Fate, Subject, Syntaxes};
+
+use crate::convert::{from_value, to_value};
+use crate::coordinator::{Coordinator, checked_id, reply_to_future};
+use crate::rows::Rows;
+
+/// The footprint of one operation. See `footprint::Change`.
+#[pyclass(frozen, get_all)]
+#[expect(clippy::struct_excessive_bools, reason = "the attributes of a Python object")]
+struct Change {
+    store: String,
+    kind: String,
+    operation_id: String,
+    key: Option<String>,
+    listed_as: Option<String>,
+    stream: Option<String>,
+    run: Option<String>,
+    tables: Vec<Vec<String>>,
+    names: Vec<String>,
+    values: Vec<String>,
+    is_understood: bool,
+    has_statement: bool,
+    has_payload: bool,
+    stores_nothing: bool,
+    is_applied: bool,
+    is_lasting: bool,
+    mention: u8,
+}
+
+impl From<footprint::Change> for Change {
+    fn from(change: footprint::Change) -> Self {
+        let field = |name: &str| change.fields.get(name).cloned();
+        Self {
+            store: field("store").unwrap_or_default(),
+            kind: field("type").unwrap_or_default(),
+            operation_id: field("operation_id").unwrap_or_default(),
+            key: field("key"),
+            listed_as: field("listed_as"),
+            stream: field("stream"),
+            run: field("run"),
+            tables: change.writes.tables,
+            names: change.names,
+            values: change.values,
+            is_understood: change.writes.is_understood,
+            has_statement: change.has_statement,
+            has_payload: change.has_payload,
+            stores_nothing: change.stores_nothing,
+            is_applied: change.fate != Fate::NotApplied,
+            is_lasting: change.fate == Fate::Lasting,
+            mention: change.mention as u8,
+        }
+    }
+}
+
+#[pymethods]
+impl Change {
+    #[new]
+    fn new(operation: &Bound<'_, PyAny>, syntaxes: BTreeMap<String, String>) -> PyResult<Self> {
+        Ok(footprint::Change::of(&value_of(operation)?, &syntaxes_of(syntaxes)?, None).into())
+    }
+}
+
+/// A coordination, a queue or a schedule. See `search::Traced`.
+#[pyclass(frozen, get_all)]
+#[expect(clippy::struct_excessive_bools, reason = "the attributes of a Python object")]
+struct Trace {
+    id: String,
+    kind: &'static str,
+    whole: Option<String>,
+    stores: Vec<String>,
+    metadata: Py<PyAny>,
+    messages: Vec<String>,
+    changes: Vec<Py<Change>>,
+    is_run: bool,
+    is_finished: bool,
+    is_sealed: bool,
+    is_defined_by_subject: bool,
+    mention: u8,
+}
+
+fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
+    let request = &traced.request;
+    let changes = traced.changes.iter().map(|change| Py::new(py, Change::from(change.clone())));
+    let trace = Trace {
+        id: request.id.to_string(),
+        kind: request.kind.as_str(),
+        whole: traced.whole.as_ref().map(ToString::to_string),
+        stores: request.stores.iter().map(ToString::to_string).collect(),
+        metadata: from_value(py, &request.metadata.clone().into_plain())?,
+        messages: traced.messages.clone(),
+        changes: changes.collect::<PyResult<_>>()?,
+        is_run: request.is_workflow_run(),
+        is_finished: traced.is_finished,
+        is_sealed: traced.is_sealed,
+        is_defined_by_subject: traced.is_defined_by_subject,
+        mention: traced.mention as u8,
+    };
+    Ok(Py::new(py, trace)?.into_any())
+}
+
+fn event(py: Python<'_>, traced: &TracedEvent) -> PyResult<Py<PyAny>> {
+    let TracedEvent { event, mention } = traced;
+    let (stream, coordination) = (event.stream.as_str(), event.coordination.as_str());
+    let row = (event.position, stream, event.version, coordination, *mention as u8);
+    Ok(row.into_pyobject(py)?.into_any().unbind())
+}
+
+/// A search for one person. See `search::Search`.
+#[pyclass(frozen)]
+struct Search(Arc<search::Search>);
+
+#[pymethods]
+impl Search {
+    #[new]
+    fn new(
+        subject: &str,
+        is_integer: bool,
+        fields: Vec<String>,
+        syntaxes: BTreeMap<String, String>,
+    ) -> PyResult<Self> {
+        let (subject, syntaxes) =
+            (Subject::new(subject, is_integer, &fields), syntaxes_of(syntaxes)?);
+        Ok(Self(Arc::new(search::Search { subject, syntaxes })))
+    }
+
+    #[getter]
+    fn spellings(&self) -> Vec<String> {
+        self.0.subject.spellings().to_vec()
+    }
+
+    fn mention_in(&self, value: &Bound<'_, PyAny>) -> PyResult<u8> {
+        let (py, value) = (value.py(), value_of(value)?);
+        Ok(py.detach(|| self.0.subject.in_value(&value)) as u8)
+    }
+
+    fn find(
+        &self,
+        names: Vec<String>,
+        service: &Bound<'_, Coordinator>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
+        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
+        engine.find_traces(Arc::clone(&self.0), names, reply);
+        Ok(())
+    }
+
+    fn read(
+        &self,
+        ids: Vec<String>,
+        service: &Bound<'_, Coordinator>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
+        let ids = ids.iter().map(|id| checked_id(service.py(), id)).collect::<PyResult<_>>()?;
+        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
+        engine.read_traces(Arc::clone(&self.0), ids, reply);
+        Ok(())
+    }
+
+    fn find_events(
+        &self,
+        streams: HashSet<String>,
+        service: &Bound<'_, Coordinator>,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
+        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, event));
+        engine.find_events(Arc::clone(&self.0), streams, reply);
+        Ok(())
+    }
+}
+
+/// The strings and keys in a value that are short enough to be ids.
+#[pyfunction]
+fn texts_in(value: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    Ok(footprint::texts_in(&value_of(value)?))
+}
+
+/// The footprints of a list of operations in the journal's JSON format. Empty for any other text.
+#[pyfunction]
+fn changes_in(json: &str, syntaxes: BTreeMap<String, String>) -> PyResult<Vec<Change>> {
+    let (syntaxes, operations) =
+        (syntaxes_of(syntaxes)?, Value::from_json(json).unwrap_or_default());
+    let operations = operations.as_list().unwrap_or_default().iter();
+    Ok(operations.map(|it| footprint::Change::of(it, &syntaxes, None).into()).collect())
+}
+
+fn value_of(object: &Bound<'_, PyAny>) -> PyResult<Value> {
+    to_value(object).map_err(|mut bad| {
+        let raised = bad.raised.take();
+        raised.unwrap_or_else(|| PyValueError::new_err(bad.describe("the value")))
+    })
+}
+
+fn syntaxes_of(names: BTreeMap<String, String>) -> PyResult<Syntaxes> {
+    let parse = |(store, name): (String, String)| {
+        let syntax = match name.as_str() {
+            "postgresql" => Syntax::Postgres,
+            "sqlite" => Syntax::Sqlite,
+            "mysql" => Syntax::Mysql,
+            "cypher" => Syntax::Cypher,
+            _ => return Err(PyValueError::new_err(format!("unknown syntax {name:?}"))),
+        };
+        Ok((store, syntax))
+    };
+    names.into_iter().map(parse).collect()
+}
+
+pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add_class::<Change>()?;
+    module.add_class::<Search>()?;
+    module.add_class::<Trace>()?;
+    module.add_function(wrap_pyfunction!(changes_in, module)?)?;
+    module.add_function(wrap_pyfunction!(texts_in, module)?)
+}

@@ -1,0 +1,4 @@
+"""Lets the caches of this process notice an erasure, without a dependency on it."""
+
+count = 0
+"""The number of erasures that this process has run."""

@@ -1,0 +1,132 @@
+//! Removes finished coordinations with their parts, for erasure, retention and `gc`.
+//!
+//! The parts of a workflow run are its transactions and children, and those of a choreographed saga
+//! are its hops. A part need not repeat the data of the whole, so only the whole leads to it.
+//! Invariant: a coordination is removed only after all of its parts are gone. An interrupted
+//! removal can therefore be repeated.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::search::each_containing;
+use super::{Journal, JournalError, Removable, StoredCoordination, Texts};
+use crate::base::failpoint;
+use crate::base::reply::answer_of;
+use crate::model::ids::CoordinationId;
+use crate::model::notes::{INCARNATION_KEY, RUN_KEY};
+use crate::model::request::{CoordinationRequest, CoordinationType};
+use crate::model::value::Value;
+
+const IDS_PER_REQUEST: usize = 200;
+
+/// The run or the choreographed saga that a request is a part of.
+pub fn whole_of(request: &CoordinationRequest) -> Option<CoordinationId> {
+    let run = || CoordinationId::new(request.metadata.get(RUN_KEY)?.as_text()?).ok();
+    request.root.clone().or_else(run)
+}
+
+/// Whether a store would mistake a new coordination for this one, unless it is cleared. It removes
+/// the marker of a transaction automatically, but a new run with the same id may come sooner.
+pub fn needs_clearing(request: &CoordinationRequest) -> bool {
+    request.kind.has_steps() || whole_of(request).is_some()
+}
+
+/// Finds these coordinations, and the parts of the finished ones at every depth. Oldest first.
+pub async fn with_parts(
+    journal: &dyn Journal,
+    ids: &[CoordinationId],
+) -> Result<Vec<StoredCoordination>, JournalError> {
+    let (mut all, mut level) = (Vec::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let ids: Vec<_> = ids.iter().filter(|id| seen.insert((*id).clone())).cloned().collect();
+    for some in ids.chunks(IDS_PER_REQUEST) {
+        level.extend(answer_of(|reply| journal.find_all(some.to_vec(), reply)).await?);
+    }
+    while !level.is_empty() {
+        let has_parts = |it: &&StoredCoordination| {
+            let is_choreographed = it.request.kind == CoordinationType::SagaChoreography;
+            it.completed_at.is_some() && (is_choreographed || it.request.is_workflow_run())
+        };
+        let wholes = level.iter().filter(has_parts).map(|it| &it.request);
+        let wholes: HashMap<_, _> = wholes.map(|it| (it.id.clone(), it.incarnation())).collect();
+        all.append(&mut level);
+        if wholes.is_empty() {
+            break;
+        }
+        let names: Vec<String> = wholes.keys().map(ToString::to_string).collect();
+        each_containing(journal, Texts::new(&names), |stored| {
+            // Earlier releases did not record which run with this id a part belongs to.
+            let recorded = stored.request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
+            let whole = whole_of(&stored.request).and_then(|whole| wholes.get(&whole));
+            let is_part =
+                whole.is_some_and(|incarnation| recorded.is_none() || recorded == *incarnation);
+            if is_part && seen.insert(stored.request.id.clone()) {
+                level.push(stored);
+            }
+        })
+        .await?;
+    }
+    all.sort_by_key(|stored| stored.created_at);
+    Ok(all)
+}
+
+/// One removal. It must be given every part no later than the whole.
+#[derive(Default)]
+pub struct Removal {
+    /// The coordinations that have a part that stays.
+    held: HashSet<CoordinationId>,
+}
+
+impl Removal {
+    /// Notes that a coordination stays, and therefore also the one that it is a part of.
+    pub fn keep(&mut self, request: &CoordinationRequest) {
+        self.held.extend(whole_of(request));
+    }
+
+    /// Removes those of these coordinations that finished more than `age` ago and have no part
+    /// that stays. Returns their number.
+    pub async fn remove(
+        &mut self,
+        journal: &dyn Journal,
+        mut requests: Vec<Arc<CoordinationRequest>>,
+        age: Duration,
+    ) -> Result<u64, JournalError> {
+        let mut removed = 0;
+        while !requests.is_empty() {
+            let wholes: HashSet<_> = requests.iter().filter_map(|it| whole_of(it)).collect();
+            let mut leaves: Vec<_> =
+                requests.extract_if(.., |it| !wholes.contains(&it.id)).collect();
+            if leaves.is_empty() {
+                // Ids that were used again can form a cycle.
+                leaves = std::mem::take(&mut requests);
+            }
+            for some in leaves.chunks(IDS_PER_REQUEST) {
+                removed += self.remove_leaves(journal, some, age).await?;
+                failpoint::hit("removal", "removed");
+            }
+        }
+        Ok(removed)
+    }
+
+    async fn remove_leaves(
+        &mut self,
+        journal: &dyn Journal,
+        leaves: &[Arc<CoordinationRequest>],
+        age: Duration,
+    ) -> Result<u64, JournalError> {
+        let ids = leaves.iter().map(|it| it.id.clone()).filter(|id| !self.held.contains(id));
+        let (ids, mut removed) = (ids.collect::<Vec<_>>(), 0);
+        if !ids.is_empty() {
+            let these = Removable::WithIds(ids.into());
+            removed = answer_of(|reply| journal.retain_some(age, these, u64::MAX, reply)).await?;
+        }
+        let parts: Vec<_> = leaves.iter().filter(|it| whole_of(it).is_some()).collect();
+        if removed < leaves.len() as u64 && !parts.is_empty() {
+            let ids = parts.iter().map(|it| it.id.clone()).collect();
+            let gone = answer_of(|reply| journal.find_unknown(ids, reply)).await?;
+            parts.iter().filter(|it| !gone.contains(&it.id)).for_each(|it| self.keep(it));
+        }
+        Ok(removed)
+    }
+}

@@ -1,0 +1,352 @@
+//! The application's data in each record of a journal, so that an erasure overlooks none of it.
+//!
+//! `subject` decides whether a value mentions a person, and `changes` says where an operation has
+//! written.
+//!
+//! Invariant: the patterns in this file have no `..` and no catch-all arm. A new record, entry,
+//! message or field therefore does not compile until it is added here. Bind it to `_` only if it
+//! cannot hold data that the application has chosen at run time.
+
+mod changes;
+mod subject;
+
+use std::borrow::Cow;
+
+pub use changes::{Change, Fate, Progress, Syntaxes, texts_in};
+pub use subject::{Mention, Subject};
+
+use self::subject::strongest;
+use super::workflow::History;
+use crate::model::history::{
+    Completion, Definition, Entry, Event, Generation, Publication, Scheduled, Stored,
+};
+use crate::model::ids::CoordinationId;
+use crate::model::notes::{
+    CALL_KEY, HISTORY_KEY, INCARNATION_KEY, LAST_RESOURCE_KEY, OPTIONS_KEY, RUN_KEY, SCHEDULE_KEY,
+    WORKFLOW_KEY,
+};
+use crate::model::outcome::{Outcome, StoreSummary};
+use crate::model::queue::{Notice, QueueEntry};
+use crate::model::record::Record;
+use crate::model::request::{CoordinationRequest, HOP_KEY};
+use crate::model::run::{Message, MessageBody, RunStatus};
+use crate::model::schedule::{ScheduleCommand, ScheduleDefinition, ScheduleState};
+use crate::model::step::StepSummary;
+use crate::model::trace::{TRACEPARENT, TRACESTATE};
+use crate::model::value::Value;
+
+/// The entries of `metadata` that hold only the engine's own data, or a copy of another record's.
+const ENGINE_NOTES: [&str; 10] = [
+    CALL_KEY,
+    HISTORY_KEY,
+    INCARNATION_KEY,
+    LAST_RESOURCE_KEY,
+    OPTIONS_KEY,
+    RUN_KEY,
+    SCHEDULE_KEY,
+    WORKFLOW_KEY,
+    TRACEPARENT,
+    TRACESTATE,
+];
+
+/// The application's data in a record.
+#[derive(Debug, Default)]
+pub struct Footprint<'a> {
+    /// Operations, arguments, results and errors, each with the name of its field, if any.
+    values: Vec<(&'a str, Cow<'a, Value>)>,
+    /// Messages and names.
+    texts: Vec<&'a str>,
+    /// The ids of coordinations, messages and schedules.
+    ids: Vec<&'a str>,
+}
+
+impl Record {
+    /// The application's data in this record. `history` has the shared values of its run.
+    pub fn footprint<'a>(&'a self, history: &History) -> Footprint<'a> {
+        let mut found = Footprint::default();
+        match self {
+            Self::Begin { request, owner: _, epoch: _, locks: _, stores: _ } => {
+                found.request(request);
+            }
+            Self::Decision { reason, decision: _, read_only: _, receipts: _ } => {
+                found.texts.extend(reason.as_ref().map(|reason| reason.message.as_str()));
+            }
+            Self::End { outcome, stores, steps } => found.end(outcome, stores, steps),
+            Self::StepDone { result, step: _, work: _ } => found.value(result),
+            Self::Heuristic { message, store: _, expected: _ }
+            | Self::Parked { message, step: _, work: _ }
+            | Self::StepFailed {
+                message,
+                step: _,
+                work: _,
+                is_unknown: _,
+                is_final: _,
+                is_passing: _,
+            } => found.texts.push(message),
+            Self::Redriven { reason, step: _ } => found.texts.extend(reason.as_deref()),
+            Self::History { entries, status, number: _ } => {
+                entries.iter().for_each(|entry| found.entry(entry, history));
+                found.status(status);
+            }
+            Self::Message { message, number: _ } => found.message(message),
+            Self::Adopted { owner: _, epoch: _ }
+            | Self::StepStarted { step: _, work: _, attempt: _ }
+            | Self::Suspended { seen: _, epoch: _, wake_at: _ }
+            | Self::Sealed { seen: _, outcome: _ } => {}
+        }
+        found
+    }
+}
+
+impl ScheduleDefinition {
+    /// The application's data in this definition.
+    pub fn footprint(&self) -> Footprint<'_> {
+        let mut found = Footprint::default();
+        found.definition(self);
+        found
+    }
+}
+
+impl<'a> Footprint<'a> {
+    /// The footprint of these steps, for a coordination that has no end record yet.
+    pub fn of_steps(steps: &'a [StepSummary]) -> Self {
+        let mut found = Self::default();
+        found.steps(steps);
+        found
+    }
+
+    /// How surely the data refers to a subject.
+    pub fn mention(&self, subject: &Subject) -> Mention {
+        let values = self.values.iter().map(|(field, value)| subject.in_field(field, value));
+        let texts = self.texts.iter().map(|text| subject.in_text(text));
+        // A run that only refers to the id of another is not the subject's.
+        let ids = self.ids.iter().map(|id| subject.in_id(id).min(Mention::Possible));
+        strongest(values.chain(texts).chain(ids))
+    }
+
+    fn value(&mut self, value: &'a Value) {
+        self.values.push(("", Cow::Borrowed(value)));
+    }
+
+    fn stored(&mut self, stored: &'a Stored, history: &History) {
+        match stored {
+            Stored::Inline(value) => self.value(value),
+            Stored::Shared(_) => {
+                self.values.extend(history.values.get(stored).map(|it| ("", Cow::Owned(it))));
+            }
+        }
+    }
+
+    fn request(&mut self, request: &'a CoordinationRequest) {
+        let CoordinationRequest {
+            operations,
+            metadata,
+            id: _,
+            kind: _,
+            stores: _,
+            timeout: _,
+            consistency: _,
+            root: _,
+        } = request;
+        for operation in operations {
+            self.value(&operation.body);
+        }
+        self.metadata(metadata);
+    }
+
+    fn metadata(&mut self, metadata: &'a Value) {
+        let Value::Map(entries) = metadata else { return self.value(metadata) };
+        for (key, value) in entries.iter().filter(|it| !ENGINE_NOTES.contains(&it.0.as_str())) {
+            self.texts.extend((key != HOP_KEY).then_some(key.as_str()));
+            self.values.push((key, Cow::Borrowed(value)));
+        }
+    }
+
+    fn end(&mut self, outcome: &'a Outcome, stores: &'a [StoreSummary], steps: &'a [StepSummary]) {
+        let Outcome {
+            message,
+            kind: _,
+            state: _,
+            code: _,
+            operations_completed: _,
+            operations_failed: _,
+        } = outcome;
+        self.texts.extend(message.as_deref());
+        self.texts.extend(stores.iter().filter_map(|store| store.note.as_deref()));
+        self.steps(steps);
+    }
+
+    fn steps(&mut self, steps: &'a [StepSummary]) {
+        for step in steps {
+            let StepSummary {
+                result,
+                note,
+                redrives,
+                operation_id: _,
+                state: _,
+                attempts: _,
+                compensation_attempts: _,
+                started_at: _,
+                completed_at: _,
+                compensation_started_at: _,
+                compensated_at: _,
+                parked_at: _,
+            } = step;
+            self.values.extend(result.iter().map(|result| ("", Cow::Borrowed(result))));
+            self.texts.extend(note.iter().chain(redrives).map(String::as_str));
+        }
+    }
+
+    /// The other fields of a status repeat the history.
+    fn status(&mut self, status: &'a RunStatus) {
+        self.texts.extend(status.message.as_deref());
+        self.texts.extend(status.topics.iter().map(|topic| &**topic));
+    }
+
+    fn entry(&mut self, entry: &'a Entry, history: &History) {
+        match entry {
+            Entry::Value(definition) => match definition {
+                Definition::Whole(value)
+                | Definition::Collection { rest: value, base: _, shared: _ } => self.value(value),
+                Definition::Text { rest, base: _, keep: _ } => self.texts.push(rest),
+                Definition::Typed { tag: _, value: _ } => {}
+            },
+            Entry::Scheduled(Scheduled {
+                arguments,
+                undoing,
+                target,
+                call: _,
+                at: _,
+                path: _,
+                undoes: _,
+                is_after_pivot: _,
+            }) => {
+                undoing.iter().chain([arguments]).for_each(|it| self.stored(it, history));
+                self.ids.extend(target.id.iter().map(CoordinationId::as_str));
+            }
+            Entry::Completed { completion, call: _, at: _, attempts: _ } => {
+                if let Some(result) = self.completion(completion) {
+                    self.stored(result, history);
+                }
+            }
+            Entry::AttemptFailed {
+                message,
+                call: _,
+                at: _,
+                attempt: _,
+                failure: _,
+                due: _,
+                is_in_doubt: _,
+            }
+            | Entry::Aborted { reason: message } => self.texts.push(message),
+            Entry::Redriven { reason, call: _ } => self.texts.extend(reason.as_deref()),
+            Entry::Delivered { event, at: _ } => match event {
+                Event::Message(id) => self.ids.push(id),
+                Event::Result(_) | Event::Time | Event::FunctionEnded => {}
+            },
+            Entry::Imported(message) => self.message(message),
+            Entry::Joined(run) => self.ids.push(run.as_str()),
+            Entry::Published(publication) | Entry::Carried(publication) => {
+                let Publication { stream, value, position: _, source: _ } = &**publication;
+                self.texts.push(stream);
+                self.value(value);
+            }
+            Entry::Continued(generation) => {
+                let Generation { arguments, received, number: _, at: _, next_ticket: _ } =
+                    &**generation;
+                self.value(arguments);
+                self.ids.extend(received.iter().map(|id| &**id));
+            }
+            Entry::Queue(entry) => match &**entry {
+                QueueEntry::Member(ticket, member) => {
+                    let successor = member.as_ref().and_then(|member| member.successor.as_ref());
+                    self.ids.extend(
+                        successor.into_iter().chain([&ticket.0]).map(CoordinationId::as_str),
+                    );
+                }
+                // A key is stored as a digest.
+                QueueEntry::Served(_)
+                | QueueEntry::Start(_, _)
+                | QueueEntry::Declared(_)
+                | QueueEntry::Notified => {}
+            },
+            Entry::Schedule(state) => self.schedule(state),
+            Entry::Started { version: _, converted: _, next_call: _ }
+            | Entry::AttemptStarted { call: _, code: _ }
+            | Entry::Parked { call: _, at: _ }
+            | Entry::ChildStarted { call: _ }
+            | Entry::Patched { name: _ }
+            | Entry::Handled { messages: _ }
+            | Entry::Ticket(_)
+            | Entry::TicketMoved { ticket: _, stage: _, is_reported: _ }
+            | Entry::Deferred { call: _ }
+            | Entry::Admitted { at: _ } => {}
+        }
+    }
+
+    /// Adds an error, or returns the result for the caller to add.
+    fn completion<V>(&mut self, completion: &'a Completion<V>) -> Option<&'a V> {
+        match completion {
+            Completion::Returned(result) => return Some(result),
+            Completion::Raised { error, message, had_no_effect: _ } => {
+                self.value(error);
+                self.texts.push(message);
+            }
+            Completion::Stopped { message } => self.texts.push(message),
+        }
+        None
+    }
+
+    fn message(&mut self, message: &'a Message) {
+        let Message { id, body, sent_at: _ } = message;
+        match body {
+            MessageBody::Value { topic, value } => {
+                self.ids.push(id);
+                self.texts.push(topic);
+                self.value(value);
+            }
+            MessageBody::Cancel { reason }
+            | MessageBody::Abort { reason }
+            | MessageBody::Resolve { reason, call: _, decision: _ } => self.texts.push(reason),
+            MessageBody::Retry { reason, call: _ } => self.texts.extend(reason.as_deref()),
+            MessageBody::ChildEnded { completion, call: _ } => {
+                if let Some(result) = self.completion(completion) {
+                    self.value(result);
+                }
+            }
+            MessageBody::Notice { notice, queue: _, ticket: _ } => match notice {
+                Notice::Joined(run) => self.ids.push(run.as_str()),
+                Notice::Accepted | Notice::Granted { is_rated: _ } => {}
+            },
+            MessageBody::Report(report) => self.ids.push(report.ticket.0.as_str()),
+            MessageBody::Schedule(command) => match command {
+                ScheduleCommand::Define(definition) => self.definition(definition),
+                ScheduleCommand::RunEnded(run) => self.ids.push(run.as_str()),
+                ScheduleCommand::Pause | ScheduleCommand::Resume | ScheduleCommand::Delete => {}
+            },
+            MessageBody::Declare(_, _) | MessageBody::Compact => {}
+        }
+    }
+
+    fn schedule(&mut self, state: &'a ScheduleState) {
+        let ScheduleState {
+            definition,
+            starting,
+            last_run,
+            is_paused: _,
+            position: _,
+            anchor: _,
+            is_running: _,
+        } = state;
+        let starting = starting.iter().map(|(definition, _)| definition);
+        definition.iter().chain(starting).for_each(|it| self.definition(it));
+        self.ids.extend(last_run.iter().map(CoordinationId::as_str));
+    }
+
+    fn definition(&mut self, definition: &'a ScheduleDefinition) {
+        let ScheduleDefinition { plan, arguments, metadata } = definition;
+        self.ids.push(&plan.id);
+        self.value(arguments);
+        self.metadata(metadata);
+    }
+}

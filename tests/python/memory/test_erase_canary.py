@@ -1,0 +1,161 @@
+"""After an erasure, each marker in a person's data is gone, or the receipt names its location."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import canary
+from canary import MEMORY_WAYS, SHOP_WAYS, Person, World, add_agents, new_person
+from server_places import free_ports
+from suite import python_path, seed, sized
+
+JOURNALS = ["file", *(pytest.param(it, marks=pytest.mark.long) for it in ("postgres", "cluster"))]
+HISTORIES = int(os.environ.get("HISTORIES", sized(gate=20, long=1000)))
+ERASED, BYSTANDERS = 20, 3
+POINTS = [
+    *("before_record", "after_record", "store_prepare", "store_staged", "store_commit"),
+    *("store_committed", "store_decide", "store_decided", "removal", "tables", "segment"),
+]
+
+
+@pytest.fixture(params=JOURNALS)
+def place(request, tmp_path: Path):
+    """Returns the arguments of a new, empty world."""
+    numbers = count()
+
+    def place():
+        (folder := tmp_path / str(next(numbers))).mkdir()
+        if request.param == "postgres":
+            server = request.getfixturevalue("postgres")
+            database = server.create_database()
+            return folder, server.dsn(database), (server, database)
+        return folder, free_ports(1)[0] if request.param == "cluster" else str(folder / "j.db")
+
+    return place
+
+
+def markers_of(people: list[Person], found: dict[str, set[str]]) -> dict[str, set[str]]:
+    own = {
+        name: {it for it in all if any(p.owns(it) for p in people)} for name, all in found.items()
+    }
+    return {name: markers for name, markers in own.items() if markers}
+
+
+def assert_listed(person: Person, receipt, found, stored) -> None:
+    left, about = markers_of([person], found), (person.subject, person.ways, receipt.left)
+    # Whatever an unconfirmed record has written is listed with that record.
+    listed = [markers for name, markers in left.items() if name in receipt.locations]
+    ids = [it.removeprefix("journal/") for it in receipt.locations if it.startswith("journal/")]
+    is_record = ("journal/", "events/", "drafts/")
+    in_records = set().union(
+        *(left.get(it, ()) for it in receipt.locations if it.startswith(is_record))
+    )
+    for name, markers in left.items():
+        is_stale = name.startswith(("store/facts/", "journal/")) and "stale" in str(receipt.left)
+        is_part = any(name.startswith(f"journal/{id}") for id in ids)
+        assert name in receipt.locations or markers <= in_records or is_stale or is_part, (
+            name,
+            about,
+        )
+    assert bool(listed or not left) or not receipt.is_complete, about
+    readable = set().union(*left.values())
+    for file, markers in markers_of([person], stored).items():
+        is_bus = "bus" in file or file == "postgres"
+        is_listed = is_bus and ("bus" in receipt.locations or ids)
+        assert markers <= readable or is_listed, (file, markers, about)
+
+
+async def assert_advice_completes(world: World, receipts: dict[int, object], people) -> None:
+    for person in people:
+        receipt = receipts[person.number]
+        for _ in range(5):
+            if not receipt.is_complete:
+                await world.follow_advice(person, receipt)
+                receipt = await world.erase(person)
+        assert receipt.is_complete, (person.subject, person.ways, receipt.left)
+    about = [(it.number, it.subject, it.ways) for it in people]
+    assert markers_of(people, await world.markers()) == {}, about
+    stored = world.stored_markers()
+    for person in people:
+        files = set(markers_of([person], stored))
+        # The operator has vouched for the bus.
+        files -= {it for it in files if "bus" in it and "bus" in person.checked}
+        assert not files, (person.number, person.subject, person.ways)
+
+
+@pytest.mark.parametrize("has_agents", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_every_marker_is_gone_or_listed(place, has_agents: bool) -> None:
+    for batch in range((ERASED if has_agents else HISTORIES) // ERASED):
+        print("seed", seed(), "batch", batch)
+        random = Random(f"{seed()} {batch}")
+        everyone = [new_person(it, random, has_agents or None) for it in range(ERASED + BYSTANDERS)]
+        async with World(*place()) as world:
+            if has_agents:
+                add_agents(world, {})
+            for person in everyone:
+                await world.live(person)
+            await world.until_quiet()
+            random.shuffle(everyone)
+            people, others = everyone[:ERASED], everyone[ERASED:]
+            before = await world.markers()
+            assert all(markers_of([it], before) for it in everyone)
+            receipts = {it.number: await world.erase(it) for it in people}
+            found, stored = await world.markers(), world.stored_markers()
+            for person in people:
+                assert_listed(person, receipts[person.number], found, stored)
+            again = await world.erase(people[0])
+            assert_listed(people[0], again, found, stored)
+            await assert_advice_completes(world, receipts, people)
+            assert markers_of(others, await world.markers()) == markers_of(others, before)
+
+
+async def survives(arguments, person: Person, point: str) -> bool:
+    """Erase a person in a process that is killed if it reaches a point."""
+    folder, journal, *_ = map(str, arguments)
+    environment = {
+        "UNANIMITY_CRASH_AT": point,
+        "PYTHONPATH": python_path(Path(canary.__file__).parent),
+    }
+    process = await asyncio.create_subprocess_exec(
+        *(
+            sys.executable,
+            canary.__file__,
+            folder,
+            journal,
+            person.subject,
+            "y" * person.has_memory,
+        ),
+        env=os.environ | environment,
+    )
+    assert await process.wait() in (0, -signal.SIGKILL)
+    return process.returncode == 0
+
+
+@pytest.mark.parametrize("has_memory", [False, True], ids=["shop", "memory"])
+@pytest.mark.parametrize("point", sized(gate=["removal"], long=POINTS))
+async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, has_memory) -> None:
+    for number in sized(gate=[1], long=count(1)):
+        print("seed", seed(), "killed at", point, number)
+        arguments, random = place(), Random(seed())
+        person, other = (Person(it, f"user{it}", random, has_memory) for it in range(2))
+        async with World(*arguments) as world:
+            await world.live(person, MEMORY_WAYS if has_memory else SHOP_WAYS)
+            await world.live(other)
+            await world.until_quiet()
+            before = await world.markers()
+        if await survives(arguments, person, f"{point}#{number}"):
+            return
+        async with World(*arguments) as world:
+            await world.until_quiet()
+            receipt = await world.erase(person)
+            assert_listed(person, receipt, await world.markers(), world.stored_markers())
+            await assert_advice_completes(world, {0: receipt}, [person])
+            assert markers_of([other], await world.markers()) == markers_of([other], before)

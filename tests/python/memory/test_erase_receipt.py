@@ -1,0 +1,301 @@
+"""A receipt is complete only if nothing is left, and its advice leads to a complete one."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing, suppress
+from datetime import datetime, timezone
+from hashlib import sha256
+from uuid import UUID
+
+import pytest
+
+from unanimity import (
+    CoordinationService,
+    FileStore,
+    InvalidRequest,
+    MySqlStore,
+    PostgresStore,
+    SqliteStore,
+    durable,
+)
+from unanimity._console import page_cache
+from unanimity._console.console import Console
+from unanimity._control.source import Source
+from unanimity._runtime.http_server import Request
+from unanimity.cli.journal import open_reader
+from unanimity.memory import Memory
+
+KEYS = {"rows": "customer.id"}
+USER = UUID("0f8fad5b-d9cb-469f-a165-70867728950e")
+TABLES = [
+    "CREATE TABLE customer (id INTEGER PRIMARY KEY, subject, user_id)",
+    "CREATE TABLE customer_address (id INTEGER PRIMARY KEY, owner, street)",
+    "CREATE TABLE card (n INTEGER PRIMARY KEY, holder REFERENCES customer ON DELETE SET NULL, pin)",
+    "CREATE TABLE stock (id INTEGER PRIMARY KEY, count)",
+    "INSERT INTO stock VALUES (100, 50)",
+    "INSERT INTO customer_address VALUES (100, 'bob', 'a square')",
+]
+
+
+@durable.step(max_retries=0)
+async def fail(text: str) -> None:
+    raise LookupError(f"no account for {text[::-1]}")
+
+
+@durable.workflow
+async def onboard(user: object = None, quantity: int = 0, failure: str = "") -> None:
+    if failure:
+        with suppress(LookupError):
+            await fail(failure)
+
+
+@pytest.fixture
+async def service(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "rows.db")) as rows, rows:
+        for statement in TABLES:
+            rows.execute(statement)
+    stores = {"rows": SqliteStore(tmp_path / "rows.db"), "files": FileStore(tmp_path / "files")}
+    async with CoordinationService(stores, journal=tmp_path / "j.db", workflows=[onboard]) as it:
+        yield it
+
+
+async def execute(service, *statements, store="rows"):
+    async with service.transaction() as tx:
+        for statement, *parameters in statements:
+            tx.on(store).execute(statement, parameters)
+
+
+async def run(service, id, **arguments):
+    await (await service.start_workflow(onboard, id=id, **arguments)).result()
+
+
+async def add_ann(service, *statements):
+    await execute(service, ("INSERT INTO customer VALUES (7, ?, NULL)", "ann"), *statements)
+
+
+@pytest.mark.parametrize("owner", ["ann", 7])
+async def test_a_table_is_listed_until_the_persons_rows_are_deleted(service, owner):
+    await add_ann(service, ("INSERT INTO customer_address VALUES (1, ?, 'Elm Road')", owner))
+    for _ in range(2):
+        receipt = await service.erase("ann", KEYS)
+        assert receipt.locations == ["store/rows/customer_address"] and not receipt.is_complete
+        assert "Elm Road" not in (await service.history()).to_json()
+    await execute(service, ("DELETE FROM customer_address WHERE id = 1",))
+    assert (await service.erase("ann", KEYS)).is_complete
+    assert "unanimity_erasure" not in (await service.history()).to_json()
+
+
+async def test_rows_that_were_deleted_before_the_erasure_are_not_listed(service):
+    await add_ann(service, ("INSERT INTO customer_address VALUES (1, 'ann', 'Elm Road')",))
+    await execute(service, ("DELETE FROM customer_address WHERE id = 1",))
+    assert (await service.erase("ann", KEYS)).is_complete
+
+
+@pytest.mark.parametrize(
+    ("statement", "table"),
+    [("UPDATE stock SET count = 49", "stock"), ("INSERT INTO card VALUES (1, 7, 'abcd')", "card")],
+    ids=["never linked", "link cleared"],
+)
+async def test_a_table_whose_rows_cannot_be_traced_is_listed_until_checked(
+    service, statement, table
+):
+    await add_ann(service, (statement,))
+    await execute(service, ("UPDATE card SET holder = NULL",))
+    for _ in range(2):
+        assert (await service.erase("ann", KEYS)).locations == [f"store/rows/{table}"]
+    assert (await service.erase("ann", KEYS, checked=[f"store/rows/{table}"])).is_complete
+    assert (await service.erase("ann", KEYS)).is_complete
+
+
+async def test_a_key_is_listed_without_the_subject_until_it_is_deleted(service):
+    async with service.transaction(metadata={"by": "annabelle"}) as tx:
+        tx.on("files").put("people/annabelle.txt", "a letter")
+    for _ in range(2):
+        receipt = await service.erase("annabelle", KEYS)
+        assert receipt.locations == ["store/files/people/{subject}.txt"]
+        assert "annabelle" not in receipt.to_json() + (await service.history()).to_json()
+    async with service.transaction() as tx:
+        tx.on("files").delete("people/annabelle.txt")
+    receipt = await service.erase("annabelle", KEYS)
+    assert (await service.erase("annabelle", KEYS, confirmed=receipt.locations)).is_complete
+
+
+async def test_a_row_without_a_subject_is_listed(service):
+    await add_ann(service, ("INSERT INTO customer VALUES (8, NULL, NULL)",))
+    assert (await service.erase("ann", KEYS)).locations == ["store/rows/8"]
+    await execute(service, ("UPDATE customer SET subject = 'bob'",))
+    assert (await service.erase("ann", KEYS)).is_complete
+
+
+async def test_statements_on_an_enlisted_connection_are_listed(tmp_path, service):
+    stores = {"rows": SqliteStore(tmp_path / "rows.db", last_resource=True)}
+    async with CoordinationService(stores, journal="memory:") as other:
+        with closing(sqlite3.connect(tmp_path / "rows.db", check_same_thread=False)) as connection:
+            async with other.transaction(metadata={"by": "ann"}) as tx:
+                await tx.enlist(connection)
+                connection.execute("INSERT INTO stock VALUES (1, 1)")
+        assert (await other.erase("ann", KEYS)).locations == ["store/rows/unknown"]
+
+
+async def test_postgres_resolves_the_names_of_tables_and_hides_what_functions_write(postgres):
+    database = postgres.database_with(
+        "CREATE TABLE customer (id uuid PRIMARY KEY, subject uuid); CREATE SCHEMA old; "
+        "CREATE TABLE old.customer (LIKE customer); "
+        "CREATE FUNCTION greet(uuid) RETURNS int LANGUAGE sql AS 'SELECT 1'"
+    )
+    stores = {"rows": PostgresStore(database)}
+    async with CoordinationService(stores, journal="memory:") as service:
+        insert = "INSERT INTO {} SELECT $1, $2 WHERE 'not a uuid' <> ''"
+        await execute(
+            service,
+            (insert.format("public.CUSTOMER"), UUID(int=1), USER),
+            (insert.format("old.customer"), UUID(int=2), USER),
+            ("SELECT greet($1)", USER),
+            ("INSERT INTO customer VALUES ($1, $2)", UUID(int=3), UUID(int=4)),
+        )
+        receipt = await service.erase(USER, KEYS)
+        assert receipt.locations == ["store/rows/old.customer", "store/rows/unknown"]
+        assert "could not be checked" not in str(receipt)
+        await execute(service, ("DELETE FROM old.customer",))
+        assert (await service.erase(USER, KEYS, checked=["store/rows/unknown"])).is_complete
+
+
+@pytest.mark.parametrize("subject", [USER, str(USER), USER.hex], ids=["UUID", "str", "hex"])
+async def test_a_uuid_is_found_in_every_form(service, subject):
+    forms = [USER, USER.hex, USER.bytes, str(USER).upper()]
+    for number, form in enumerate(forms):
+        await execute(service, ("INSERT INTO customer VALUES (?, ?, NULL)", number, form))
+    for number, form in enumerate([*forms, {"to": [USER]}, f"users/{USER}.json"]):
+        await run(service, f"run-{number}", user=form)
+    draft = service.draft("A new address")
+    insert = "INSERT INTO customer_address VALUES (1, ?, 'Elm Road')"
+    await draft.add(lambda tx: tx.on("rows").execute(insert, [USER]))
+    proposal = await draft.propose("editors")
+    receipt = await service.erase(subject, KEYS)
+    assert (receipt.stores[0].deleted, receipt.left) == (len(forms), [])
+    assert [it async for it in service.list_workflows()] == []
+    assert not await service.drafts("editors")
+    assert not await proposal.approve(by="bob")
+
+
+async def test_a_small_number_is_the_subject_only_in_a_field_named_like_the_column(service):
+    await execute(service, ("INSERT INTO customer VALUES (?, NULL, ?)", 1000, 77))
+    await run(service, "own", user=77)
+    await run(service, "other", user=78, quantity=77)
+    receipt = await service.erase(77, KEYS, column="user_id")
+    assert (receipt.stores[0].deleted, receipt.locations) == (1, ["journal/other"])
+    assert (await service.erase(77, KEYS, column="user_id", checked=["journal"])).is_complete
+    assert [it.id async for it in service.list_workflows()] == ["other"]
+
+
+async def test_a_name_in_an_error_is_listed_until_it_is_confirmed(service):
+    await run(service, "own", failure="nna")
+    await run(service, "other", failure="eiram-nna")
+    await run(service, "unrelated", failure="annaoj")
+    receipt = await service.erase("ann", KEYS)
+    assert sorted(receipt.locations) == ["journal/other", "journal/own"]
+    receipt = await service.erase("ann", KEYS, checked=["journal"], confirmed=["journal/own"])
+    assert receipt.is_complete
+    assert {it.id async for it in service.list_workflows()} == {"other", "unrelated"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"subject": True}, "a UUID or an int"),
+        ({"subject": ""}, "non-empty"),
+        ({"checked": "journal"}, "must be a list"),
+        ({"confirmed": ["store/rows/stock"]}, "delete the person's data there yourself"),
+        ({"checked": ["journal"], "confirmed": ["journal"]}, "both checked and confirmed"),
+    ],
+)
+async def test_invalid_arguments_delete_nothing(service, arguments, message):
+    await add_ann(service)
+    with pytest.raises(InvalidRequest, match=message):
+        await service.erase(**{"subject": "ann", "keys": KEYS, **arguments})
+    assert await service.stores["rows"].fetch("SELECT 1 FROM customer")
+
+
+@pytest.mark.parametrize("advice", ["revise", "forget", "revise and prune"])
+async def test_a_stale_fact_is_listed_until_its_old_text_is_gone(tmp_path, advice):
+    def memory():
+        # The journal does not survive, so the memory's own tables must remember the fact.
+        return Memory(SqliteStore(tmp_path / "m.db"), journal="memory:", graph=True, history=True)
+
+    async with memory() as it:
+        await it.remember("a", "Has diabetes", subject="ann")
+        await it.remember("b", "Is a vegan", subject="bob")
+        await it.remember("menu", "Has diabetes; is a vegan", derived_from=["a", "b"])
+        await it.erase("ann")
+    async with memory() as it:
+        assert (await it.erase("ann")).locations == ["store/rows/menu"]
+        if advice == "forget":
+            await it.forget("menu")
+        else:
+            await it.revise("menu", "Is a vegan", derived_from=["b"])
+        if "prune" in advice:
+            await it.prune_changes(before=datetime.now(timezone.utc))
+        assert (await it.erase("ann")).is_complete
+        assert "diabetes" not in (await it.service.history()).to_json()
+        texts = [version.text for version in await it.history("menu")]
+        assert texts == ["Is a vegan"] * (advice != "forget")
+    assert b"diabetes" not in (tmp_path / "m.db").read_bytes()
+
+
+async def test_a_draft_of_an_earlier_release_is_searched_by_its_content(service):
+    draft = service.draft("A new address")
+    insert = "INSERT INTO customer_address VALUES (1, ?, 'Elm Road')"
+    await draft.add(lambda tx: tx.on("rows").execute(insert, [USER]))
+    await draft.propose("editors")
+    await execute(service, ("UPDATE unanimity_draft_parts SET names = '[]'",))
+    assert (await service.erase(USER, KEYS)).is_complete
+    assert await service.stores["rows"].fetch("SELECT * FROM unanimity_draft_parts") == []
+
+
+async def test_a_note_of_format_1_stays_readable(service):
+    note = {
+        "format": 1,
+        "subject": sha256(b"ann").hexdigest(),
+        "deleted_ids": [["7"]],
+        "journal_ids": [],
+        "locations": [
+            ["key", "files", ["people/", 0, ".txt"], [], []],
+            ["table", "rows", ["stock"], [["stock"]], [["100"]]],
+        ],
+    }
+    async with service.transaction(metadata={"unanimity_erasure": note}) as tx:
+        tx.on("files").put("people/ann.txt", "a letter")
+    locations = (await service.erase("ann", KEYS)).locations
+    assert locations == ["store/files/people/{subject}.txt", "store/rows/stock"]
+
+
+async def test_a_console_page_that_refreshes_itself_loses_erased_data(
+    service, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(page_cache, "_FRESH_SECONDS", 30)
+    async with service.transaction("of-ann") as tx:
+        tx.on("rows").execute("INSERT INTO customer VALUES (7, ?, 'a secret')", ["ann"])
+    request = Request("GET", "/coordination", "id=of-ann", {"x-renew": "1"})
+    with open_reader(journal := str(tmp_path / "j.db")) as reader:
+        pages = Console(Source(reader, dict, lambda: open_reader(journal)))
+        assert "a secret" in (await asyncio.to_thread(pages, request)).body
+        await service.erase("ann", KEYS)
+        assert "a secret" not in (await asyncio.to_thread(pages, request)).body
+
+
+@pytest.mark.long
+async def test_a_subject_is_found_in_mysql(mariadb):
+    url = mariadb.database_with("CREATE TABLE customer (id int PRIMARY KEY, subject binary(16))")
+    mariadb.query(url.rpartition("/")[2], "CREATE TABLE address (owner text, street text)")
+    async with CoordinationService({"rows": MySqlStore(url)}, journal="memory:") as service:
+        await execute(
+            service,
+            ("INSERT INTO customer VALUES (7, ?)", USER.bytes),
+            ('INSERT `address` SET owner = ?, street = "Elm Road"', USER),
+        )
+        receipt = await service.erase(USER, KEYS)
+        assert (receipt.stores[0].deleted, receipt.locations) == (1, ["store/rows/address"])
+        await execute(service, ("UPDATE address SET owner = NULL, street = NULL",))
+        assert (await service.erase(USER, KEYS)).is_complete

@@ -1,0 +1,529 @@
+"""Generates people's histories with a unique marker in each piece of data, and finds the markers.
+
+Many people share one journal, so that a history is cheap, and each is a bystander of the others'
+erasures. Run as a program, this erases one person, for tests that kill the erasure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import sqlite3
+import subprocess
+import sys
+from collections import defaultdict
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from random import Random
+from typing import Any, TypedDict
+from uuid import UUID
+
+from cluster_service import ClusterService
+from unanimity import (
+    CoordinationRequest,
+    CoordinationService,
+    CoordinationType,
+    FileStore,
+    SqliteStore,
+    durable,
+)
+from unanimity._coordination.internals import Internals
+from unanimity._engine import schedule_id
+from unanimity.aggregates import Aggregates, event
+from unanimity.memory import Memory
+from waiting import PATIENCE, until
+
+MARKER = r"canary[0-9]+x[0-9]+z"
+SHOP_KEYS = {"rows": "customer.id", "files": "customers/{}.txt"}
+TABLES = ("address", "customer_address", "old_customer", "customers", "customer_history", "Cus tom")
+
+
+@dataclass
+class Visitor:
+    user: Any
+
+
+@dataclass
+class Person:
+    number: int
+    subject: str | UUID | int
+    random: Random
+    has_memory: bool
+    pieces: int = 0
+    ways: list[str] = field(default_factory=list)
+    checked: set[str] = field(default_factory=set)
+    confirmed: set[str] = field(default_factory=set)
+
+    def marker(self) -> str:
+        self.pieces += 1
+        return f"canary{self.number}x{self.pieces}z"
+
+    def owns(self, text: str) -> bool:
+        return f"canary{self.number}x" in text
+
+    def new_id(self) -> str:
+        self.pieces += 1
+        return f"h{self.number}n{self.pieces}"
+
+    def scalar(self) -> Any:
+        """The subject in a form that SQLite can store."""
+        subject = self.subject
+        forms = [subject, str(subject), str(subject).encode(), json.dumps({"by": str(subject)})]
+        if isinstance(subject, UUID):
+            forms += [subject.hex, subject.bytes, str(subject).upper()]
+        return self.random.choice([*forms, f"written by {subject}."])
+
+    def value(self) -> Any:
+        """The subject in any form."""
+        it = self.scalar()
+        return self.random.choice([it, [0.5, (it,)], {"for": {it}}, {"subject": it}, Visitor(it)])
+
+
+def new_person(number: int, random: Random, has_memory: bool | None = None) -> Person:
+    has_memory = random.random() < 0.3 if has_memory is None else has_memory
+    subjects: list[Any] = [f"user{number}", f"p{number}@example.org", f"Zo\u00eb{number}O'Neil"]
+    subjects.append(UUID(int=random.getrandbits(128)))
+    if not has_memory:
+        subjects += [70_000 + number, 10**12 + number]
+    return Person(number, random.choice(subjects), random, has_memory)
+
+
+class Ledger:
+    """A projection that keeps a file for each stream."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        folder.mkdir(exist_ok=True)
+
+    def apply_event(self, event: Any) -> None:
+        with (self.folder / event.stream_id).open("a", encoding="utf-8") as file:
+            file.write(repr(event.data))
+
+
+class Account:
+    @event("opened")
+    def __init__(self, owner: Any) -> None:
+        self.owner, self.street = owner, ""
+
+    @event("moved")
+    def move(self, street: str) -> None:
+        self.street = street
+
+
+@durable.step(max_retries=0)
+async def fail(message: str) -> None:
+    raise LookupError(message)
+
+
+@durable.step
+async def echo(value: Any) -> Any:
+    return value
+
+
+_UNRECORDED: dict[str, Any] = {}
+
+
+@durable.workflow
+async def child(text: str, depth: int) -> None:
+    if depth:
+        await child(text, depth - 1)
+    else:
+        async with durable.transaction() as tx:
+            tx.on("files").put(f"letters/{text[6:-1]}", text)
+
+
+@durable.workflow
+async def visit(where: str, token: str, secret: str, who: Any = None) -> None:
+    """Put the subject into one part of a history. Only `who` puts it into the arguments."""
+    value = _UNRECORDED.get(token)
+    if where == "step":
+        await echo(value)
+    elif where == "large value":
+        await echo(["a long text " * 100, secret])
+        await echo(["a long text " * 100, secret, value])
+    elif where == "stream":
+        await durable.publish("progress", value)
+    elif where == "caught error":
+        with suppress(LookupError):
+            await fail(value)
+    elif where == "error":
+        raise LookupError(value)
+    elif where == "message":
+        await durable.receive("go")
+    elif where == "children":
+        await child(secret, 1)
+    elif where == "generation":
+        await durable.continue_as_new(visit, "nowhere", token, secret, value)
+
+
+@durable.workflow
+async def remind(at: datetime, who: Any, text: str) -> None:
+    pass
+
+
+class World:
+    """A service with a shop and a memory."""
+
+    def __init__(self, folder: Path, journal: str | int, postgres: Any = None) -> None:
+        """`journal` is an address, or the port of a cluster's node."""
+        self.folder, self.journal, self._postgres = folder, journal, postgres
+        with closing(sqlite3.connect(folder / "rows.db")) as rows:
+            create = "CREATE TABLE IF NOT EXISTS"
+            rows.execute(f"{create} customer (id TEXT PRIMARY KEY, subject, text) WITHOUT ROWID")
+            for table in TABLES:
+                rows.execute(f'{create} "{table}" (n INTEGER PRIMARY KEY, owner, text)')
+        self.rows, self.facts = SqliteStore(folder / "rows.db"), SqliteStore(folder / "facts.db")
+        self.ledger = Ledger(folder / "ledger")
+        stores = {"rows": self.rows, "facts": self.facts, "files": FileStore(folder / "files")}
+        stores["ledger"], more = self.ledger, {"workflows": [visit, child, remind]}
+        if isinstance(journal, int):
+            self.service: CoordinationService = ClusterService(stores, folder, journal, **more)
+        else:
+            self.service = CoordinationService(stores, journal=journal, **more)
+        self.memory = Memory(self.facts, service=self.service, history=True, graph=True)
+        self.agents: Any = None
+
+    async def __aenter__(self) -> World:
+        await self.service.start()
+        await self.memory.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.service.close()
+
+    async def live(self, person: Person, ways: list[Any] | None = None) -> None:
+        """Store the person's data in some random ways."""
+        known = MEMORY_WAYS + AGENT_WAYS * bool(self.agents) if person.has_memory else SHOP_WAYS
+        for way in ways or person.random.choices(known, k=person.random.randint(1, 4)):
+            person.ways.append(way.__name__)
+            await way(self, person)
+
+    async def until_quiet(self) -> None:
+        async def is_quiet() -> bool:
+            return all(it.completed_at for it in await self.service.history(limit=100_000))
+
+        await until(is_quiet, "all coordinations have finished")
+
+    async def erase(self, person: Person) -> Any:
+        keys = self.memory.keys if person.has_memory else SHOP_KEYS
+        reviewed = {"checked": person.checked, "confirmed": person.confirmed}
+        receipt = await self.service.erase(person.subject, keys, patience=PATIENCE, **reviewed)
+        assert not re.search(MARKER, receipt.to_json())
+        return receipt
+
+    async def record(self, id: str) -> str:
+        """Everything that the journal returns for a coordination."""
+        call = Internals(self.service).call_engine
+        row = await call(lambda engine, future: engine.describe(id, future))
+        return f"{row} {row and await call(lambda engine, future: engine.runs().read(id, future))}"
+
+    async def markers(self) -> dict[str, set[str]]:
+        """Return the markers in each location, named as in a receipt."""
+        texts: dict[str, str] = defaultdict(str)
+        for name, store in (("rows", self.rows), ("facts", self.facts)):
+            for table in await store.fetch("SELECT name FROM sqlite_master WHERE type = 'table'"):
+                for row in await store.fetch(f'SELECT * FROM "{table["name"]}"'):
+                    location = f"store/{name}/{table['name']}"
+                    if "draft" in table["name"]:
+                        location = f"drafts/{row.get('draft') or row['id']}"
+                    texts[location] += repr(row)
+        for path in (self.folder / "files").rglob("*"):
+            key = path.relative_to(self.folder / "files").as_posix()
+            if path.is_file() and not key.startswith(".unanimity"):
+                texts[f"store/files/{key}"] = repr(path.read_bytes())
+        for path in self.ledger.folder.iterdir():
+            texts["store/ledger/projection"] += path.read_text(encoding="utf-8")
+            for it in await self.service.read_stream(path.name):
+                texts[f"events/{path.name}/{it.version}"] = repr(it.data)
+        for it in await self.service.history(limit=100_000):
+            texts[f"journal/{it.coordination_id}"] = await self.record(it.coordination_id)
+        for it in await self.service.schedules():
+            id = schedule_id(it.id)
+            texts[f"journal/{id}"] = await self.record(id)
+        return {name: it for name, text in texts.items() if (it := set(re.findall(MARKER, text)))}
+
+    def stored_markers(self) -> dict[str, set[str]]:
+        """Return the markers in the bytes of each file, and in a dump of the server."""
+        # Closing a journal's file in this process would release SQLite's locks on it. A node keeps
+        # removed data until its next snapshot.
+        command = ["grep", "-rsaoE", "-D", "skip", "--exclude-dir=node", MARKER, "."]
+        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
+        found = defaultdict(set)
+        for line in done.stdout.splitlines():
+            file, _, marker = line.rpartition(":")
+            found[file].add(marker)
+        if self._postgres is not None:
+            server, database = self._postgres
+            select = (
+                "SELECT query_to_xml(format('TABLE %I.%I', schemaname, tablename), true, true, '') "
+                "FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema')"
+            )
+            found["postgres"] = set(re.findall(MARKER, str(server.query(database, select))))
+        return found
+
+    async def follow_advice(self, person: Person, receipt: Any) -> None:
+        """Do what an operator would do with each location of a receipt."""
+        for location in receipt.locations:
+            kind, _, rest = location.replace("{subject}", str(person.subject)).partition("/")
+            store, _, name = rest.partition("/")
+            is_own = None
+            if "unanimity.schedule/" in location:
+                for it in await self.service.schedules():
+                    if schedule_id(it.id) == rest and it.id.startswith(f"h{person.number}n"):
+                        await self.service.get_schedule(it.id).delete()
+            elif kind == "journal":
+                is_own = person.owns(await self.record(rest))
+            elif kind == "events":
+                is_own = rest.startswith(f"h{person.number}n")
+            elif kind == "drafts":
+                select = "SELECT content FROM unanimity_draft_parts WHERE draft = ?"
+                is_own = person.owns(str(await self.facts.fetch(select, [rest])))
+            elif store == "facts":
+                await self.memory.revise(name, "A menu", derived_from=["common"])
+            elif store == "ledger":
+                for path in self.ledger.folder.glob(f"h{person.number}n*"):
+                    path.write_text("")
+                is_own = False
+            elif store == "files":
+                async with self.service.transaction() as tx:
+                    tx.on("files").delete(name)
+            elif store == "rows" and name in TABLES:
+                with closing(sqlite3.connect(self.folder / "rows.db")) as rows, rows:
+                    pattern = f"canary{person.number}x%"
+                    done = rows.execute(f'DELETE FROM "{name}" WHERE text LIKE ?', [pattern])
+                is_own = None if done.rowcount else False
+            else:
+                assert location == "bus", receipt.left
+                is_own = False
+            if is_own is not None:
+                (person.confirmed if is_own else person.checked).add(location)
+
+
+def _execute(statement: str, *parameters: Any) -> dict[str, Any]:
+    return {"store": "rows", "type": "execute", "statement": statement, "parameters": [*parameters]}
+
+
+def _other_write(person: Person, owner: Any) -> dict[str, Any]:
+    """An operation outside the keys of the erasure."""
+    random, table = person.random, person.random.choice(TABLES)
+    if random.random() < 0.3:
+        key = random.choice(["notes/{}", "customers/{}.txt"]).format(person.new_id())
+        marker = person.marker()
+        is_bytes = isinstance(owner, bytes)
+        value = (
+            f"{marker} ".encode() + owner if is_bytes else json.dumps([marker, owner], default=str)
+        )
+        return {"store": "files", "type": "put", "key": key, "value": value}
+    form = random.choice(
+        [
+            'INSERT INTO "{}" (owner, text) VALUES (?, ?)',
+            "/* customer */ insert or replace into [{}] (owner, text) values (?, ?)",
+            "WITH customer (a, b) AS (VALUES (?, ?)) INSERT INTO `{}` (owner, text) "
+            "SELECT a, b FROM customer",
+        ]
+    )
+    return _execute(form.format(table), owner, person.marker())
+
+
+async def _coordinate(
+    world: World, person: Person, kind: str, operations: list, **more: Any
+) -> None:
+    if kind.startswith("saga"):
+        operations = [{**it, "compensation": None} for it in operations]
+    stores = sorted({it["store"] for it in operations})
+    request = CoordinationRequest(
+        person.new_id(), CoordinationType(kind), stores, operations, **more
+    )
+    await world.service.coordinate_transaction(request)
+
+
+async def customer(world: World, person: Person) -> None:
+    id, subject = person.new_id(), person.subject
+    if isinstance(subject, UUID):
+        subject = person.random.choice([subject, subject.hex, subject.bytes])
+    async with world.service.transaction(person.new_id()) as tx:
+        tx.on("rows").execute(
+            "INSERT INTO customer VALUES (?, ?, ?)", [id, subject, person.marker()]
+        )
+        tx.on("files").put(f"customers/{id}.txt", person.marker())
+        if person.random.random() < 0.5:
+            tx.add(**_other_write(person, id))
+    async with world.service.transaction(person.new_id()) as tx:
+        tx.on("rows").execute(f"UPDATE customer SET text = '{person.marker()}' WHERE id = '{id}'")
+
+
+async def coordination(world: World, person: Person) -> None:
+    random = person.random
+    kinds = ["two_phase_commit", "saga_orchestration", "saga_choreography", "eventual_consistency"]
+    kind, metadata = random.choice(kinds), {}
+    operations = [_other_write(person, None)]
+    if random.random() < 0.3:
+        metadata = {"by": person.value(), "note": person.marker()}
+    else:
+        operations.append(_other_write(person, person.scalar()))
+    if kind != "eventual_consistency" and random.random() < 0.3:
+        operations.append(_execute("INSERT INTO customer VALUES (NULL, NULL, ?)", person.marker()))
+    await _coordinate(world, person, kind, operations, metadata=metadata)
+
+
+async def purchase(world: World, person: Person) -> None:
+    """A quantity that equals the number of somebody else."""
+    metadata = {"by": person.value(), "quantity": 70_001 + person.number}
+    await _coordinate(
+        world, person, "two_phase_commit", [_other_write(person, None)], metadata=metadata
+    )
+
+
+async def run(world: World, person: Person) -> None:
+    places = ["step", "large value", "stream", "caught error", "error", "message", "generation"]
+    where, id = person.random.choice([*places, "children", "arguments", "label"]), person.new_id()
+    is_error = "error" in where
+    _UNRECORDED[id] = f"no account for {person.subject}" if is_error else person.value()
+    who = person.value() if where in ("children", "arguments") else None
+    labels = {"user": str(person.subject)} if where == "label" else {}
+    workflow = visit.options(labels=labels | {"note": person.marker()})
+    started = await world.service.start_workflow(workflow, where, id, person.marker(), who, id=id)
+    if where == "message":
+        await started.send("go", [person.value(), person.marker()])
+    with suppress(*[Exception] * is_error):
+        await started.result(PATIENCE)
+
+
+async def passed_on(world: World, person: Person) -> None:
+    id = person.new_id()
+    async with world.service.transaction(person.new_id(), metadata={"by": person.value()}) as tx:
+        tx.add(**_other_write(person, None))
+        tx.start_workflow(visit, "nowhere", id, person.marker(), id=id)
+    await world.service.get_workflow(id).result(PATIENCE)
+
+
+async def schedule(world: World, person: Person) -> None:
+    arguments = person.value(), person.marker()
+    await world.service.schedule(remind, *arguments, id=person.new_id(), every_seconds=86_400)
+
+
+async def events(world: World, person: Person) -> None:
+    kind, stream = CoordinationType.EVENT_SOURCING, person.new_id()
+    for data in ({"by": person.value(), "text": person.marker()}, {"text": person.marker()}):
+        async with world.service.transaction(person.new_id(), coordination_type=kind) as tx:
+            tx.add("ledger", "noted", stream=stream, data=data)
+
+
+async def aggregate(world: World, person: Person) -> None:
+    accounts, id = Aggregates(world.service, Account, "ledger", snapshot_every=2), person.new_id()
+    await accounts.add(id, Account([person.scalar(), person.marker()]))
+    await accounts.change(id, Account.move, person.marker())
+
+
+async def draft(world: World, person: Person) -> None:
+    async def write(tx: Any) -> None:
+        tx.add(**_other_write(person, person.scalar()))
+
+    await _decide(world, person, write)
+
+
+async def _decide(world: World, person: Person, function: Any) -> None:
+    draft = world.service.draft("A change")
+    await draft.add(function)
+    if (state := person.random.choice(["collecting", "pending", "applied"])) != "collecting":
+        proposal = await draft.propose("editors")
+        if state == "applied":
+            await proposal.approve(by="an editor")
+
+
+async def fact(world: World, person: Person) -> str:
+    memory, id, random = world.memory, person.new_id(), person.random
+    relations = [(person.marker(), "knows", person.marker())]
+    await memory.remember(id, person.marker(), subject=str(person.subject), relations=relations)
+    if random.random() < 0.5:
+        await memory.revise(id, person.marker(), metadata={"note": person.marker()})
+        if random.random() < 0.5:
+            [change] = await memory.changes(id, limit=1)
+            await memory.revert(change.id)
+    return id
+
+
+async def forgotten_fact(world: World, person: Person) -> None:
+    await world.memory.forget(await fact(world, person))
+
+
+async def derived_fact(world: World, person: Person) -> None:
+    memory, sources = world.memory, [await fact(world, person)]
+    if person.random.random() < 0.7:
+        await memory.put("common", "Soup is served")
+        sources.append("common")
+    await memory.remember(summary := person.new_id(), person.marker(), derived_from=sources)
+    if person.random.random() < 0.5:
+        await memory.remember(person.new_id(), person.marker(), derived_from=[summary])
+
+
+async def drafted_fact(world: World, person: Person) -> None:
+    id = await fact(world, person)
+
+    async def revise(tx: Any) -> None:
+        await world.memory.revise(id, person.marker(), tx=tx)
+
+    await _decide(world, person, revise)
+
+
+class State(TypedDict):
+    says: str
+
+
+def add_agents(world: World, subjects: dict[str, str]) -> None:
+    """Give the world a LangGraph agent. `subjects` has the subject of each thread."""
+    from langgraph.graph import START, StateGraph
+
+    from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore
+
+    store = LangGraphStore(world.memory, subject=lambda namespace: subjects[namespace[1]])
+
+    async def talk(state: State, config: Any) -> State:
+        await store.aput(("users", config["configurable"]["thread_id"]), "said", dict(state))
+        return state
+
+    talk.__annotations__ = {}
+    graph = StateGraph(State).add_node("talk", talk).add_edge(START, "talk")
+    checkpointer = LangGraphCheckpointer(world.memory, subject=subjects.get)
+    world.agents = graph.compile(checkpointer=checkpointer, store=store), subjects
+
+
+async def conversation(world: World, person: Person) -> None:
+    (agent, subjects), thread = world.agents, person.new_id()
+    subjects[thread] = str(person.subject)
+    await agent.ainvoke({"says": person.marker()}, {"configurable": {"thread_id": thread}})
+
+
+async def session(world: World, person: Person) -> None:
+    from unanimity.contrib.openai_agents import MemorySession
+
+    session = MemorySession(person.new_id(), world.memory, subject=str(person.subject))
+    await session.add_items([{"role": "user", "content": person.marker()}])
+
+
+SHOP_WAYS = [
+    customer,
+    coordination,
+    purchase,
+    run,
+    run,
+    passed_on,
+    schedule,
+    events,
+    aggregate,
+    draft,
+]
+MEMORY_WAYS = [fact, forgotten_fact, derived_fact, drafted_fact, run]
+AGENT_WAYS = [conversation, session]
+
+
+async def main(folder: str, journal: str, subject: str, has_memory: str) -> None:
+    async with World(Path(folder), int(journal) if journal.isdecimal() else journal) as world:
+        await world.erase(Person(0, subject, Random(), bool(has_memory)))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))
