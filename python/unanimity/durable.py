@@ -54,6 +54,7 @@ from ._workflows.handle import WorkflowRun
 from ._workflows.keys import CURRENT_KEY, run_of_key
 from ._workflows.listing import WorkflowSummary
 from ._workflows.queues import Queue
+from ._workflows.remote import remote_workflow
 from ._workflows.retries import Backoff, RetryAfter
 from ._workflows.run import current_run, run_here
 from ._workflows.run_options import RunOptions
@@ -95,6 +96,7 @@ __all__ = [
     "patched",
     "random",
     "receive",
+    "remote",
     "run_id",
     "saga",
     "sleep",
@@ -365,6 +367,25 @@ def start_child(
         8
     """
     return _in_run("start_child", fan_out.start_child, workflow, Arguments(args, kwargs))
+
+
+def remote(name: str, *, queue: str | None = None) -> WorkflowFunction[..., Any]:
+    """Refer to a workflow by its name, to start, schedule or call it without importing its code.
+
+    The worker checks the arguments, and applies the options of the workflow's decorator. `queue`
+    lets the run take its place in that queue at once, instead of when a worker first sees it.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow
+        ... async def ingest(file: str) -> str:
+        ...     return f"read {file}"
+        >>> service = memory_service(workflows=[ingest])
+        >>> run = await service.start_workflow(durable.remote("ingest"), "a.pdf")
+        >>> await run.result()
+        'read a.pdf'
+    """
+    return remote_workflow(name, queue)
 
 
 def continue_as_new(

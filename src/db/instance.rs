@@ -17,6 +17,7 @@ use super::lock_file::LockFile;
 use super::{private, process};
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, InstanceId};
+use crate::model::sleep::REGISTERS;
 
 /// The suffix appended to the file's name to form the folder's name.
 pub const FOLDER: &str = "-instances";
@@ -38,7 +39,8 @@ fn random_hex(prefix: &[u8]) -> io::Result<String> {
 pub fn mint_instance_id() -> io::Result<InstanceId> {
     let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let bytes = u64::try_from(millis).unwrap_or(u64::MAX).to_be_bytes();
-    let text = random_hex(&[&bytes[2..], &READS_RUNS.to_be_bytes()].concat())?;
+    let text =
+        random_hex(&[&bytes[2..], &READS_RUNS.to_be_bytes(), &REGISTERS.to_be_bytes()].concat())?;
     InstanceId::new(&text).map_err(io::Error::other)
 }
 

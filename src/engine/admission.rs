@@ -139,7 +139,8 @@ impl Core {
 
 impl EngineState {
     pub(super) fn submit(&mut self, core: &Core, mut submission: Submission) {
-        if self.closing.is_some() {
+        // The steps that are being drained may still use the service.
+        if self.closing.is_some() && !submission.is_nested {
             return submission.waiter.send(Err(EngineError::Closed));
         }
         match self.table.lookup(&submission.request.id) {
@@ -337,6 +338,9 @@ impl EngineState {
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         self.keep_locks(core, &mut entry);
+        if entry.machine.run().is_some() && !core.has_code_for(entry.machine.request()) {
+            core.attendance.may_have_strayed(entry.id());
+        }
         if matches!(error, JournalError::Closed) {
             // Expected when the service is closing.
             tracing::debug!(coordination = %entry.id(), "left for the next service to finish");

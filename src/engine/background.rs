@@ -22,6 +22,9 @@ const SWEEP_EVERY: u32 = 5;
 pub(super) fn start(core: &Arc<Core>) {
     core.ports.runtime.spawn_boxed(run_timer(Arc::downgrade(core)));
     core.ports.runtime.spawn_boxed(run_maintenance(Arc::downgrade(core)));
+    if core.manages_runs() {
+        core.ports.runtime.spawn_boxed(super::attendance::run(Arc::downgrade(core)));
+    }
     if let Some(age) = core.ports.options.retention {
         core.ports.runtime.spawn_boxed(remove_old_coordinations(Arc::downgrade(core), age));
     }
@@ -57,7 +60,8 @@ async fn run_maintenance(core: Weak<Core>) {
         };
         core.check_wall_clock();
         core.post(Message::MaintenanceTick);
-        let may_adopt = core.clock.now().0 >= core.adopts_from.load(Ordering::Relaxed);
+        let may_adopt = core.clock.now().0 >= core.adopts_from.load(Ordering::Relaxed)
+            && !core.is_closing.load(Ordering::SeqCst);
         if may_adopt && recovered_at.elapsed() >= core.ports.options.recovery_interval {
             recovered_at = tokio::time::Instant::now();
             recoveries = recoveries.wrapping_add(1);

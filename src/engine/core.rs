@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::{Answer, AnswerSink, Append, JournalError};
+use crate::journal::{Answer, AnswerSink, Append, JournalError, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, LockError, LockId, RequesterId};
 use crate::model::operation::Operation;
@@ -36,6 +36,7 @@ use crate::protocol::whole_reads::Conflict;
 use crate::protocol::workflow::RunInput;
 use crate::protocol::{Input, RouteEnd};
 
+use super::attendance::Attendance;
 use super::choreography::Subscriptions;
 use super::clock::Clock;
 use super::commands::Command;
@@ -49,6 +50,7 @@ use super::open_work::OpenWork;
 use super::outages::Outage;
 use super::pauses::Pauses;
 use super::projections::{ProjectionEvent, Signals};
+use super::rosters::Rosters;
 use super::runs::{RunRequest, RunShared};
 use super::table::SlotKey;
 use super::whole_reads::{ConflictReply, ReadMarks};
@@ -144,8 +146,8 @@ pub(super) enum Message {
         decision: Decision,
     },
     FollowedRead {
-        id: CoordinationId,
-        found: Result<Option<Found>, EngineError>,
+        ids: Vec<CoordinationId>,
+        found: Result<Vec<StoredCoordination>, JournalError>,
     },
     Follow {
         id: CoordinationId,
@@ -223,6 +225,8 @@ pub(super) struct Core {
     /// Whether the journal saves memory by suspending workflow runs.
     pub(super) keeps_sleepers: AtomicBool,
     pub(super) runs: RunShared,
+    pub(super) rosters: Rosters,
+    pub(super) attendance: Attendance,
     pub(super) clock: Clock,
     pub(super) ports: Ports,
     /// Wakes projections, and callers that are waiting for events.
@@ -255,6 +259,8 @@ impl Core {
             keeps_sleepers: AtomicBool::new(false),
             clock: Clock::start(),
             runs: RunShared::new(ports.options.runs),
+            rosters: Rosters::default(),
+            attendance: Attendance::default(),
             ports,
             signals: Arc::default(),
             no_locks: Arc::default(),

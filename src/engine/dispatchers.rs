@@ -1,48 +1,98 @@
 //! What the engine does for queues and schedules, besides driving their state machines.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::base::reply::Reply;
-use crate::journal::{JournalError, JournalStatus};
+use crate::base::sync::lock;
 use crate::model::dispatcher::{queue_id, schedule_id};
-use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::ids::CoordinationId;
+use crate::model::queue::{QueueSpec, RunOptions};
+use crate::model::request::CoordinationRequest;
 use crate::model::run::{MessageBody, RunLog};
 use crate::model::value::Text;
-use crate::protocol::workflow::RunInput;
+use crate::protocol::Input;
 use crate::protocol::workflow::dispatch::{Schedule, run_of_schedule};
+use crate::protocol::workflow::{Capacity, Reserver, RunInput};
 
 use super::Coordinator;
 use super::core::Core;
+use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::SlotKey;
 
 impl Core {
-    /// Sends the limits of this process's workflows to their queues, once.
+    fn declared_queues(&self) -> impl Iterator<Item = &QueueSpec> {
+        self.own_workers().flat_map(|(_, it)| it.queue().into_iter().chain(it.step_queues()))
+    }
+
+    /// The queue of a run, as the code of this process declares it.
+    pub(super) fn declared_queue(
+        &self,
+        request: &CoordinationRequest,
+        options: &RunOptions,
+    ) -> Option<QueueSpec> {
+        let is_recorded =
+            |it: &&QueueSpec| options.queue.as_ref().is_some_and(|run| run.name == it.name);
+        let own =
+            self.worker_of(request)?.queue().filter(|it| options.is_remote || is_recorded(it));
+        let other =
+            || options.queue.as_ref().and_then(|_| self.declared_queues().find(is_recorded));
+        own.or_else(other).cloned()
+    }
+
+    /// Registers this process's workflows, and sends their limits to their queues, once.
     pub(super) fn declare_queues(&self) {
         if !self.are_runs_enabled() || self.runs.has_declared.swap(true, Ordering::SeqCst) {
             return;
         }
-        let workers = self.ports.stores.iter().filter_map(|(_, store, _)| store.workflow_worker());
-        for queue in workers.filter_map(|worker| worker.queue()) {
-            let body = MessageBody::Declare(self.ports.journal.instance().clone(), queue.limits);
+        self.register();
+        let queues: BTreeSet<_> = self.declared_queues().map(|it| (&it.name, it.limits)).collect();
+        for (name, limits) in queues {
+            let body = MessageBody::Declare(self.ports.journal.instance().clone(), limits.into());
             let reply = self.reply(|core, sent: Result<bool, EngineError>| {
                 // After an error, the next recovery pass tries again.
                 core.runs.has_declared.fetch_and(sent.is_ok(), Ordering::SeqCst);
             });
-            self.send(queue_id(&queue.name), Text::default(), body, reply);
+            self.send(queue_id(name), Text::default(), body, reply);
         }
     }
 
-    pub(super) fn find_dead(&self, key: SlotKey, mut instances: Vec<InstanceId>) {
-        let reply = self.run_reply(key, |status: Result<JournalStatus, JournalError>| {
-            // After an error, the lowest limits apply until the next check.
-            instances.retain(|it| {
-                status.as_ref().is_ok_and(|found| !found.instances_alive.contains(it))
-            });
-            RunInput::FoundDead(instances)
-        });
-        self.ports.journal.status(reply);
+    fn capacity_changed(&self, capacity: &Capacity) {
+        let full = capacity.full_workflows();
+        self.runs.reserved.store(capacity.used(), Ordering::Relaxed);
+        let before = std::mem::replace(&mut *lock(&self.runs.full), full.clone());
+        if !before.is_subset(&full) && self.keeps_sleepers.load(Ordering::Relaxed) {
+            self.look_for_woken();
+        }
+    }
+}
+
+impl EngineState {
+    pub(super) fn reserve(&mut self, core: &Core, key: SlotKey, number: u64, queue: (Text, usize)) {
+        let Some(entry) = self.table.get(key) else { return };
+        let workflow = &entry.machine.request().stores[0];
+        let is_granted = self.capacity.reserve((key.token(), number), workflow, queue);
+        core.capacity_changed(&self.capacity);
+        core.post_input(key, Input::Run(RunInput::Reserved(number, is_granted)));
+    }
+
+    pub(super) fn vacate(&mut self, core: &Core, reserver: Reserver) {
+        if let Some((token, number)) = self.capacity.vacate(reserver) {
+            core.post_input(
+                SlotKey::from_token(token),
+                Input::Run(RunInput::Reserved(number, true)),
+            );
+        }
+        core.capacity_changed(&self.capacity);
+    }
+
+    /// Ends the reservations of a run that has left this process.
+    pub(super) fn vacate_all(&mut self, core: &Core, key: SlotKey) {
+        for reserver in self.capacity.of_run(key.token()) {
+            self.vacate(core, reserver);
+        }
     }
 }
 

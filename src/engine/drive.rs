@@ -15,7 +15,7 @@ use crate::model::outcome::{Decision, Outcome};
 use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationType;
 use crate::model::time::Timestamp;
-use crate::protocol::workflow::RunInput;
+use crate::protocol::workflow::{Capacity, RunInput};
 use crate::protocol::{Effect, Input, RouteEnd};
 
 use super::calls::StepCall;
@@ -50,6 +50,7 @@ pub(super) struct EngineState {
     /// Records to send to the journal together after the current batch of messages.
     pub(super) outgoing: Vec<Append>,
     pub(super) senders: Senders,
+    pub(super) capacity: Capacity,
     /// Whether the current thread must call [`crate::journal::Journal::write_inline`] after
     /// releasing the lock.
     pub(super) has_journal_work: bool,
@@ -140,7 +141,7 @@ impl EngineState {
             Message::EndOrphan { store, id, decision } => {
                 core.end_orphan(&self.table, store, &id, decision);
             }
-            Message::FollowedRead { id, found } => self.followers.answered(core, &id, found),
+            Message::FollowedRead { ids, found } => self.followers.read(core, &ids, found.ok()),
             Message::Follow { id, follower } => self.followers.add(&id, vec![follower]),
             Message::ListActive(reply) => self.list_active(core, reply),
             Message::ListDriven(reply) => reply.send(Ok(self.driven_ids())),
@@ -385,6 +386,7 @@ impl EngineState {
         let mut entry = self.table.remove(key)?;
         self.outages.forget(key);
         core.release_run(key, &entry);
+        self.vacate_all(core, key);
         core.observe_end(&entry);
         if let Some(keys) = &entry.queued_keys {
             self.key_order.leave_all(core, &self.table, key, keys);
@@ -465,6 +467,7 @@ impl EngineState {
         self.probe_stores(core);
         self.bypass_parked(core);
         self.offer_held(core);
+        self.release_idle_runs(core);
         self.read_owners(core);
         self.followers.query(core);
         self.senders.expire(core.clock.now());

@@ -7,22 +7,25 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::journal::StoredCoordination;
+use crate::journal::{JournalError, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::lock::{Grant, RequesterId};
 use crate::model::outcome::{CoordinationResult, OutcomeKind};
 use crate::model::request::CoordinationRequest;
+use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
 
+use super::Waiter;
 use super::core::{Core, Message};
 use super::error::EngineError;
 use super::locking::release_grants;
 use super::queries::{found_result, is_settled};
 use super::table::Entry;
-use super::{Found, Waiter};
 
 /// Suspended runs are polled only once per this many maintenance ticks.
 const SLEEPERS_EVERY: u32 = 20;
+/// The number of coordinations read per query.
+const BATCH_SIZE: usize = 250;
 
 /// A caller that is waiting for another process's coordination.
 pub(super) struct Follower {
@@ -100,50 +103,77 @@ impl Followers {
         }
     }
 
-    /// Polls the journal on a maintenance tick. The responses go to [`Followers::answered`].
+    /// Takes the callers that are waiting for the end of a run that this process has adopted.
+    pub(super) fn take_end_waiters(&mut self, id: &CoordinationId) -> Vec<Waiter> {
+        let Some(followed) = self.by_id.get_mut(id) else { return Vec::new() };
+        let callers = followed.callers.extract_if(.., |caller| caller.until.is_none());
+        let waiters = callers.map(|caller| caller.waiter).collect();
+        if followed.callers.is_empty() && followed.kept_locks.is_empty() && !followed.is_queried {
+            self.by_id.remove(id);
+        }
+        waiters
+    }
+
+    /// Polls the journal on a maintenance tick. The responses go to [`Followers::read`].
     pub(super) fn query(&mut self, core: &Core) {
         self.ticks = self.ticks.wrapping_add(1);
         let queries_sleepers = self.ticks.is_multiple_of(SLEEPERS_EVERY);
+        let mut due = Vec::new();
         for (id, followed) in &mut self.by_id {
             followed.is_asleep &= !queries_sleepers;
             if followed.is_asleep || followed.is_queried {
                 continue;
             }
             followed.is_queried = true;
-            let same_id = id.clone();
-            let reply = core
-                .reply(move |core, found| core.post(Message::FollowedRead { id: same_id, found }));
-            core.find_stored(id, reply);
+            due.push(id.clone());
+        }
+        // The order of a hash map would make a simulation irreproducible.
+        due.sort_unstable();
+        for batch in due.chunks(BATCH_SIZE) {
+            let ids = batch.to_vec();
+            let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
+                core.post(Message::FollowedRead { ids, found });
+            });
+            core.ports.journal.find_all(batch.to_vec(), reply);
         }
     }
 
-    /// Handles the journal's response to a poll.
-    pub(super) fn answered(
+    /// Handles the journal's response to a poll. After an error, the next tick polls again.
+    pub(super) fn read(
         &mut self,
         core: &Core,
-        id: &CoordinationId,
-        found: Result<Option<Found>, EngineError>,
+        ids: &[CoordinationId],
+        found: Option<Vec<StoredCoordination>>,
     ) {
+        let found: Option<HashMap<_, _>> =
+            found.map(|all| all.into_iter().map(|it| (it.request.id.clone(), it)).collect());
+        for id in ids {
+            if let Some(followed) = self.by_id.get_mut(id) {
+                followed.is_queried = false;
+            }
+            if let Some(found) = &found {
+                self.answered(core, id, found.get(id));
+            }
+        }
+    }
+
+    fn answered(&mut self, core: &Core, id: &CoordinationId, found: Option<&StoredCoordination>) {
         let Some(followed) = self.by_id.get_mut(id) else { return };
-        followed.is_queried = false;
         let result = match found {
-            Ok(Some(found)) if !is_settled(&found.stored) => {
-                followed.is_asleep = found.stored.is_asleep();
-                return followed.respond_to_expired(core.clock.now(), &found.stored);
+            Some(stored) if !is_settled(stored) => {
+                let wake_at = stored.run.as_ref().and_then(|run| run.wake_at);
+                followed.is_asleep = stored.is_asleep() && wake_at.is_none_or(|at| at > READY);
+                return followed.respond_to_expired(core.clock.now(), stored);
             }
             // The coordination is waiting for an operator, so it keeps its locks.
-            Ok(Some(found))
-                if found.stored.completed_at.is_none() && !followed.kept_locks.is_empty() =>
-            {
+            Some(stored) if stored.completed_at.is_none() && !followed.kept_locks.is_empty() => {
                 for caller in followed.callers.drain(..) {
-                    caller.waiter.send(Ok(found_result(&found.stored)));
+                    caller.waiter.send(Ok(found_result(stored)));
                 }
                 return;
             }
-            Ok(Some(found)) => Ok(found_result(&found.stored)),
-            Ok(None) => Err(EngineError::NotFound { id: id.to_string() }),
-            // The next maintenance tick retries the query.
-            Err(_) => return,
+            Some(stored) => Ok(found_result(stored)),
+            None => Err(EngineError::NotFound { id: id.to_string() }),
         };
         let Followed { callers, kept_locks, .. } = self.by_id.remove(id).unwrap_or_default();
         if let Some(manager) = &core.ports.locks {

@@ -121,7 +121,7 @@ impl EngineState {
         })
     }
 
-    fn hand_over(&mut self, core: &Core, key: SlotKey) {
+    pub(super) fn hand_over(&mut self, core: &Core, key: SlotKey) {
         let Some(entry) = self.table.get(key) else { return };
         let record =
             Record::Adopted { owner: InstanceId::nobody(), epoch: entry.machine.epoch() + 1 };
@@ -130,7 +130,7 @@ impl EngineState {
 
     /// Called once the journal has recorded that no process drives this coordination.
     pub(super) fn handed_over(&mut self, core: &Core, key: SlotKey) {
-        if let Some(entry) = self.table.get(key) {
+        if let Some(entry) = self.table.get(key).filter(|entry| entry.machine.is_held()) {
             tracing::info!(
                 coordination = %entry.id(),
                 "this process's code or stores cannot continue the coordination; leaving it for \

@@ -376,7 +376,9 @@ impl EngineState {
     pub(super) fn abort_lock_waits(&mut self, core: &Core) {
         for id in self.table.ids() {
             let Some(key) = self.table.slot_of(&id) else { continue };
-            let waits = |entry: &mut Entry| entry.locks.wait.is_some() && !entry.locks.is_resumed;
+            let waits = |entry: &mut Entry| {
+                entry.locks.wait.is_some() && !entry.locks.is_resumed && !core.is_drained(entry)
+            };
             if self.table.get_mut(key).is_some_and(waits) {
                 let reason = "the service was closed before its locks were granted".to_owned();
                 self.step(core, key, Input::AbortRequested { reason });

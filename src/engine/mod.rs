@@ -18,7 +18,8 @@
 //!   `handover` passes them coordinations that need other code. `replaced` resolves transactions
 //!   that were prepared here before a takeover. `partition` publishes a cluster's state.
 //! - **Workflows:** `runs` connects their state machines to the workers, and `messages` writes to
-//!   their inboxes.
+//!   their inboxes. `rosters` knows which processes have which workflows, and `attendance` looks
+//!   after the runs that none has.
 //! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` serve their
 //!   queries. `commands` executes their commands, `postponed` defers those that arrive too early,
 //!   and `elsewhere` handles those aimed at other processes. `whole_reads` validates their reads
@@ -36,6 +37,7 @@
 //! without its response the coordination is in doubt.
 
 mod admission;
+mod attendance;
 mod background;
 mod calls;
 mod choreography;
@@ -81,6 +83,7 @@ mod recovery;
 mod replaced;
 mod replaced_queues;
 mod reports;
+mod rosters;
 mod run_streams;
 mod runs;
 mod shutdown;
@@ -105,6 +108,7 @@ use crate::consensus::Consensus;
 use crate::events::{EventBus, EventSink};
 use crate::journal::{Journal, StoredCoordination};
 use crate::locks::LockManager;
+use crate::model::dispatcher::{OTHER_WORKFLOWS, workflow_of};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome};
 use crate::model::request::{CoordinationRequest, RequestParts};
@@ -153,7 +157,9 @@ pub struct Ports {
 impl Ports {
     fn store(&self, name: &StoreName) -> Option<&Arc<dyn Participant>> {
         // With only a few stores, a linear search is faster than hashing the name.
-        self.stores.iter().find(|(known, ..)| known == name).map(|(_, store, _)| store)
+        let find = |name: &str| self.stores.iter().find(|(known, ..)| known.as_str() == name);
+        let other = || workflow_of(name).and_then(|_| find(OTHER_WORKFLOWS));
+        find(name.as_str()).or_else(other).map(|(_, store, _)| store)
     }
 
     fn index_of(&self, name: &StoreName) -> Option<usize> {
@@ -161,7 +167,12 @@ impl Ports {
     }
 
     fn store_names(&self) -> String {
-        let names: Vec<String> = self.stores.iter().map(|(name, ..)| format!("'{name}'")).collect();
+        let names: Vec<String> = self
+            .stores
+            .iter()
+            .filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS)
+            .map(|(name, ..)| format!("'{name}'"))
+            .collect();
         if names.is_empty() { "no stores".to_owned() } else { names.join(", ") }
     }
 }
@@ -211,7 +222,7 @@ impl Coordinator {
             locks.listen(Arc::new(locking::LockEventListener(Arc::downgrade(&core))));
         }
         let coordinator = Self { core };
-        coordinator.recover_into(Collector::for_start(reply));
+        coordinator.recover_into(Collector::for_start(coordinator.core.once_registered(reply)));
         coordinator.core.open_admission_later();
         background::start(&coordinator.core);
         choreography::subscribe_to_sagas(&coordinator.core);

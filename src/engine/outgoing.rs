@@ -89,6 +89,7 @@ impl Core {
     /// its dispatcher has been created, or to the run that its run has joined.
     pub(super) fn redirected(&self, append: &Append, reply: SendReply) -> SendReply {
         let Record::Message { message, .. } = &append.record else { return reply };
+        let reply = self.attending(&message.body, reply);
         let resend = match message.body {
             MessageBody::Value { .. } | MessageBody::Cancel { .. } => Self::send_to_joined,
             MessageBody::Report(_)
@@ -100,6 +101,18 @@ impl Core {
         self.reply(move |core, sent: Result<bool, EngineError>| match sent {
             Ok(false) => resend(core, append, reply),
             sent => reply.send(sent),
+        })
+    }
+
+    /// Wraps the reply for a message, so that a run without a process is ended promptly.
+    fn attending(&self, body: &MessageBody, reply: SendReply) -> SendReply {
+        if !matches!(body, MessageBody::Cancel { .. } | MessageBody::Abort { .. }) {
+            return reply;
+        }
+        let wanted = Arc::clone(&self.attendance.wanted);
+        reply.from_answer(move |sent: Result<bool, EngineError>| {
+            wanted.notify_one();
+            sent
         })
     }
 

@@ -21,7 +21,7 @@ use crate::protocol::saga::{self, Saga};
 use crate::protocol::two_phase::{self, ParticipantPlan, TwoPhase};
 use crate::protocol::workflow::dispatch::Dispatcher;
 use crate::protocol::workflow::{Settings, Workflow};
-use crate::protocol::{Assignment, Coordination};
+use crate::protocol::{Assignment, Coordination, Machine};
 
 use super::core::Core;
 
@@ -128,14 +128,20 @@ impl Core {
         let request = &assignment.request;
         let (settings, seed) = (self.run_settings(request).map_err(refusal)?, seed_of(&request.id));
         if request.is_dispatcher() {
-            let machine = Dispatcher::new(assignment, settings, self.clock.now());
+            let machine = Dispatcher::new(
+                assignment,
+                settings,
+                Arc::clone(self.own_roster()),
+                self.clock.now(),
+            );
             return Ok(Coordination::Dispatcher(Box::new(machine)));
         }
         let invalid = |error| refusal(format!("the options of the run are invalid: {error}"));
         let options = request.run_options().map_err(invalid)?;
-        let queue = self.worker_of(request).and_then(|worker| worker.queue().cloned());
+        let (queue, request) = (self.declared_queue(request, &options), Arc::clone(request));
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
-        Ok(Coordination::Workflow(Box::new(machine)))
+        let role = self.role_for(&request, machine.awaits_response());
+        Ok(Coordination::Workflow(Box::new(machine.with_role(role))))
     }
 
     fn assignment(

@@ -86,6 +86,9 @@ impl EngineState {
         tracing::info!(coordination = %open.id, epoch = open.epoch, "resumed");
         let mut entry = Entry::new(machine, None);
         entry.standing = Standing::Recorded;
+        if entry.machine.run().is_some() {
+            entry.end_waiters = self.followers.take_end_waiters(&open.id);
+        }
         entry.locks.is_resumed = true;
         entry.locks.is_reacquiring = !entry.machine.locks().is_empty();
         entry.store_identities.clone_from(stores);

@@ -1,20 +1,23 @@
 //! Drives workflow runs: executes their effects, and wakes them when a message arrives.
 //!
 //! Invariants: this process neither adopts a run nor records one before the journal is enabled for
-//! runs. A run that a local caller is waiting for is not suspended.
+//! runs. A run that a local caller is waiting for is suspended only if another process could use
+//! its slot. Among several workers, a busy one adopts woken runs later than an idle one.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
+use crate::base::tasks::SpawnBoxed;
 use crate::base::{clock, failpoint};
 use crate::journal::JournalError;
 use crate::journal::StoredCoordination;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
-use crate::model::dispatcher;
-use crate::model::history::CallNumber;
+use crate::model::dispatcher::{self, OTHER_WORKFLOWS};
+use crate::model::history::{CallKind, CallNumber};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::notes::OPTIONS_KEY;
 use crate::model::request::CoordinationRequest;
@@ -22,7 +25,10 @@ use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::Input;
-use crate::protocol::workflow::{Purpose, RunEffect, RunInput, Settings, Task, TaskAnswer};
+use crate::protocol::workflow::dispatch::Roster;
+use crate::protocol::workflow::{
+    Purpose, Role, RunEffect, RunInput, Settings, Suspension, Task, TaskAnswer,
+};
 
 use super::Coordinator;
 use super::calls::failpoint_subject;
@@ -35,6 +41,8 @@ use super::table::{Entry, SlotKey};
 
 /// The difference between the wall clock and the engine's from which runs are told about it.
 const CLOCK_DRIFT_MAX: u64 = 500_000;
+/// How long each running attempt delays an adoption, and the number of attempts that count.
+const ADOPTION_DELAY: (Duration, u32) = (Duration::from_millis(2), 25);
 
 /// What the engine knows about runs outside its state lock.
 #[derive(Default)]
@@ -52,6 +60,11 @@ pub(super) struct RunShared {
     /// Whether the queues of this process's workflows have received their limits.
     pub(super) has_declared: AtomicBool,
     pub(super) watchers: Watchers,
+    /// The number of attempts of steps that the workers have not answered.
+    attempts: AtomicUsize,
+    /// The number of this process's slots in use, and the workflows that have no free one.
+    pub(super) reserved: AtomicUsize,
+    pub(super) full: Mutex<BTreeSet<StoreName>>,
 }
 
 impl RunShared {
@@ -76,6 +89,11 @@ pub(super) enum RunRequest {
     ReadRest(Reply<Result<RunsAtRest, EngineError>>),
     ReadCommitTime(CoordinationId, Reply<Result<Timestamp, EngineError>>),
     AdoptionEnded,
+    /// A suspended run is about to be adopted by some process.
+    Woken(CoordinationId),
+    /// Offer a coordination for adoption, if it still has this epoch.
+    Disown(CoordinationId, u32),
+    RelieveStewards(Arc<Roster>),
     /// Give every run this input.
     Broadcast(RunInput),
     /// Call this once the queued records have gone to the journal.
@@ -95,7 +113,41 @@ pub(super) fn no_runs(support: Option<&RunSupport>) -> String {
 
 impl Core {
     pub(super) fn worker_of(&self, request: &CoordinationRequest) -> Option<&dyn WorkflowWorker> {
-        self.ports.store(request.stores.first()?)?.workflow_worker()
+        self.ports
+            .store(request.stores.first()?)?
+            .workflow_worker()
+            .filter(|_| !request.is_dispatcher())
+    }
+
+    /// The workflows that this process executes.
+    pub(super) fn own_workers(&self) -> impl Iterator<Item = (&StoreName, &dyn WorkflowWorker)> {
+        let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
+        stores.filter_map(|(name, store, _)| Some((name, store.workflow_worker()?)))
+    }
+
+    /// Whether this process adopts the run or dispatcher as a matter of course.
+    pub(super) fn has_code_for(&self, request: &CoordinationRequest) -> bool {
+        self.own_workers().any(|(store, _)| *store == request.stores[0] || request.is_dispatcher())
+    }
+
+    pub(super) fn role_for(&self, request: &CoordinationRequest, is_new: bool) -> Role {
+        let is_unserved = || {
+            let roster = self.rosters.latest();
+            roster.is_some_and(|roster| !roster.has(&request.operations[0].kind))
+        };
+        if is_new && self.is_closing.load(Ordering::SeqCst) && self.shares_runs() {
+            Role::Producer
+        } else if self.has_code_for(request) {
+            Role::Executor
+        } else if !is_new && is_unserved() {
+            Role::Steward
+        } else {
+            Role::Producer
+        }
+    }
+
+    pub(super) fn attempts_running(&self) -> usize {
+        self.runs.attempts.load(Ordering::SeqCst)
     }
 
     pub(super) fn runs_port(&self) -> Result<&dyn Runs, EngineError> {
@@ -107,14 +159,14 @@ impl Core {
         self.ports.journal.runs().is_some_and(Runs::is_enabled)
     }
 
-    fn has_workflows(&self) -> bool {
-        self.ports.stores.iter().any(|(_, store, _)| store.workflow_worker().is_some())
+    pub(super) fn has_workflows(&self) -> bool {
+        self.own_workers().next().is_some()
     }
 
     /// The stores whose coordinations this process may adopt.
     pub(super) fn adoptable_stores(&self) -> Vec<StoreName> {
         let has_runs = self.are_runs_enabled();
-        let stores = self.ports.stores.iter();
+        let stores = self.ports.stores.iter().filter(|(name, ..)| name.as_str() != OTHER_WORKFLOWS);
         let stores = stores.filter(|(_, store, _)| has_runs || store.workflow_worker().is_none());
         let dispatchers = dispatcher::stores().filter(|_| has_runs && self.has_workflows());
         stores.map(|(name, ..)| name.clone()).chain(dispatchers).collect()
@@ -186,10 +238,21 @@ impl Core {
     pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         if !is_suspended {
             self.post(Message::Runs(RunRequest::MessageArrived(run.clone(), messages)));
-        } else if self.has_workflows() && self.are_runs_enabled() {
-            self.runs.wakes_again.store(true, Ordering::SeqCst);
-            self.adopt_woken();
+            return;
         }
+        self.post(Message::Runs(RunRequest::Woken(run.clone())));
+        if self.has_workflows() && self.are_runs_enabled() {
+            self.look_for_woken();
+        } else if dispatcher::kind_of(run).is_some()
+            && !self.rosters.has_peers.load(Ordering::Relaxed)
+        {
+            self.attendance.wanted.notify_one();
+        }
+    }
+
+    pub(super) fn look_for_woken(&self) {
+        self.runs.wakes_again.store(true, Ordering::SeqCst);
+        self.adopt_woken();
     }
 
     /// Adopts the runs that have been woken. Many messages share one adoption.
@@ -200,8 +263,24 @@ impl Core {
         if is_paused || is_closed || self.runs.is_waking.swap(true, Ordering::SeqCst) {
             return;
         }
-        self.runs.wakes_again.store(false, Ordering::SeqCst);
         self.runs.adoptions.fetch_add(1, Ordering::SeqCst);
+        // Work that `max_per_process` limits needs no other balancing.
+        let load =
+            self.attempts_running().saturating_sub(self.runs.reserved.load(Ordering::Relaxed));
+        if load == 0 || !self.rosters.has_peers.load(Ordering::Relaxed) {
+            return self.adopt_now();
+        }
+        let (this, (each, most)) = (self.this.clone(), ADOPTION_DELAY);
+        self.ports.runtime.spawn_boxed(async move {
+            tokio::time::sleep(each * u32::try_from(load).unwrap_or(most).min(most)).await;
+            if let Some(core) = Self::running(&this) {
+                core.adopt_now();
+            }
+        });
+    }
+
+    fn adopt_now(&self) {
+        self.runs.wakes_again.store(false, Ordering::SeqCst);
         let reply = self.reply(|core, open: Result<_, JournalError>| {
             // After an error, the periodic recovery adopts them.
             if let Ok(open) = open {
@@ -213,7 +292,11 @@ impl Core {
             }
             core.post(Message::Runs(RunRequest::AdoptionEnded));
         });
-        self.ports.journal.adopt(self.adoptable_stores(), reply);
+        // The periodic recovery adopts the others, whose messages may need no slot.
+        let (mut stores, full) = (self.adoptable_stores(), lock(&self.runs.full));
+        stores.retain(|store| !full.contains(store));
+        drop(full);
+        self.ports.journal.adopt(stores, reply);
     }
 
     pub(super) fn run_reply<T: crate::base::reply::Lost>(
@@ -229,12 +312,16 @@ impl Core {
         let (call, point) = (task.call, failpoint_subject(work, task.id.as_str()));
         failpoint::hit("before_ask", &point);
         let stopwatch = self.stopwatch(&run.request).filter(|_| task.purpose == Purpose::Attempt);
+        let steps =
+            usize::from(task.purpose == Purpose::Attempt && task.target.kind == CallKind::Step);
+        self.runs.attempts.fetch_add(steps, Ordering::SeqCst);
         let reply = self.reply(move |core, answer: TaskAnswer| {
             failpoint::hit("after_ask", &point);
             if let Some(stopwatch) = &stopwatch {
                 core.observe_attempt(stopwatch, &answer);
             }
             core.post_input(key, Input::Run(RunInput::Answered(call, answer)));
+            core.runs.attempts.fetch_sub(steps, Ordering::SeqCst);
         });
         if self.pauses.of(&run.request.stores[0]).is_some() {
             return reply.send(TaskAnswer::Interrupted);
@@ -256,8 +343,15 @@ impl Entry {
     /// Tells a run's machine whether it may be suspended by its next step.
     pub(super) fn update_suspension(&mut self, core: &Core) {
         if let Some(run) = self.machine.run_mut() {
-            let is_kept = !self.end_waiters.is_empty() || !lock(&core.runs.skipped).is_zero();
-            run.allow_suspension(!is_kept && core.keeps_sleepers.load(Ordering::Relaxed));
+            let can_leave =
+                core.keeps_sleepers.load(Ordering::Relaxed) && lock(&core.runs.skipped).is_zero();
+            run.allow_suspension(match (can_leave, self.end_waiters.is_empty()) {
+                (true, true) => Suspension::Always,
+                (true, false) if core.rosters.has_peers.load(Ordering::Relaxed) => {
+                    Suspension::InQueue
+                }
+                _ => Suspension::Never,
+            });
         }
     }
 }
@@ -278,7 +372,14 @@ impl EngineState {
             }
             (RunEffect::Send(outgoing), _) => self.send_all(core, key, outgoing),
             (RunEffect::Confirm, _) => core.post_input(key, Input::Run(RunInput::Confirmed)),
-            (RunEffect::FindDead(instances), _) => core.find_dead(key, instances),
+            (RunEffect::FindWorkers, _) => {
+                let found = |roster: Result<_, EngineError>| RunInput::FoundWorkers(roster.ok());
+                core.read_roster(core.run_reply(key, found));
+            }
+            (RunEffect::Reserve(number, queue, most), _) => {
+                self.reserve(core, key, number, (queue, most))
+            }
+            (RunEffect::Vacate(number), _) => self.vacate(core, (token, number)),
             (RunEffect::Warn(message), _) => {
                 tracing::warn!(target: "unanimity::workflows", "{message}");
             }
@@ -324,6 +425,9 @@ impl EngineState {
             RunRequest::MessageArrived(id, count) => {
                 self.step_run(core, &id, RunInput::Notified(count));
             }
+            RunRequest::Woken(id) => self.followers.woke(&id),
+            RunRequest::Disown(id, epoch) => self.disown(core, id, epoch),
+            RunRequest::RelieveStewards(roster) => self.relieve_stewards(core, &roster),
             RunRequest::Broadcast(input) => self.step_all_runs(core, &input),
             RunRequest::AdoptionEnded => drop(core.runs.adoptions.fetch_sub(1, Ordering::SeqCst)),
             RunRequest::ReadRest(reply) => reply.send(Ok(self.runs_at_rest(core))),

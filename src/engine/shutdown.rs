@@ -2,7 +2,7 @@
 //! journal.
 //!
 //! Invariants: a coordination that does not finish in time stays in the journal, and the next
-//! process adopts it. Stores are closed after the last call to them.
+//! process adopts it. While steps are being drained, all other runs are handed over. Stores are closed after the last call to them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,19 +15,39 @@ use super::Coordinator;
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::EngineError;
+use super::table::Entry;
+
+impl Core {
+    /// Whether a step that is being drained may be waiting for this request.
+    pub(super) fn is_drained(&self, entry: &Entry) -> bool {
+        entry.is_nested && self.attempts_running() > 0
+    }
+}
 
 impl EngineState {
     pub(super) fn close(&mut self, core: &Core, reply: Reply<Result<(), EngineError>>) {
         for key in self.queued_keys() {
+            if self.table.get(key).is_some_and(|entry| core.is_drained(entry)) {
+                continue;
+            }
             let message = "the service was closed while the request was queued".to_owned();
             self.abort_queued(core, key, "transaction.aborted.closed", message);
         }
         self.abort_lock_waits(core);
-        core.is_closing.store(true, Ordering::SeqCst);
+        if !core.is_closing.swap(true, Ordering::SeqCst) && core.attempts_running() > 0 {
+            core.register();
+        }
         self.step_all_runs(core, &RunInput::Closing);
         self.closing = Some(reply);
         self.is_closing = true;
         self.close_when_idle();
+    }
+
+    /// Lets other processes continue what does not have to wait for the steps that are running.
+    pub(super) fn release_idle_runs(&mut self, core: &Core) {
+        if self.is_closing && core.attempts_running() > 0 && core.shares_runs() {
+            self.hand_over_runs(core, |_| true);
+        }
     }
 
     /// Records whether the engine is idle. The response to `close` is sent only after this batch's
@@ -71,6 +91,11 @@ impl Coordinator {
         self.core.post(Message::Close(reply));
     }
 
+    /// The number of attempts of steps that have not ended. Shutting down would release their runs.
+    pub fn attempts_running(&self) -> usize {
+        self.core.attempts_running()
+    }
+
     /// Stops the engine: the journal flushes its queue, waiting callers receive
     /// [`EngineError::Closed`], and the stores are closed. This call blocks.
     pub fn shut_down(&self) {
@@ -78,6 +103,7 @@ impl Coordinator {
         // `notify_waiters` would miss a timer task that is just about to wait, which would keep the
         // engine and its stores alive for up to an hour.
         self.core.timer.notify_one();
+        self.core.attendance.wanted.notify_one();
         // A task that registers later sees that the engine is closed.
         self.core.signals.appended.notify_waiters();
         self.core.unsubscribe_from_sagas();

@@ -7,7 +7,8 @@
 //!    It drops those that the run's status no longer keeps ([`Kept`]).
 //! 3. [`Journal::adopt`] takes over a suspended run once it is due or has a new message.
 //! 4. It reports each message through [`super::AnswerSink::message_arrived`]: to the sender's
-//!    process before it acknowledges the message, and to the run's owner as soon as it can.
+//!    process before it acknowledges the message, and to the run's owner as soon as it can. A
+//!    suspension that [`Record::offers_run`] is reported like a message.
 //! 5. It is enabled only while every live process can read a run's records. From then on, an older
 //!    release cannot open it.
 //! 6. It reports each batch with a published value to every process, and returns such a batch only
@@ -15,8 +16,11 @@
 
 use std::sync::Arc;
 
-use super::{HistoryFilter, Journal, JournalReply, StoredCoordination, Texts};
-use crate::model::ids::{CoordinationId, StoreName};
+use super::{
+    HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, OpenCoordination,
+    StoredCoordination, Texts,
+};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
 use crate::model::run::{Kept, RunLog, RunState};
@@ -160,7 +164,39 @@ pub trait Runs: Journal {
 
     /// Lists runs, newest first.
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>);
+
+    /// The live instances. Unlike [`Journal::status`], this must stay cheap in a large journal.
+    fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
+        let alive = |status: Result<JournalStatus, JournalError>| Ok(status?.instances_alive);
+        self.status(reply.from_answer(alive));
+    }
+
+    /// Whether the coordinations of a process that is alive but frozen are eventually adopted.
+    fn detects_frozen_owners(&self) -> bool {
+        true
+    }
+
+    /// The first store of each open coordination, except the runs that sleep beyond
+    /// [`crate::model::sleep::READY`]. A store may be repeated.
+    fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
+        reply.send(Ok(Vec::new()));
+    }
+
+    /// Like [`Journal::adopt`], but takes a suspended run only if it has a new message.
+    fn adopt_unattended(&self, _: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
+        reply.send(Ok(Vec::new()));
+    }
 }
+
+/// Selects the workflows that have a run with a wake-up time up to `$1`. It visits one entry of the
+/// index per workflow.
+pub(super) const DUE_WORKFLOWS: &str = "WITH RECURSIVE names(workflow) AS (\
+         SELECT min(workflow) FROM workflow_runs WHERE wake_at IS NOT NULL \
+         UNION ALL SELECT (SELECT min(r.workflow) FROM workflow_runs r \
+             WHERE r.wake_at IS NOT NULL AND r.workflow > names.workflow) \
+         FROM names WHERE names.workflow IS NOT NULL) \
+     SELECT workflow FROM names WHERE (SELECT min(r.wake_at) FROM workflow_runs r \
+         WHERE r.wake_at IS NOT NULL AND r.workflow = names.workflow) <= $1";
 
 impl StoredCoordination {
     /// The records that a workflow run keeps.

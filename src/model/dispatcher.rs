@@ -16,6 +16,10 @@ pub const QUEUE: &str = "unanimity.queue";
 pub const SCHEDULE: &str = "unanimity.schedule";
 /// The prefix of the queue that orders the runs of a workflow with debounce or replace.
 pub const KEYS_PREFIX: &str = "unanimity.keys ";
+/// The name under which the journal stores the registry of workers, as if it were a queue.
+pub const REGISTRY: &str = "unanimity.workers";
+/// The store that stands for every workflow that a process does not execute.
+pub const OTHER_WORKFLOWS: &str = "workflow unanimity.other";
 
 /// The id of a queue. Names are validated where they are declared.
 pub fn queue_id(name: &str) -> CoordinationId {
@@ -41,6 +45,11 @@ pub fn kind_of(id: &CoordinationId) -> Option<&'static str> {
 /// The store names of all dispatchers.
 pub fn stores() -> impl Iterator<Item = StoreName> {
     [QUEUE, SCHEDULE].into_iter().filter_map(store_of)
+}
+
+/// The name of the workflow that a store stands for, if it does.
+pub fn workflow_of(store: &StoreName) -> Option<&str> {
+    store.as_str().strip_prefix("workflow ")
 }
 
 fn store_of(workflow: &str) -> Option<StoreName> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{CoordinationId, InstanceId};
-use super::queue::{QueueEntry, Stage, Ticket, TicketNumber};
+use super::queue::{QueueEntry, RunOptions, Stage, Ticket, TicketNumber};
 use super::run::Message;
 use super::schedule::{ScheduleCommand, ScheduleState};
 use super::time::Timestamp;
@@ -18,6 +18,8 @@ use super::value::{Text, Value};
 
 /// The version of this format. It also versions the behaviour of a replay.
 pub const HISTORY_VERSION: u32 = 2;
+/// The version for remote starts, whose arguments and options earlier releases would misread.
+pub const HISTORY_VERSION_REMOTE: u32 = 3;
 
 /// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
 pub type CallNumber = u32;
@@ -273,6 +275,9 @@ pub enum Entry {
         /// The lowest number that a new call may have.
         #[serde(default)]
         next_call: CallNumber,
+        /// The completed options of a remote start. They first appear in a second such entry.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        options: Option<Arc<RunOptions>>,
     },
     /// Defines the next shared value.
     Value(Definition),
@@ -421,7 +426,13 @@ impl Entry {
                 let ids = generation.received.iter().map(|id| 6 * id.len() + 3);
                 generation.arguments.json_size_bound() + ids.sum::<usize>()
             }
-            Self::Ticket(_) | Self::Queue(_) => 2 * WITHOUT_VALUES,
+            Self::Queue(entry) => match &**entry {
+                QueueEntry::Declared(all) => {
+                    all.iter().map(|(_, it)| WITHOUT_VALUES + it.json_size_bound()).sum()
+                }
+                _ => 4 * WITHOUT_VALUES,
+            },
+            Self::Ticket(_) | Self::Started { options: Some(_), .. } => 4 * WITHOUT_VALUES,
             Self::Schedule(state) => {
                 let definitions =
                     state.definition.iter().chain(state.starting.iter().map(|it| &it.0));
@@ -436,7 +447,7 @@ impl Entry {
 impl Message {
     /// An upper bound on the JSON length of the message's values.
     pub fn json_size_bound(&self) -> usize {
-        use super::run::MessageBody::{ChildEnded, Schedule, Value};
+        use super::run::MessageBody::{ChildEnded, Declare, Schedule, Value};
         match &self.body {
             Value { value, .. }
             | ChildEnded {
@@ -444,6 +455,7 @@ impl Message {
                 ..
             } => value.json_size_bound(),
             Schedule(ScheduleCommand::Define(it)) => it.arguments.json_size_bound(),
+            Declare(_, declaration) => declaration.json_size_bound(),
             _ => 0,
         }
     }

@@ -39,6 +39,47 @@ pub struct Limits {
     /// The rate of starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<Rate>,
+    /// The number of runs or attempts that may be working in one process.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_per_process: Option<usize>,
+}
+
+/// A workflow, as the code of one instance defines it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signature {
+    /// The name.
+    pub name: Text,
+    /// The parameters that have no default, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub required: Vec<Text>,
+}
+
+/// What an instance tells a queue (its limits), or the registry of workers (the other fields).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Declaration {
+    /// The limits.
+    #[serde(flatten)]
+    pub limits: Limits,
+    /// The workflows that the instance executes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub workflows: Vec<Signature>,
+    /// Whether it only finishes its running steps.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_closing: bool,
+}
+
+impl From<Limits> for Declaration {
+    fn from(limits: Limits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+}
+
+impl Declaration {
+    /// An upper bound on the JSON length of the workflows.
+    pub fn json_size_bound(&self) -> usize {
+        let names = self.workflows.iter().flat_map(|it| it.required.iter().chain([&it.name]));
+        names.map(|name| 6 * name.len() + 32).sum()
+    }
 }
 
 /// The declaration of a queue.
@@ -76,6 +117,10 @@ pub struct RunOptions {
     pub priority: i32,
     /// The earliest time at which the run begins.
     pub start_at: Option<Timestamp>,
+    /// Whether it was started without its workflow's definition, so that the first process with
+    /// the code must complete these options.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote: bool,
 }
 
 /// A request for a slot.
@@ -89,7 +134,10 @@ pub struct Claim {
     pub priority: i32,
     /// When it was made.
     pub at: Timestamp,
-    /// Whether a run that has begun wants to continue. Only `max_running` applies then.
+    /// The workflow that a process needs in order to use the slot. Empty if that does not matter.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub workflow: Text,
+    /// Whether a run that has begun wants to continue. The rate and `max_per_key` do not apply.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_resumption: bool,
     /// See [`RunOptions::succession`].
@@ -207,8 +255,8 @@ pub enum QueueEntry {
     Served(Text),
     /// Work has started. The number counts the earlier starts.
     Start(u64, Timestamp),
-    /// The declarations that apply, oldest first.
-    Declared(Vec<(InstanceId, Limits)>),
+    /// The declarations that apply, oldest first. In the registry: those that have changed.
+    Declared(Vec<(InstanceId, Declaration)>),
     /// Every run has been notified of the state of its ticket.
     Notified,
 }

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use super::history::{CallNumber, Completion, Entry};
 use super::ids::{CoordinationId, ID_CHARACTERS_MAX, InstanceId};
 use super::outcome::Decision;
-use super::queue::{Limits, Notice, QueueLoad, Report, TicketNumber};
+use super::queue::{Declaration, Notice, QueueLoad, Report, TicketNumber};
 use super::schedule::ScheduleCommand;
 use super::time::Timestamp;
 use super::value::{Text, Value};
@@ -247,8 +247,8 @@ pub enum MessageBody {
     },
     /// For a queue: a ticket has advanced.
     Report(Box<Report>),
-    /// For a queue: an instance has started, and its code declares these limits.
-    Declare(InstanceId, Limits),
+    /// For a queue or the registry of workers: what the code of an instance declares.
+    Declare(InstanceId, Declaration),
     /// For a schedule.
     Schedule(ScheduleCommand),
     /// Wakes a dispatcher, and makes it drop the records that it no longer needs.

@@ -8,6 +8,10 @@ use super::ids::CoordinationId;
 use super::time::Timestamp;
 use super::value::{Text, Value};
 
+/// The keys of the positional and the keyword arguments of a remote start, whose parameters are
+/// unknown.
+pub const REMOTE_ARGUMENTS: [&str; 2] = ["*", "**"];
+
 /// The times of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

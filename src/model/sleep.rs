@@ -4,6 +4,7 @@
 //! woken. Invariant: all pseudo-owners are in the range [`ASLEEP`], and no process has such a name.
 
 use super::ids::{InstanceId, StoreName};
+use super::record::Record;
 use super::time::Timestamp;
 
 /// The maximum number of due runs that one adoption pass wakes, per workflow.
@@ -14,9 +15,21 @@ pub const ASLEEP: [&str; 2] = [PREFIX, "asleep-"];
 
 /// The wake-up time of a run that has a new message. It has passed on every clock.
 pub const WOKEN: Timestamp = Timestamp(0);
+/// The wake-up time of a run that needs a process with its code and a free slot.
+pub const READY: Timestamp = Timestamp(1_000_000);
+/// Bytes 10 and 11 of the id of an instance that registers its workflows. Older releases have
+/// random bytes there.
+pub const REGISTERS: u16 = 0x7772;
 
 const PREFIX: &str = "asleep, ";
 const UNTIL: &str = " until ";
+
+impl Record {
+    /// Whether this suspends a run for another process, which must be notified as for a message.
+    pub fn offers_run(&self) -> bool {
+        matches!(self, Self::Suspended { wake_at: Some(at), .. } if *at <= READY)
+    }
+}
 
 impl InstanceId {
     /// The pseudo-owner of a suspended run.
@@ -28,6 +41,13 @@ impl InstanceId {
     /// as a dead process.
     pub fn nobody() -> Self {
         Self::new("nobody").expect("the constant is a valid id")
+    }
+
+    /// Whether this is a process of a release that does not register its workflows.
+    pub fn is_before_rosters(&self) -> bool {
+        let id = self.as_str();
+        let is_minted = id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit());
+        is_minted && id[20..24] != format!("{REGISTERS:04x}")
     }
 
     /// Whether this is the pseudo-owner of a suspended run rather than a process.
@@ -47,6 +67,11 @@ impl InstanceId {
 pub fn wake_key(store: &StoreName, wake_at: Option<Timestamp>) -> String {
     let time = wake_at.map_or_else(|| "a message".to_owned(), Timestamp::to_rfc3339);
     format!("{PREFIX}{store}{UNTIL}{time}")
+}
+
+/// The store in a key from [`wake_key`].
+pub fn store_in_key(key: &str) -> Option<StoreName> {
+    StoreName::new(key.strip_prefix(PREFIX)?.rsplit_once(UNTIL)?.0).ok()
 }
 
 /// The range of keys of this workflow's runs that are due to wake up.

@@ -1,6 +1,9 @@
 //! The port for the worker that runs a workflow's code.
 //!
-//! Each workflow is a participant, so that only a process that has its code adopts its runs.
+//! Each workflow is a participant, so that only a process that has its code executes its runs.
+//! The worker of [`crate::model::dispatcher::OTHER_WORKFLOWS`] handles all others. It is only asked
+//! to convert their records, and to inspect or stop their transactions and children.
+//!
 //! [`crate::protocol::workflow`] defines the requests, and the duties of a worker. No method may
 //! block.
 
@@ -11,6 +14,7 @@ use crate::base::reply::{Lost, Reply};
 use crate::model::history::CallNumber;
 use crate::model::queue::QueueSpec;
 use crate::model::request::CoordinationRequest;
+use crate::model::value::Text;
 use crate::protocol::workflow::{Activation, ActivationReply, Task, TaskAnswer};
 
 /// A run, for as long as this process drives it without interruption.
@@ -29,6 +33,16 @@ pub trait WorkflowWorker: Send + Sync {
     /// The queue that the workflow's code declares for its runs.
     fn queue(&self) -> Option<&QueueSpec> {
         None
+    }
+
+    /// The queues that the workflow's steps are known to use.
+    fn step_queues(&self) -> &[QueueSpec] {
+        &[]
+    }
+
+    /// The workflow's parameters that have no default, in order.
+    fn required(&self) -> &[Text] {
+        &[]
     }
 
     /// Runs the function until it is idle.

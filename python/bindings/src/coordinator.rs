@@ -589,7 +589,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Waits up to `timeout` seconds for running coordinations, then closes the journal.
+    /// Waits up to `timeout` seconds for running coordinations, and for as long as steps are
+    /// running. Then closes the journal.
     #[pyo3(signature = (future, timeout))]
     fn close(&self, py: Python<'_>, future: Py<PyAny>, timeout: Option<f64>) -> PyResult<()> {
         let engine = Arc::clone(self.engine(py)?);
@@ -604,6 +605,14 @@ impl Coordinator {
             .spawn(move || {
                 // Shut down even after a timeout. The next process finishes the remaining work.
                 let _ = idle.recv_timeout(wait.unwrap_or(engine::Coordinator::CLOSE_WAIT));
+                if engine.attempts_running() > 0 {
+                    // Closing the journal would let another process repeat them concurrently.
+                    while engine.attempts_running() > 0 && !engine.has_shut_down() {
+                        thread::sleep(Duration::from_millis(10));
+                    }
+                    // Let the journal record their outcomes.
+                    let _ = idle.recv_timeout(Duration::from_millis(200));
+                }
                 engine.shut_down();
                 reply.send(Ok(()));
             })

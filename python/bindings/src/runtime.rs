@@ -21,6 +21,7 @@ use unanimity::events::EventBus;
 use unanimity::locks::{LockManager, ShutdownSignal};
 
 use crate::consensus::Node;
+use crate::workflows::has_step_threads;
 use crate::{errors, logging};
 
 struct ProcessRuntime {
@@ -76,6 +77,10 @@ impl Engine {
     /// Whether the engine's threads are in this process. False in a forked child.
     pub(crate) fn is_of_this_process(&self) -> bool {
         self.pid == std::process::id()
+    }
+
+    pub(crate) fn has_shut_down(&self) -> bool {
+        *self.ended.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Shuts down the engine, or waits for a concurrent shutdown. Blocks.
@@ -186,8 +191,14 @@ fn shutdown(py: Python<'_>) -> PyResult<()> {
     py.detach(|| {
         close_buses(buses);
         let open = std::mem::take(&mut *open());
-        for engine in open {
+        let is_working = |engine: &Arc<Engine>| has_step_threads() && engine.attempts_running() > 0;
+        let (working, idle): (Vec<_>, Vec<_>) = open.into_iter().partition(is_working);
+        for engine in idle {
             engine.shut_down();
+        }
+        if !working.is_empty() {
+            // A step's thread works until the process ends, so its run must be kept until then.
+            return std::mem::forget((working, locks, nodes));
         }
         // Do this after the engines, which release their own locks.
         for (manager, signal) in locks {

@@ -194,6 +194,13 @@ TABLE = (
         30,
     ),
     Key(
+        "timeouts.drain_seconds",
+        Kind("number", 0, _YEAR),
+        "How long `close()` waits for running steps and coordinations. It then cancels async "
+        "steps.",
+        8,
+    ),
+    Key(
         "performance.max_concurrent_coordinations",
         _COUNT,
         "The maximum number of coordinations that run concurrently. Others wait in a queue. "

@@ -15,6 +15,7 @@ from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.http_server import Response
 from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
+from .._workflows.unserved import read_roster
 from .dispatchers import KINDS, full_list, preview
 from .frame import Frame, notice, page, pager
 from .markup import Markup, age, link_to_run, pill, sentence, table, tag, time_ago, url_of
@@ -87,10 +88,11 @@ def _read_page(
     """
     found: list[WorkflowSummary] = []
     end, cursor = time.monotonic() + _SEARCH_SECONDS, None
+    roster = read_roster(context.reader, context.alive)
     while True:
         rows = context.reader.list_runs(chosen)
         for row in rows:
-            run = summary_of(row, context.alive)
+            run = summary_of(row, context.alive, roster)
             is_wanted = not chosen["wanted"] or run.state in chosen["wanted"]
             if is_wanted and not is_dispatcher(run.id):
                 if len(found) == _ROWS:

@@ -9,20 +9,28 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from .._base.formatting import moment
 from .._base.shell import command, quoted
+from .._base.times import utc_time
 from .._base.workflow_names import NEEDS_CODE, NOBODY, is_asleep, is_run_of_workflow, workflows_in
+from .._engine import SCHEDULE_WORKFLOW
 from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
+from .._workflows.dispatchers import schedule_of
+from .._workflows.listing import OPEN_STATES, read_runs, run_filter
+from .._workflows.unserved import Roster, needs_process, no_process_has, read_roster
 from .causes import grouped
 from .store_states import States, StoreState, one_per_store, states_of
 
 if TYPE_CHECKING:
     from .source import Reader, Service
 AFTER_SECONDS = 30.0
+# A schedule may be this late while processes are merely busy.
+_SCHEDULE_LAG_SECONDS = 2.0
 OPEN_MAX = 10_000
 """The default read limit of these functions, as in version 0.1.0. Commands pass ALL instead."""
 # The states in which a coordination is expected to make progress.
@@ -109,6 +117,12 @@ def find_open_work(
     states = states_of(running)
     silent = live.keys() - running.keys()
     stuck = list(_stuck(records, letters, live, after_seconds, silent, states))
+    roster, listed = read_roster(reader, alive), {one.coordination_id for one in stuck}
+    stuck += [
+        it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
+    ]
+    if only is None and owners and roster.served is not None:
+        stuck += _overdue_schedules(reader, after_seconds)
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -116,6 +130,44 @@ def find_open_work(
     failed = sum(record.state is TransactionState.FAILED for record in records)
     is_complete = max(failed, len(records) - failed) < most
     return OpenWork(records, owners, ordered, one_per_store(states), is_complete)
+
+
+def _unserved(
+    reader: Reader, roster: Roster, most: int, only: CoordinationRecord | None
+) -> Iterator[Stuck]:
+    """Yield the runs that have something to do, but whose workflow no live process has."""
+    for name in roster.unserved:
+        if only is None:
+            rows = read_runs(reader, run_filter(name, OPEN_STATES, None))
+        else:
+            is_open = only._run is not None and only.completed_at is None
+            rows = iter(
+                [only._run] if only._run and is_open and only._run["workflow"] == name else []
+            )
+        why = no_process_has(name)
+        step = f"start a service that has {name} in workflows=[...], or cancel or abort the runs"
+        for row in filter(needs_process, islice(rows, most)):
+            since = utc_time(row["started_at"])
+            yield Stuck("waiting", row["id"], None, row["state"], since, why, step, why, None, step)
+
+
+def _overdue_schedules(reader: Reader, after_seconds: float) -> Iterator[Stuck]:
+    """Yield the schedules that have not started the run for a time that is long past."""
+    limit = datetime.now(timezone.utc) - timedelta(
+        seconds=max(after_seconds, _SCHEDULE_LAG_SECONDS)
+    )
+    for row in filter(needs_process, read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None))):
+        found = schedule_of(reader.read_run(row["id"]))
+        if found is None or found.is_running or found.next_time is None or found.next_time > limit:
+            continue
+        why = (
+            f"the schedule '{found.id}' is due, but {no_process_has(found.workflow)} with "
+            "parameters that fit its arguments"
+        )
+        step = "start such a process, or define the schedule again, or delete it"
+        yield Stuck(
+            "waiting", row["id"], None, "overdue", found.next_time, why, step, why, None, step
+        )
 
 
 def _as_backup_entry(stuck: Stuck) -> Stuck:
@@ -266,7 +318,8 @@ def _classify(
         step = f"start a compatible version of your code, or {other}"
         return stuck("waiting", why, step, f"no running process has compatible code for {stores}")
     if driver is None:
-        why = f"its process {record.owner} is dead"
+        is_offered = record.owner == NOBODY
+        why = "no process owns it" if is_offered else f"its process {record.owner} is dead"
         step = f"{_how_to_take_over(record.participating_stores)}: {future_of(record)}"
         return stuck("orphaned", why, step, f"no process is running with the stores {stores}")
     if is_run_of_workflow(record.participating_stores, record.operations):

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
@@ -22,11 +23,13 @@ from .adapters import store_for_engine
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["close_parts", "close_stores", "warn_of_unclosed"]
+__all__ = ["close_parts", "close_stores", "finish_later", "warn_of_unclosed"]
 
 _LOG = logger("unanimity")
 # The timeout for closing one store.
 _CLOSE_TIMEOUT_SECONDS = 30.0
+# The event loop keeps only weak references to its tasks.
+_UNFINISHED: set[asyncio.Future[None]] = set()
 
 
 def warn_of_unclosed(service: ServiceCore) -> None:
@@ -84,3 +87,17 @@ async def _close_in_thread(close: Callable[[], Any]) -> None:
         await bridge.in_thread(close)
     except NoThread:
         close()
+
+
+def finish_later(rest: Coroutine[Any, Any, None]) -> None:
+    """Finish closing a service in the background, once its last step has ended."""
+    _LOG.warning(
+        "the service has a step that is still running and cannot be cancelled; no other process "
+        "takes over its run until it ends or this process exits"
+    )
+    task = asyncio.ensure_future(rest)
+    _UNFINISHED.add(task)
+    task.add_done_callback(_UNFINISHED.discard)
+    # The task is still pending if the loop is discarded, which is not an error.
+    with suppress(AttributeError):
+        task._log_destroy_pending = False  # type: ignore[attr-defined]

@@ -6,7 +6,8 @@ uses.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from asyncio import Future
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -88,6 +89,16 @@ class WorkflowHost(Protocol):
 
     def stop(self) -> None:
         """Stop driving runs. Called before the engine closes."""
+
+    def keep_only(self, queues: Iterable[str], /) -> None:
+        """Execute only the workflows that use one of these queues. Called before the start."""
+
+    @property
+    def has_running_steps(self) -> bool:
+        """Whether an attempt of a step can still have effects."""
+
+    async def drain(self, until: Iterable[Future[None]], seconds: float, /) -> None:
+        """Wait for one of the futures, for at most this long. Then cancel the remaining steps."""
 
     async def close(self) -> None:
         """Release all resources. Called after the engine has closed."""

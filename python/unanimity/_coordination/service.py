@@ -14,6 +14,7 @@ from contextvars import copy_context
 from dataclasses import replace
 from datetime import datetime, timezone
 from inspect import isawaitable
+from math import inf
 from threading import get_ident
 from time import time
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -45,6 +46,7 @@ from .._runtime.bridge import bridge_for_running_loop
 from .._runtime.cleanup import run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
+from .._runtime.steps import is_in_attempt
 from .._stores import IStorageStore
 from .._stores.in_use import register
 from .._stores.operations import FieldCheck
@@ -77,7 +79,7 @@ from .builders import (
     lock_manager_of,
     tracing_of,
 )
-from .closing import close_parts, close_stores, warn_of_unclosed
+from .closing import close_parts, close_stores, finish_later, warn_of_unclosed
 from .inspection import ServiceInspection
 from .internals import Internals
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
@@ -152,6 +154,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._own_locks: IDistributedLockManager | None = None
         self._build_from_config(node_id)
         self._default_timeout = self._settings.pop("default_transaction_timeout_seconds", 300)
+        self._drain_seconds = self._settings.pop("drain_seconds", 8)
+        # While the service is draining: a future that ends the wait when it is completed.
+        self._hurried: asyncio.Future[None] | None = None
         if node_id is not None:
             self._settings["node_id"] = checked_text(node_id, "node_id")
         self._coordinator: _engine.Coordinator | None = None
@@ -199,10 +204,14 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         await self._ready()
 
     async def close(self, timeout: float | None = None) -> None:
-        """Wait up to `timeout` seconds for running coordinations, then close the service.
+        """Take no new work, wait up to `timeout` seconds for running work, and close the service.
 
-        Unfinished coordinations stay in the journal and are resumed on the next start. The stores
-        are closed too, unless another service in this process uses them.
+        The default is `timeouts.drain_seconds`. After that time, async steps are cancelled. A step
+        that is still running keeps its run and its slot until it ends or the process exits, and the
+        service finishes closing in the background.
+
+        Unfinished work stays in the journal, and is resumed by another process or the next start.
+        The stores are closed too, unless another service in this process uses them.
 
         If this call is cancelled, it stops waiting for coordinations, but still closes everything
         before it returns.
@@ -242,7 +251,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         # This waits for running coordinations in a background thread, and the next service resumes
         # any that remain. There is no engine to close if startup failed or never got that far.
         with suppress(ServiceClosed):
-            coordinator.close(_unobserved_future(loop), None)
+            coordinator.close(_unobserved_future(loop), self._drain_seconds)
 
     async def _close(
         self,
@@ -250,15 +259,38 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         coordinator: _engine.Coordinator | None,
         timeout: float | None,
     ) -> None:
+        closed, workflows = None, self._workflows
         try:
             if started is not None and coordinator is not None:
                 await asyncio.wait([started])
                 if started.exception() is None:
-                    if self._workflows is not None:
-                        self._workflows.stop()
-                    future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                    coordinator.close(future, timeout)
-                    await future
+                    closed = await self._drain(coordinator, timeout)
+        finally:
+            rest = self._close_parts(closed)
+            if closed is not None and workflows is not None and workflows.has_running_steps:
+                finish_later(rest)
+            else:
+                await rest
+
+    async def _drain(
+        self, coordinator: _engine.Coordinator, timeout: float | None
+    ) -> asyncio.Future[None]:
+        """Begin to close the engine, and wait for the steps. The future completes once it has."""
+        loop, workflows = asyncio.get_running_loop(), self._workflows
+        seconds = timeout if timeout is not None and 0 <= timeout < inf else self._drain_seconds
+        closed: asyncio.Future[None] = loop.create_future()
+        if workflows is not None:
+            workflows.stop()
+        coordinator.close(closed, seconds)
+        if workflows is not None:
+            self._hurried = loop.create_future()
+            await workflows.drain([closed, self._hurried], seconds)
+        return closed
+
+    async def _close_parts(self, closed: asyncio.Future[None] | None) -> None:
+        try:
+            if closed is not None:
+                await closed
             if self._tracing is not None:
                 self._tracing.close()
             if self._workflows is not None:
@@ -277,6 +309,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         is_started = started is not None and started.done() and not self._has_failed_start()
         if is_started and coordinator is not None:
             coordinator.close(_unobserved_future(asyncio.get_running_loop()), 0)
+        if self._hurried is not None and not self._hurried.done():
+            self._hurried.set_result(None)
 
     def _is_live(self) -> bool:
         """Whether the service may still call its stores."""
@@ -295,7 +329,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     async def _ready(self) -> _engine.Coordinator:
         """Start the coordinator if necessary and return it. Checks the event loop and process."""
-        if self._closed:
+        if self._closed and (self._hurried is None or not is_in_attempt()):
+            # A step that is being drained may still use the service.
             raise ServiceClosed("the service is closed; create a new CoordinationService")
         if self._started is None:
             if self._endpoint is None:
@@ -642,7 +677,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         if self._workflows is None:
             raise InvalidUse(
                 "this service has no workflows; create it with CoordinationService(..., "
-                "workflows=[...]), or with workflows=[] if it only sends messages"
+                "workflows=[...]), or with workflows=[] if other processes execute them"
             )
         return self._workflows
 

@@ -125,6 +125,7 @@ class AlertWatch:
 
     def _find_missing_stores(self, coordinator: _engine.Coordinator) -> None:
         """Report open coordinations of dead processes if this service lacks one of their stores."""
+        from .._base.workflow_names import store_name, workflows_in
         from .._history.missing_stores import find_missing_stores
         from .._history.records import CoordinationRecord, history_filter
         from .alert_rules import Alert
@@ -147,8 +148,11 @@ class AlertWatch:
             if some:
                 loop.call_soon(read, alive, records)
                 return
+            # Other processes may have the workflows. The engine logs those that none has.
+            names = {it for one in records for it in workflows_in(one.participating_stores)}
             found = find_missing_stores(
-                (one for one in records if one.owner not in alive), self._stores()
+                (one for one in records if one.owner not in alive),
+                [*self._stores(), *map(store_name, names)],
             )
             if found is not None:
                 details = {"coordination_ids": list(found.ids), "stores": list(found.stores)}

@@ -17,7 +17,14 @@ from typing import Any, Protocol
 
 from .._base.contexts import contextmanager
 
-__all__ = ["AbandonedStep", "CancellableSteps", "as_step", "may_cancel", "waiting_for_thread"]
+__all__ = [
+    "AbandonedStep",
+    "CancellableSteps",
+    "as_step",
+    "is_in_attempt",
+    "may_cancel",
+    "waiting_for_thread",
+]
 
 
 class AbandonedStep(Exception):
@@ -103,6 +110,12 @@ def waiting_for_thread() -> contextlib.AbstractContextManager[None]:
     """Defer cancellation of the current step while it is waiting for a synchronous function."""
     step = CURRENT.get()
     return contextlib.nullcontext() if step is None else step.waiting_for_thread()
+
+
+def is_in_attempt() -> bool:
+    """Whether the caller is a step of a workflow that has not ended."""
+    step = CURRENT.get()
+    return isinstance(step, RunningStep) and step.attempt is not None and not step.is_over
 
 
 def may_cancel(context: Context, task: asyncio.Task[Any]) -> bool:

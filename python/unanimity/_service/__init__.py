@@ -48,6 +48,7 @@ from typing import cast
 from .._coordination.service import DEFAULT_JOURNAL
 
 if TYPE_CHECKING:
+    from .._control.readiness import Readiness
     from .._control.stuck_work import StuckWork
     from .blocking import CoordinationService as BlockingService
 
@@ -131,6 +132,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         >>> await service.close()
     """
 
+    _readiness: Readiness | None = None
+
     def __init__(
         self,
         stores: Mapping[str, IStorageStore | Any],
@@ -209,7 +212,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Start a workflow run, and return as soon as it is recorded in the journal.
 
         Calling this again with the same `id` returns the same run, even after a crash or from
-        another process. The workflow must be registered with the service through `workflows=[...]`.
+        another process. The run is executed by a service that has the workflow in its
+        `workflows=[...]`, which need not be this one.
         """
         return await self._runs().start_run(workflow, args, kwargs, id)
 
@@ -309,6 +313,19 @@ class CoordinationService(AuditedService, ICoordinationService):
 
         stored = await StoredDraft.find(self, checked_text(id, "id"))
         return None if stored is None else await Proposal._read(stored)
+
+    async def ready(self) -> bool:
+        """Return whether the service can do its work, for the application's readiness probe.
+
+        This is the check of `/ready`: it fails while the service is starting or closing, or while
+        its journal or a store is unavailable. The reason is logged. The first call starts the
+        service.
+        """
+        from .._control.readiness import Readiness
+
+        if self._readiness is None:
+            self._readiness = Readiness()
+        return await self._readiness.check(self)
 
     async def stuck(self, *, after_seconds: float = 30) -> StuckWork:
         """List stuck work with its cause and the suggested action, like `unanimity stuck`.

@@ -669,6 +669,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     dead_letters = blocking(_CoordinationService.dead_letters)
     redrive = blocking(_CoordinationService.redrive)
     redrive_all = blocking(_CoordinationService.redrive_all)
+    ready = blocking(_CoordinationService.ready)
     stuck = blocking(_CoordinationService.stuck)
 
     get_coordination_status = blocking(_CoordinationService.get_coordination_status)

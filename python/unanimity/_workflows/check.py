@@ -1,4 +1,4 @@
-"""Replays the open runs against new workflow code, before that code is deployed.
+"""Checks the open runs and the schedules against new workflow code, before it is deployed.
 
 Invariant: no step is started, and nothing is written.
 """
@@ -10,13 +10,15 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import WORKFLOW_KEY, waiting_words
-from .._engine import OPTIONS_KEY
+from .._engine import OPTIONS_KEY, SCHEDULE_WORKFLOW, schedule_arguments
 from .causes import is_mistake
 from .description import describe_with
+from .dispatchers import schedule_of
 from .legacy import history_of
 from .listing import OPEN_STATES, read_runs, run_filter
 from .loop import NeverIdle
 from .mismatch import NEVER_IDLE, ReplayMismatch
+from .remote import completed_options, is_remote
 from .replay import ReplayAgain, replay
 from .run import Run
 
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from .._history.reader import HistoryReader
     from .definitions import WorkflowFunction
 
-__all__ = ["check_open_runs"]
+__all__ = ["check_open_runs", "check_schedules"]
 
 
 async def check_open_runs(
@@ -41,11 +43,42 @@ async def check_open_runs(
         if workflow is not None:
             yield row["id"], await _problem_of(reader, workflow, row, stores)
         elif not ignores_others:
-            problem = (
-                f"the current code has no workflow '{row['workflow']}'; if it was renamed, keep "
-                "the old name with @durable.workflow(name=...)"
-            )
-            yield row["id"], problem
+            yield row["id"], _missing(row["workflow"])
+
+
+def check_schedules(
+    reader: HistoryReader,
+    workflows: Mapping[str, WorkflowFunction[..., Any]],
+    *,
+    ignores_others: bool = False,
+) -> Iterator[tuple[str, str | None]]:
+    """Yield the id of each schedule, and the reason why the code cannot run it, or None."""
+    for row in read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None)):
+        records = reader.read_run(row["id"])
+        if records is None or (schedule := schedule_of(records)) is None:
+            continue
+        workflow = workflows.get(schedule.workflow)
+        if workflow is not None:
+            yield schedule.id, _problem_of_arguments(workflow, schedule_arguments(records) or {})
+        elif not ignores_others:
+            yield schedule.id, _missing(schedule.workflow)
+
+
+def _missing(name: str) -> str:
+    return (
+        f"the current code has no workflow '{name}'; if it was renamed, keep the old name with "
+        "@durable.workflow(name=...)"
+    )
+
+
+def _problem_of_arguments(
+    workflow: WorkflowFunction[..., Any], arguments: dict[str, Any]
+) -> str | None:
+    try:
+        workflow.shape.by_name(arguments)
+    except Exception as error:
+        return f"the recorded arguments do not fit {workflow.name}(): {error}"
+    return None
 
 
 async def _problem_of(
@@ -61,9 +94,15 @@ async def _problem_of(
     if record is None or history.is_aborted or record.decision == "ABORT":
         return None
     arguments, first = record.operations[0]["arguments"], None
+    options = record.metadata.get(OPTIONS_KEY)
+    if options is not None and is_remote(options):
+        options = completed_options(workflow, options, arguments, is_child=bool(row["parent"]))
+    has_begun = history.generation or history.events() or history.calls()
+    if not has_begun and (problem := _problem_of_arguments(workflow, arguments)) is not None:
+        return problem
     while True:
         run = Run(workflow, run_id, int(record.metadata[WORKFLOW_KEY]), stores)
-        run.options = record.metadata.get(OPTIONS_KEY)
+        run.options = options
         steps = replay(run, arguments, history, first)
         try:
             # Use a thread, because Python 3.14 does not allow a task to run inside another task.

@@ -32,6 +32,7 @@ from .._base.workflow_names import store_name
 from .._engine import LABELS_KEY, OPTIONS_KEY, Policy
 from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._runtime.bridge import in_step_thread
+from .._runtime.steps import waiting_for_thread
 from .._stores import is_async
 from .._values import module_of
 from .._values.annotations import signature_of
@@ -303,7 +304,8 @@ class StepFunction(Generic[_Parameters, _Result]):
         if is_async(compensation):
             await compensation(**given)
         else:
-            await in_step_thread(partial(compensation, **given))
+            with waiting_for_thread():
+                await in_step_thread(partial(compensation, **given))
 
     def __repr__(self) -> str:
         return f"<step {self.name}>"

@@ -17,6 +17,7 @@ from .._views.model import Facts, Lane, Lanes, Section, Span, State, Table, View
 from .._views.viewed import Drawn
 from .legacy import Describe, history_of
 from .listing import summary_of
+from .unserved import Roster, read_roster
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -254,7 +255,14 @@ async def history_in(service: ServiceCore, run_id: str) -> RunHistory:
 
 async def describe_in(service: ServiceCore, run: CoordinationRecord) -> WorkflowDescription:
     """Describe a run through a service."""
-    return _description(run, await history_in(service, run.coordination_id), {run.owner} - {NOBODY})
+    history, roster = await history_in(service, run.coordination_id), None
+    name, host = run.operations[0]["type"], service._workflows
+    if run.completed_at is None and host is not None and name not in host.known:
+        is_served = await service._call_coordinator(
+            lambda it, future: it.runs().has_worker(name, False, future)
+        )
+        roster = None if is_served else Roster(frozenset())
+    return _description(run, history, {run.owner} - {NOBODY}, roster)
 
 
 def read_run(
@@ -263,7 +271,10 @@ def read_run(
     """Describe a run through a blocking reader. `alive` has the live processes, if known."""
     records = reader.read_run(run.coordination_id)
     history = asyncio.run(history_of(describe_with(reader), run.coordination_id, records))
-    return _description(run, history, {run.owner} - {NOBODY} if alive is None else alive)
+    if alive is None:
+        return _description(run, history, {run.owner} - {NOBODY}, None)
+    roster = read_roster(reader, alive) if run.completed_at is None else None
+    return _description(run, history, alive, roster)
 
 
 async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
@@ -277,10 +288,10 @@ async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
 
 
 def _description(
-    record: CoordinationRecord, history: RunHistory, alive: Collection[str]
+    record: CoordinationRecord, history: RunHistory, alive: Collection[str], roster: Roster | None
 ) -> WorkflowDescription:
     assert record._run is not None, "the caller has checked that it is a run"
-    run = summary_of(record._run, alive)
+    run = summary_of(record._run, alive, roster)
     steps = tuple(_step_of(call, run.id) for call in history.calls())
     messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
     queue = record._run.get("queue") if run.duration is None else None

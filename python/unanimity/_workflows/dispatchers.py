@@ -30,6 +30,7 @@ __all__ = [
     "list_schedules",
     "queues_in",
     "read_schedule",
+    "schedule_of",
     "schedules_in",
 ]
 
@@ -55,10 +56,12 @@ class QueueSummary(Viewed):
     max_per_key: int | None
     max_starts: int | None
     per_seconds: float | None
+    max_per_process: int | None = None
 
     def _row(self) -> tuple[object, ...]:
         rate = self.per_seconds and f"{self.max_starts} per {_period(self.per_seconds)}"
-        return self.name, self.waiting, self.running, self.max_running, self.max_per_key, rate
+        limits = self.max_running, self.max_per_process, self.max_per_key, rate
+        return self.name, self.waiting, self.running, *limits
 
     def _view(self) -> View:
         return _card(self, QueueList._COLUMNS)
@@ -106,7 +109,10 @@ class ScheduleSummary(Viewed):
 class QueueList(list[QueueSummary], Viewed):
     """A list of queues, which notebooks display as a table."""
 
-    _COLUMNS = ("queue", "waiting", "running", "max running", "max per key", "max starts")
+    _COLUMNS = (
+        *("queue", "waiting", "running"),
+        *("max running", "max per process", "max per key", "max starts"),
+    )
 
     def _table(self) -> Table:
         return Table("", self._COLUMNS, [it._row() for it in self], "no queues")
@@ -151,6 +157,7 @@ def queues_in(rows: Iterable[Mapping[str, Any]]) -> QueueList:
                     *(name, load["waiting"], load["running"]),
                     *(limits.get("max_running"), limits.get("max_per_key")),
                     *(rate and rate["starts"], rate and rate["micros"] / 1e6),
+                    limits.get("max_per_process"),
                 )
             )
     return QueueList(sorted(queues, key=lambda it: it.name))

@@ -23,6 +23,7 @@ from .errors import WorkflowCancelled
 from .loop import NeverIdle
 from .mailbox import Message
 from .mismatch import NEVER_IDLE, ReplayMismatch
+from .remote import completed_options, is_remote
 from .replay import ReplayAgain, has_raised, replay
 from .run import SHARED_PRIMITIVE, Call, CallWork, Run
 from .values import record_of_error
@@ -176,6 +177,9 @@ class Driver:
         run = self.run = Run(self.workflow, self.run_id, began_at, service.stores)
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
         if (options := activation.options) is not None:
+            if is_remote(options):
+                is_child = self.parent_id is not None
+                options = completed_options(self.workflow, options, arguments, is_child=is_child)
             run.options = options
         if service._tracing is not None:
             run.traced = service._tracing.context_of_run(self.run_id, activation.context)

@@ -13,7 +13,7 @@ from inspect import unwrap
 from types import CodeType, FunctionType
 from typing import Any
 
-__all__ = ["fingerprint", "is_same_definition"]
+__all__ = ["fingerprint", "is_same_definition", "nested_code"]
 
 _FUNCTIONS_MAX = 200
 _SIMPLE = (str, bytes, int, float, type(None))
@@ -25,7 +25,7 @@ def fingerprint(function: Callable[..., Any]) -> str:
     for current in functions:
         if not isinstance(current, FunctionType):
             continue
-        for code in _nested(current.__code__):
+        for code in nested_code(current.__code__):
             digest.update(_described(code).encode())
             for name in code.co_names:
                 found = current.__globals__.get(name)
@@ -48,14 +48,15 @@ def _definition(function: Any) -> list[object]:
         with suppress(ValueError):
             values.append(cell.cell_contents)
     simple = [repr(value) for value in values if isinstance(value, _SIMPLE)]
-    return [*map(_described, _nested(function.__code__)), *simple]
+    return [*map(_described, nested_code(function.__code__)), *simple]
 
 
-def _nested(code: CodeType) -> Iterator[CodeType]:
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code, and that of the functions and comprehensions in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _nested(constant)
+            yield from nested_code(constant)
 
 
 def _described(code: CodeType) -> str:

@@ -91,7 +91,7 @@ class WorkflowRun(Generic[_Result]):
     ) -> _Result:
         """Return the recorded result, or raise the recorded error."""
         if ended.outcome is Outcome.COMMITTED and record is not None:
-            workflow = self._workflows.known.get(record.operations[0]["type"])
+            workflow = self._workflows.definition_of(record.operations[0]["type"])
             return cast(_Result, _result_of(workflow, outcome.get("value")))
         if "error" in outcome:
             raise error_from_record(outcome["error"])

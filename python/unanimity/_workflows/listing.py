@@ -20,6 +20,7 @@ from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._views.model import State, Table
 from .labels import checked_labels
+from .unserved import Roster, needs_process, no_process_has, read_roster
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -86,7 +87,9 @@ class WorkflowSummary:
     parent: str | None
 
 
-def summary_of(row: Mapping[str, Any], alive: Collection[str] | None = None) -> WorkflowSummary:
+def summary_of(
+    row: Mapping[str, Any], alive: Collection[str] | None = None, roster: Roster | None = None
+) -> WorkflowSummary:
     """Convert a row from the engine. `alive` has the live processes, if the caller knows them."""
     state, message, ended = row["state"], row["message"], row["completed_at"]
     waits_for = None if ended is not None else activity_of(row)
@@ -99,6 +102,13 @@ def summary_of(row: Mapping[str, Any], alive: Collection[str] | None = None) -> 
     is_owned = state in _OWNED_STATES and not is_asleep(row["owner"])
     if is_owned and alive is not None and row["owner"] not in alive:
         state, message = "orphaned", "no process owns it"
+    elif (
+        ended is None
+        and roster is not None
+        and roster.lacks(row["workflow"])
+        and needs_process(row)
+    ):
+        message = no_process_has(row["workflow"]) + (f"; {message}" if message else "")
     duration = None if ended is None else timedelta(microseconds=ended - row["started_at"])
     return WorkflowSummary(
         *(row["id"], row["workflow"], state, message or waits_for, waits_for),
@@ -155,7 +165,8 @@ def find_runs(
     reader: HistoryReader, chosen: dict[str, Any], alive: Collection[str]
 ) -> Iterator[WorkflowSummary]:
     """Yield the runs that match a filter, newest first, through a reader that blocks."""
-    runs = (summary_of(row, alive) for row in read_runs(reader, chosen))
+    roster = read_roster(reader, alive)
+    runs = (summary_of(row, alive, roster) for row in read_runs(reader, chosen))
     return (run for run in runs if not chosen["wanted"] or run.state in chosen["wanted"])
 
 

@@ -23,7 +23,9 @@ class Queue:
     """Limits the runs or steps that name it, across all processes that share the journal.
 
     `max_running` limits how many are working, and `max_per_key` how many of one key are open.
-    `max_starts` limits how many start in any period of `per_seconds`. Keys take turns.
+    `max_per_process` limits how many are working in one process; the others go to processes that
+    have capacity. `max_starts` limits how many start in any period of `per_seconds`. Keys take
+    turns.
 
     Examples:
         >>> from unanimity import durable
@@ -43,6 +45,7 @@ class Queue:
     max_per_key: int | None = None
     max_starts: int | None = None
     per_seconds: float | timedelta | None = None
+    max_per_process: int | None = None
 
     def __post_init__(self) -> None:
         name = self.name
@@ -52,7 +55,7 @@ class Queue:
                 f"the name of a queue must be a string of 1 to {_NAME_MAX} printable characters "
                 f"that does not start with 'unanimity.', got {name!r}"
             )
-        for limit in ("max_running", "max_per_key", "max_starts"):
+        for limit in ("max_running", "max_per_key", "max_starts", "max_per_process"):
             value = getattr(self, limit)
             if value is not None and (type(value) is not int or not 1 <= value <= _COUNT_MAX):
                 raise ConfigError(
@@ -68,10 +71,17 @@ class Queue:
 
     def _for_engine(self) -> dict[str, Any]:
         limits: dict[str, Any] = {"max_running": self.max_running, "max_per_key": self.max_per_key}
+        if self.max_per_process is not None:
+            limits["max_per_process"] = self.max_per_process
         if self.per_seconds is not None:
             window = micros_of(self.per_seconds, f"per_seconds of the queue '{self.name}'")
             limits["rate"] = {"starts": self.max_starts, "micros": window}
         return {"name": self.name, "limits": limits}
+
+    @property
+    def _most_here(self) -> int | None:
+        """How many can be working in one process, or None if there is no limit."""
+        return min(filter(None, (self.max_running, self.max_per_process)), default=None)
 
     def _json(self) -> str:
         return json.dumps(self._for_engine())

@@ -30,6 +30,8 @@ class RunOptions:
     start_at: datetime | None = None
     held: tuple[list[str], ...] = ()
     """The queue and key of each slot that an ancestor holds."""
+    is_remote: bool = False
+    """Whether the first process with the workflow's definition must complete the options."""
 
     def check(self, name: str, parameters: frozenset[str]) -> None:
         """Validate the arguments of the decorator."""
@@ -118,6 +120,7 @@ class RunOptions:
             "priority": self.priority,
             "start_at": self.start_at and round(self.start_at.timestamp() * 1e6),
             "held": [*self.held, *([queue, key] for queue in self._limits_per_key(name))],
+            "is_remote": self.is_remote,
         }
         given = {field: value for field, value in options.items() if value}
         return json.dumps(given) if given else None
@@ -131,7 +134,7 @@ def check_step_queue(name: str, queue: Queue, key: str | None, of_run: str | Non
     run = {} if of_run is None else json.loads(of_run)
     is_own = run.get("queue", {}).get("name") == queue.name
     key = key or run.get("key")
-    if (is_own and queue.max_running is not None) or [queue.name, key] in run.get("held", []):
+    if (is_own and queue._most_here is not None) or [queue.name, key] in run.get("held", []):
         raise InvalidUse(
             f"{name}() would wait for a slot in the queue '{queue.name}' while its run or an "
             "ancestor holds one; use separate queues for workflows and their steps"

@@ -9,14 +9,22 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextvars import Context
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
 from .._base.forks import cached_property
 from .._base.ids import mint
 from .._base.log import logger
-from .._base.workflow_names import WORKFLOW_KEY, store_name
-from .._engine import CANCEL_TOPIC, LABELS_KEY, OPTIONS_KEY, RETRY_TOPIC
+from .._base.workflow_names import WORKFLOW_KEY, store_name, workflows_in
+from .._engine import (
+    CANCEL_TOPIC,
+    LABELS_KEY,
+    OPTIONS_KEY,
+    OTHER_WORKFLOWS,
+    REMOTE_ARGUMENTS,
+    RETRY_TOPIC,
+)
 from .._exceptions import ConfigError, InvalidRequest, UnanimityError
 from .._runtime.cleanup import run_to_completion
 from .._runtime.steps import CURRENT
@@ -30,12 +38,15 @@ from .handle import WorkflowRun
 from .inbox import Inbox, operation_to_send, operation_to_start
 from .legacy_messages import is_older_release_running, send_to_older_release
 from .mistakes import Mistakes
+from .remote import RemoteWorkflow
+from .step_queues import step_queues_of
 from .store import WorkflowStore
 from .values import is_same, plain
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator, Runs
+    from .worker import Worker
 
 __all__ = ["Workflows"]
 
@@ -43,6 +54,11 @@ _logger = logger("unanimity.workflows")
 
 # A run may last as long as the engine allows.
 _FOR_EVER = 10**10
+# How often a process that starts a workflow checks that some process executes it, and how long the
+# start waits for that.
+_CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
+# How long cancelled steps may take to clean up before `close()` stops waiting for them.
+_CLEANUP_SECONDS = 1.0
 SETTINGS: dict[str, float] = {}
 """Overrides the engine's delays for runs in new services. Only tests use this."""
 
@@ -77,7 +93,12 @@ class Workflows:
         """Validate the workflows. Nothing runs before the service starts."""
         self.service = service
         self.known = _by_name(workflows)
-        for name in (Inbox.store_name, *map(store_name, self.known)):
+        """The workflows that this service executes."""
+        # The definitions of other workflows that it has been given.
+        self._others: dict[str, WorkflowFunction[..., Any]] = {}
+        self._checked_at: dict[str, float] = {}
+        self._stand_in: WorkflowStore | None = None
+        for name in (Inbox.store_name, OTHER_WORKFLOWS, *map(store_name, self.known)):
             if name in service.stores:
                 raise ConfigError(
                     f"the store name '{name}' is reserved for workflows; rename the store"
@@ -96,15 +117,35 @@ class Workflows:
         runners = (WorkflowStore(workflow, self) for workflow in self.known.values())
         return {**{it.store_name: it for it in runners}, Inbox.store_name: Inbox(self)}
 
+    def keep_only(self, queues: Iterable[str]) -> None:
+        """Execute only the workflows that use one of these queues, or whose steps do."""
+        users: dict[str, set[str]] = {}
+        for name, workflow in self.known.items():
+            for queue in filter(None, (workflow.run_options.queue, *step_queues_of(workflow))):
+                users.setdefault(queue.name, set()).add(name)
+        kept: set[str] = set()
+        for wanted in queues:
+            if wanted not in users:
+                raise ConfigError(
+                    f"no workflow of the service uses the queue '{wanted}' (its queues: "
+                    f"{', '.join(sorted(users)) or 'none'})"
+                )
+            kept |= users[wanted]
+        self._others |= self.known
+        self.known = {name: it for name, it in self.known.items() if name in kept}
+        self.__dict__.pop("stores", None)
+
     def for_engine(self) -> dict[str, PythonStore]:
         """Bind to the running event loop, and return the adapters of the participants."""
         self.loop = asyncio.get_running_loop()
         self.scheduler = Scheduler(self.loop)
         self.isolation = asyncio.Lock()
         """Held by a call that is suspected of crashing its process."""
+        # Through this participant, the engine manages the runs of all other workflows.
+        self._stand_in = WorkflowStore(RemoteWorkflow(workflows_in([OTHER_WORKFLOWS])[0]), self)
         return {
             name: it.for_engine() if isinstance(it, WorkflowStore) else PythonStore.adapt(name, it)
-            for name, it in self.stores.items()
+            for name, it in {**self.stores, OTHER_WORKFLOWS: self._stand_in}.items()
         }
 
     def attach(self, coordinator: Coordinator) -> None:
@@ -180,6 +221,9 @@ class Workflows:
         """Record a run with serialized arguments. The outcome is UNKNOWN unless it has finished."""
         if self.service._coordinator_if_ready() is None:
             await self.service._ready()
+        if name not in self.known:
+            # A service without workflows has not prepared the journal for runs.
+            await is_older_release_running(self)
         store, kind = store_name(name), CoordinationType.SAGA_ORCHESTRATION
         operation = {"store": store, "type": name, "work": "run", "arguments": arguments}
         metadata = {WORKFLOW_KEY: self.runs.time(), **metadata}
@@ -189,7 +233,20 @@ class Workflows:
         if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
             self.service._refusals.note(result)
             result.raise_for_state()
+        if name not in self.known and result.outcome is Outcome.UNKNOWN:
+            await self.warn_unless_served(name)
         return result
+
+    async def warn_unless_served(self, name: str) -> None:
+        """Log a warning if no live process executes a workflow."""
+        is_recent = monotonic() < self._checked_at.get(name, -_CHECK_SECONDS) + _CHECK_SECONDS
+        if name in self.known or is_recent or self.is_closing:
+            return
+        self._checked_at[name] = monotonic()
+        checked = self.call(self.runs.has_worker, name, True)
+        # An error must not fail a start that is already recorded.
+        checked.add_done_callback(lambda it: it.cancelled() or it.exception())
+        await asyncio.wait([checked], timeout=_CHECK_WAIT_SECONDS)
 
     def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:
         """Submit a request that needs no concurrency slot, to a service that has started."""
@@ -205,15 +262,32 @@ class Workflows:
         """Return the handle of a run."""
         return WorkflowRun(self, checked_text(run_id, "id"))
 
+    def definition_of(self, name: str) -> WorkflowFunction[..., Any] | None:
+        """Return a workflow that this service executes or has started."""
+        return self.known.get(name) or self._others.get(name)
+
+    def _can_start(self, name: str) -> bool:
+        """Whether any process could execute a workflow. Only one can use a journal in memory."""
+        return name in self.known or self.service._journal != "memory:"
+
     def checked(self, workflow: Any) -> WorkflowFunction[..., Any]:
-        """Return a registered workflow with its options, or raise `InvalidRequest`."""
+        """Return a workflow that can be started, with its options, or raise `InvalidRequest`."""
         name = workflow.name if isinstance(workflow, WorkflowFunction) else workflow
+        if isinstance(workflow, WorkflowFunction) and self._can_start(name):
+            if workflow.run_options.is_remote:
+                return workflow
+            if name not in self.known:
+                if not workflow.has_options or name not in self._others:
+                    self._others[name] = workflow
+                return workflow
         known = self.known.get(name) if isinstance(name, str) else None
         if known is None:
             names = ", ".join(sorted(self.known)) or "none"
+            is_name = isinstance(name, str) and self._can_start(name)
+            remote = f", or pass durable.remote({name!r})" if is_name else ""
             raise InvalidRequest(
                 f"the workflow {workflow!r} is not registered with the service (registered: "
-                f"{names}); add it to CoordinationService(..., workflows=[...])"
+                f"{names}); add it to CoordinationService(..., workflows=[...]){remote}"
             )
         if not isinstance(workflow, WorkflowFunction):
             return known
@@ -310,7 +384,7 @@ class Workflows:
     def operation_to_start(
         self, workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any], run_id: str
     ) -> tuple[str, str, dict[str, Any]]:
-        """Return the operation with which a transaction starts a run of a registered workflow."""
+        """Return the operation with which a transaction starts a run."""
         return operation_to_start(self.checked(workflow), args, kwargs, run_id)
 
     async def problem_of(self, operation: dict[str, Any]) -> str | None:
@@ -323,11 +397,13 @@ class Workflows:
 
     async def _problem_of_start(self, operation: dict[str, Any]) -> str | None:
         name, run_id = operation["workflow"], operation["run"]
-        if name not in self.known:
+        if not self._can_start(name):
             return f"the workflow '{name}' is not registered with this service"
         if await self.service._describe(run_id) is None:
             return None
-        if await self._has_run(self.known[name], operation["arguments"], run_id):
+        is_named = REMOTE_ARGUMENTS[0] not in operation["arguments"]
+        workflow = self.definition_of(name) if is_named else None
+        if await self._has_run(workflow or RemoteWorkflow(name), operation["arguments"], run_id):
             return None
         return (
             f"the id '{run_id}' was used before with another workflow or other arguments; repeat "
@@ -385,9 +461,26 @@ class Workflows:
         self.is_closing = True
         for task in self._background:
             task.cancel()
-        for store in self.stores.values():
-            if isinstance(store, WorkflowStore):
-                store.worker.stop()
+        for worker in self._workers():
+            worker.stop()
+
+    def _workers(self) -> list[Worker]:
+        stores = (*self.stores.values(), self._stand_in)
+        return [it.worker for it in stores if isinstance(it, WorkflowStore)]
+
+    @property
+    def has_running_steps(self) -> bool:
+        """Whether an attempt of a step can still have effects."""
+        return hasattr(self, "runs") and self.runs.attempts_running() > 0
+
+    async def drain(self, until: Iterable[asyncio.Future[None]], seconds: float) -> None:
+        """Wait for one of the futures, for at most this long. Then cancel the remaining steps."""
+        await asyncio.wait(until, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        for worker in self._workers():
+            worker.cancel_calls()
+        end = monotonic() + _CLEANUP_SECONDS
+        while self.has_running_steps and monotonic() < end:
+            await asyncio.sleep(0.01)
 
     async def close(self) -> None:
         """Release all resources after the engine has closed."""
@@ -400,7 +493,7 @@ class Workflows:
 def _by_name(workflows: Iterable[Any]) -> dict[str, WorkflowFunction[..., Any]]:
     known: dict[str, WorkflowFunction[..., Any]] = {}
     for workflow in workflows:
-        if not isinstance(workflow, WorkflowFunction):
+        if not isinstance(workflow, WorkflowFunction) or isinstance(workflow, RemoteWorkflow):
             raise ConfigError(
                 "workflows must contain functions decorated with @durable.workflow, got "
                 f"{workflow!r}"

@@ -13,7 +13,9 @@ from .._values.annotations import signature_of
 from .dispatchers import ScheduleSummary, read_schedule
 from .handle import WorkflowRun
 from .inbox import checked_id
+from .legacy_messages import is_older_release_running
 from .queues import micros_of
+from .values import REMOTE_TIME
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
@@ -82,6 +84,8 @@ class Schedule:
 
     async def _send(self, command: object) -> None:
         await self._workflows.service._ready()
+        # A service without workflows has not prepared the journal for runs.
+        await is_older_release_running(self._workflows)
         await self._workflows.call(self._workflows.runs.command_schedule, self.id, command)
 
     def __repr__(self) -> str:
@@ -139,12 +143,15 @@ async def define(
     await schedule._send(
         (json.dumps({**plan, "times": times, "missed": missed}), arguments, metadata)
     )
+    await schedule._workflows.warn_unless_served(workflow.name)
 
 
 def _bind(
     workflow: WorkflowFunction[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[str | None, dict[str, Any]]:
     """Return the parameter for the scheduled time, and the arguments with a placeholder for it."""
+    if workflow.run_options.is_remote:
+        return REMOTE_TIME, workflow.shape.bind(args, kwargs, workflow.name)
     first = next(iter(signature_of(workflow.function).parameters.values()), None)
     hint = f"a schedule passes its time first, as in {workflow.name}(at: datetime, ...)"
     if first is not None:

@@ -15,7 +15,7 @@ from .._base.outages import is_outage, may_have_succeeded
 from .._exceptions import InvalidRequest, Permanent
 from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
-from .._runtime.steps import waiting_for_thread
+from .._runtime.steps import CURRENT, waiting_for_thread
 from .._values.errors import safe_to_report
 from .causes import is_mistake
 from .definitions import StepFunction
@@ -48,6 +48,8 @@ async def attempt_step(worker: Worker, task: Task) -> None:
     except InvalidRequest as problem:
         message = f"the arguments of {step.name}() cannot be read: {problem}"
         return worker.hold(task, message, problem)
+    if is_compensation or not step.is_async:
+        _choose_threads(worker, step)
     try:
         result = None
         if is_compensation:
@@ -71,6 +73,15 @@ async def attempt_step(worker: Worker, task: Task) -> None:
     except InvalidRequest as mistake:
         return worker.hold(task, str(mistake), mistake, is_bug=True)
     _complete(worker, task, {"value": value})
+
+
+def _choose_threads(worker: Worker, step: StepFunction[..., Any]) -> None:
+    """Give a synchronous function the threads of the queue that limits it."""
+    running = CURRENT.get()
+    for queue in (step.options.queue, worker.workflow.run_options.queue):
+        if running is not None and queue is not None and (most := queue._most_here) is not None:
+            running.queue = queue.name, most
+            return
 
 
 def _reporting_start(

@@ -12,6 +12,7 @@ from types import UnionType
 from typing import Annotated, Any, get_origin
 
 from .._base.forks import cached_property
+from .._engine import REMOTE_ARGUMENTS
 from .._exceptions import InvalidRequest
 from .._values import errors
 from .._values.annotations import signature_of
@@ -24,12 +25,22 @@ from .._values.tags import untagged
 from .._values.untyped import as_earlier_releases
 from .errors import StepFailed
 
-__all__ = ["Shape", "error_from_record", "is_same", "plain", "record_of_error", "unchecked_message"]
+__all__ = [
+    "REMOTE_TIME",
+    "Shape",
+    "error_from_record",
+    "is_same",
+    "plain",
+    "record_of_error",
+    "unchecked_message",
+]
 
 record_of_error = errors.record_of_error
 
 # The largest result that any journal can store.
 _RESULT_BYTES_MAX = 100 << 20
+REMOTE_TIME = "*time"
+"""The key of the scheduled time among the arguments of a remote start."""
 
 
 def plain(value: Any, what: str) -> Any:
@@ -91,6 +102,13 @@ class Shape:
             return parameter is not None and parameter.kind is Parameter.KEYWORD_ONLY
         return list(self._signature.parameters).index(name) >= positional
 
+    @property
+    def required(self) -> list[str]:
+        """The names of the parameters that every call must supply, in order."""
+        free = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+        parameters = self._signature.parameters.values()
+        return [it.name for it in parameters if it.default is it.empty and it.kind not in free]
+
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
         """Record the arguments of a call of `name`, including the current defaults."""
         named = self._named(args, kwargs)
@@ -121,6 +139,8 @@ class Shape:
 
         if tuple(recorded) == self._simple:
             return list(map(read, recorded.values(), recorded)), {}
+        if REMOTE_ARGUMENTS[0] in recorded:
+            recorded = self._named_remotely(recorded)
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         for place, (name, parameter) in enumerate(self._signature.parameters.items()):
@@ -136,6 +156,18 @@ class Shape:
             else:
                 args.append(read(value, name))
         return args, kwargs
+
+    def _named_remotely(self, recorded: dict[str, Any]) -> dict[str, Any]:
+        """Assign the arguments of a remote start to the parameters."""
+        args, kwargs = (recorded[key] for key in REMOTE_ARGUMENTS)
+        if REMOTE_TIME in recorded and self._signature.parameters:
+            args = [recorded[REMOTE_TIME], *args]
+        try:
+            return dict(self._signature.bind(*args, **kwargs).arguments)
+        except TypeError as problem:
+            raise InvalidRequest(
+                f"the arguments of the remote start do not fit the workflow: {problem}"
+            ) from None
 
     def by_name(self, recorded: dict[str, Any]) -> dict[str, Any]:
         """Rebuild recorded arguments, each under the name of its parameter."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
 from .._exceptions import InvalidRequest, UnanimityError
+from .._runtime.django_connections import await_like_request, uses_django
 from .._runtime.steps import CURRENT, RunningStep
 from .causes import MISTAKES, is_interruption
 from .children import work_on_child
@@ -22,6 +23,8 @@ from .isolation import Isolation
 from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
 from .methods import bind_step, object_at
+from .remote import completed_options
+from .step_queues import step_queues_of
 from .steps import attempt_step
 from .transaction_attempts import work_on_transaction
 from .variables import set_variables
@@ -51,10 +54,16 @@ class Worker:
         self.workflows = workflows
         queue = workflow.run_options.queue
         self.queue = None if queue is None else queue._json()
+        self.required = workflow.shape.required
         self._drivers: dict[int, Driver] = {}
         # The tasks of each run, by call, each with its kind.
         self._running: dict[int, dict[int, tuple[RunningStep, str]]] = {}
         self._isolated: dict[tuple[int, int], Isolation] = {}
+
+    @property
+    def step_queues(self) -> list[str]:
+        """The queues of the workflow's steps, as JSON."""
+        return [queue._json() for queue in step_queues_of(self.workflow)]
 
     # ---- the function --------------------------------------------------------------------------
 
@@ -72,8 +81,18 @@ class Worker:
             return activation.parked(f"its history cannot be read: {error}", False)
         if jobs and jobs[0][0] == "convert":
             workflows.in_background(self._convert(activation))
+        elif jobs and jobs[0][0] == "resolve":
+            self._resolve(activation)
         else:
             driver.activate(activation, jobs)
+
+    def _resolve(self, activation: Activation) -> None:
+        options, is_child = activation.options, activation.parent_id is not None
+        assert options is not None, "a remote start has options"
+        arguments = activation.input()[0]
+        activation.resolved(
+            completed_options(self.workflow, options, arguments, is_child=is_child, warns=True)
+        )
 
     async def _convert(self, activation: Activation) -> None:
         service = self.workflows.service
@@ -106,9 +125,13 @@ class Worker:
         """Drop all functions, and interrupt the transactions, which may be waiting for a store."""
         for driver in list(self._drivers.values()):
             driver.evict()
+        self.cancel_calls(except_kind="step")
+
+    def cancel_calls(self, except_kind: str | None = None) -> None:
+        """Cancel the tasks of calls. One that is waiting for a thread continues until that ends."""
         for tasks in list(self._running.values()):
             for step, kind in list(tasks.values()):
-                if kind != "step":
+                if kind != except_kind:
                     step.cancel()
 
     # ---- calls ---------------------------------------------------------------------------------
@@ -122,7 +145,7 @@ class Worker:
             handler = _HANDLERS[kind]  # type: ignore[assignment]
         if self.workflows.is_closing:
             return
-        step = RunningStep()
+        step = RunningStep(task)
         tasks = self._running.setdefault(token, {})
         tasks[call] = step, kind
         # Each task has its own context.
@@ -138,12 +161,13 @@ class Worker:
         CURRENT_KEY.set(key_of(task.run_id, task.path, task.generation))
         CURRENT_TASK.set((self.workflows, task))
         tracing = self.workflows.service._tracing
+        work = await_like_request(handler(self, task)) if uses_django() else handler(self, task)
         try:
             if tracing is None:
-                await handler(self, task)
+                await work
             else:
                 with tracing.call_of_run(task):
-                    await handler(self, task)
+                    await work
         except asyncio.CancelledError:
             if not step.end():
                 raise

@@ -54,6 +54,7 @@ _COMMAND_MODULES = {
     "erase": "erase",
     "adopt": "adopt",
     "config": "config",
+    "worker": "worker",
     "raft": "raft",
     "node": "node",
     "bench": "bench",

@@ -49,6 +49,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_maintenance(verbs)
     _add_config(verbs)
     _add_raft(verbs)
+    _add_worker(verbs)
     _add_node(verbs)
     _add_utilities(verbs)
     return parser
@@ -387,8 +388,8 @@ def _add_workflows(verbs: Verbs) -> None:
     check = _add_journal_command(
         verbs,
         "check-workflows",
-        "replay all open workflow runs against the current code; exits with 1 if any run is "
-        "incompatible with it",
+        "check all open workflow runs and schedules against the current code; exits with 1 if any "
+        "is incompatible with it",
         "shop.main:service",
     )
     check.add_argument(
@@ -400,8 +401,8 @@ def _add_workflows(verbs: Verbs) -> None:
         "--ignore-others",
         action="store_true",
         help=(
-            "ignore runs of workflows that this service does not define (use when another "
-            "service runs them)"
+            "ignore runs and schedules of workflows that this service does not define (use when "
+            "another service runs them)"
         ),
     )
 
@@ -768,6 +769,49 @@ def _add_raft(verbs: Verbs) -> None:
         ),
     )
     verb.set_defaults(journal="")
+
+
+def _add_worker(verbs: Verbs) -> None:
+    about = "execute a service's workflows until SIGTERM or Ctrl-C, which drains the running steps"
+    verb = _add_command(verbs, "worker", about, "app.main:service --queue gpu --processes 4")
+    verb.add_argument(
+        "service",
+        metavar="SERVICE",
+        help="MODULE:NAME of the service, or of a function that returns it",
+    )
+    verb.add_argument(
+        "--queue",
+        action="append",
+        metavar="NAME",
+        help="execute only the workflows that use this queue, or whose steps do; can be repeated",
+    )
+    verb.add_argument(
+        "--processes",
+        type=count,
+        default=1,
+        metavar="N",
+        help="the number of processes (default: 1)",
+    )
+    verb.add_argument(
+        "--listen", metavar="HOST:PORT", help="serve /live, /ready and /metrics at this address"
+    )
+    verb.add_argument(
+        "--drain-seconds",
+        type=seconds,
+        metavar="SECONDS",
+        help="how long to wait for running steps on shutdown (default: timeouts.drain_seconds)",
+    )
+    verb.add_argument(
+        "--log-level",
+        choices=("debug", "info", "warning", "error"),
+        default="info",
+        help="the lowest level to log, unless the application configures logging (default: info)",
+    )
+    verb.add_argument(
+        "--reload",
+        action="store_true",
+        help="restart when a Python file under the current directory changes (for development)",
+    )
 
 
 def _add_node(verbs: Verbs) -> None:

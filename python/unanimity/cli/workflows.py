@@ -15,7 +15,7 @@ from .._exceptions import ConfigError, InvalidUse, JournalError
 from .._runtime.blocking import async_of
 from .._service import CoordinationService
 from .._views.text import text_table
-from .._workflows.check import check_open_runs
+from .._workflows.check import check_open_runs, check_schedules
 from .._workflows.dispatchers import find_queues, find_schedules
 from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
 from .journal import existing_journal, filter_of, open_reader
@@ -127,7 +127,7 @@ def _send_in_cluster(arguments: Namespace, value: Any) -> bool:
 
 
 def check_workflows_verb(arguments: Namespace) -> int:
-    """Replay all open runs against the current code. Returns 1 if any run is incompatible."""
+    """Check all open runs and schedules against the current code. Returns 1 if any does not fit."""
     service = async_of(load_service(arguments.service))
     journal = (
         arguments.journal if arguments.names_journal else Internals(service).journal_location()
@@ -150,8 +150,12 @@ def check_workflows_verb(arguments: Namespace) -> int:
 
     checked = asyncio.run(check())
     bad = [(run, problem) for run, problem in checked if problem is not None]
+    with open_reader(journal) as reader:
+        schedules = list(check_schedules(reader, workflows, ignores_others=arguments.ignore_others))
+    stopped = {id: problem for id, problem in schedules if problem is not None}
     if arguments.json:
-        print_json({"checked": len(checked), "misfits": dict(bad)})
+        more = {"schedules": len(schedules), "schedule_misfits": stopped} if schedules else {}
+        print_json({"checked": len(checked), "misfits": dict(bad), **more})
     else:
         if bad:
             say(text_table(("run", "why it cannot resume"), [(run, plain(it)) for run, it in bad]))
@@ -159,4 +163,12 @@ def check_workflows_verb(arguments: Namespace) -> int:
             f"{count_of(len(checked), 'open run')}, of which {len(bad)} cannot resume with this "
             "code"
         )
-    return 1 if bad else 0
+        if stopped:
+            rows = [(id, plain(problem)) for id, problem in stopped.items()]
+            say(text_table(("schedule", "why it cannot fire"), rows))
+        if schedules:
+            say(
+                f"{count_of(len(schedules), 'schedule')}, of which {len(stopped)} cannot fire with "
+                "this code" + " until defined again" * bool(stopped)
+            )
+    return 1 if bad or stopped else 0

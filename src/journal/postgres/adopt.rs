@@ -42,11 +42,14 @@ const OPEN: &str = "SELECT coordination_id, coordination_type, participating_sto
 /// Every nth adoption pass also deletes the rows of dead instances that own nothing.
 const DELETE_DEAD_EVERY: u32 = 60;
 
+/// The stores of the adopting process, and the time by which a run must be due, if not now.
+pub(super) type Wanted<'a> = (&'a [StoreName], Option<Timestamp>);
+
 /// Adopts the coordinations whose stores are all in `stores`, in begin order.
 pub(super) async fn adopt(
     connection: &Connection,
     inner: &Inner,
-    stores: &[StoreName],
+    (stores, due_by): Wanted<'_>,
     undriven: &mut Undriven,
 ) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
     if inner.adoptions.fetch_add(1, Ordering::Relaxed).is_multiple_of(DELETE_DEAD_EVERY) {
@@ -59,7 +62,11 @@ pub(super) async fn adopt(
     let rows = connection.query_prepared(OWNERS, &parameters).await?;
     let owners = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<String>>>()?;
     let has_runs = inner.are_runs_enabled.load(Ordering::Acquire);
-    let due = if has_runs { run_table::due(connection, stores, now()).await? } else { Vec::new() };
+    let due = if has_runs {
+        run_table::due(connection, stores, due_by.unwrap_or_else(now)).await?
+    } else {
+        Vec::new()
+    };
     if owners.is_empty() && due.is_empty() && undriven.is_empty() {
         return Ok(Vec::new());
     }

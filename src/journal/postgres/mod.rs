@@ -291,7 +291,7 @@ impl Journal for PostgresJournal {
     }
 
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
-        self.inner.queue.submit(Request::Adopt(stores, reply));
+        self.inner.queue.submit(Request::Adopt(stores, None, reply));
     }
 
     fn keeps_sleepers(&self) -> bool {

@@ -18,7 +18,7 @@ use crate::journal::{
     Append, BackupSummary, HistoryFilter, JournalError, JournalReply, JournalStatus, Meter,
     OpenCoordination, Removable, StoredCoordination,
 };
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
@@ -31,7 +31,10 @@ pub(super) enum Request {
     UnknownOf(Vec<CoordinationId>, JournalReply<Vec<CoordinationId>>),
     History(HistoryFilter, JournalReply<Vec<StoredCoordination>>),
     Status(JournalReply<JournalStatus>),
-    Adopt(Vec<StoreName>, JournalReply<Vec<OpenCoordination>>),
+    Instances(JournalReply<Vec<InstanceId>>),
+    Unattended(JournalReply<Vec<StoreName>>),
+    /// Adopts, and wakes the runs that are due by this time, or else by now.
+    Adopt(Vec<StoreName>, Option<Timestamp>, JournalReply<Vec<OpenCoordination>>),
     /// Removes coordinations that finished before the given time.
     Retain(Timestamp, Removal, JournalReply<u64>),
     CountEnded(Duration, Removable, JournalReply<u64>),
@@ -68,7 +71,9 @@ impl queue::Request for Request {
             Self::EnableRuns(reply) => reply.send(Err(error)),
             Self::ReadRun(_, _, reply) => reply.send(Err(error)),
             Self::Status(reply) => reply.send(Err(error)),
-            Self::Adopt(_, reply) => reply.send(Err(error)),
+            Self::Instances(reply) => reply.send(Err(error)),
+            Self::Unattended(reply) => reply.send(Err(error)),
+            Self::Adopt(.., reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),
             Self::ServerFacts(reply) => reply.send(Err(error)),
             Self::Backup(_, reply) => reply.send(Err(error)),

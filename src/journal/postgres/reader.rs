@@ -174,8 +174,16 @@ impl Reader<'_> {
                     async |it: &Connection, inner: &Inner| runs::list(it, inner, &filter).await;
                 reply.send(self.with_retries(list).await);
             }
+            Request::Instances(reply) => {
+                let list =
+                    async |it: &Connection, inner: &Inner| instances::list(it, inner, None).await;
+                reply.send(self.with_retries(list).await.map(|found| found.alive));
+            }
+            Request::Unattended(reply) => {
+                reply.send(self.with_retries(async |it, _| runs::unattended(it).await).await);
+            }
             // The writer handles these.
-            Request::Adopt(_, reply) => reply.send(Err(JournalError::Closed)),
+            Request::Adopt(.., reply) => reply.send(Err(JournalError::Closed)),
             Request::Probe(reply) => reply.send(Err(JournalError::Closed)),
             // A separate task handles these.
             Request::Streams(query) => query.fail(JournalError::Closed),

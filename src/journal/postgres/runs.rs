@@ -8,13 +8,16 @@ use std::sync::atomic::Ordering;
 use super::error::{Connection, Result, StorageError};
 use super::queue::Request;
 use super::shared::Inner;
+use super::table::get;
+use super::values::Timestamptz;
 use super::{PostgresJournal, instances, reader, run_table};
 use crate::db::instance::can_read_runs;
 use crate::db::postgres::migration::create_run_tables;
-use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalReply, StoredCoordination};
-use crate::model::ids::CoordinationId;
+use crate::journal::runs::{DUE_WORKFLOWS, RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::{JournalReply, OpenCoordination, StoredCoordination};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
+use crate::model::sleep::{ASLEEP, READY, WOKEN};
 
 const NO_TABLES: &str = "the journal's tables for workflows are missing, or the database user \
     lacks privileges on them; have the owner of the journal's tables run the output of \
@@ -39,6 +42,28 @@ impl Runs for PostgresJournal {
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.inner.queue.submit(Request::ListRuns(filter, reply));
     }
+
+    fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
+        self.inner.queue.submit(Request::Instances(reply));
+    }
+
+    fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
+        self.inner.queue.submit(Request::Unattended(reply));
+    }
+
+    fn adopt_unattended(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
+        self.inner.queue.submit(Request::Adopt(stores, Some(WOKEN), reply));
+    }
+}
+
+pub(super) async fn unattended(connection: &Connection) -> Result<Vec<StoreName>> {
+    const OWNED: &str = "SELECT participating_stores[1] FROM coordination_transactions \
+                         WHERE completed_at IS NULL";
+    let sql = format!("{DUE_WORKFLOWS} UNION {OWNED} AND owner < $2 UNION {OWNED} AND owner >= $3");
+    let rows = connection.query(&sql, &[&Timestamptz(READY), &ASLEEP[0], &ASLEEP[1]]).await?;
+    let names = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<Option<&str>>>>()?;
+    let corrupt = |error| StorageError::Corrupt(format!("the name of a store: {error}"));
+    names.into_iter().flatten().map(|name| StoreName::new(name).map_err(corrupt)).collect()
 }
 
 pub(super) async fn enable(connection: &Connection, inner: &Inner) -> Result<RunSupport> {

@@ -50,7 +50,7 @@ pub(super) struct RowChange {
     pub(super) records: Vec<RecordRow>,
     /// The rows for `workflow_records`. Their `version` is their number.
     pub(super) run_records: Vec<RecordRow>,
-    /// Whether it adds a message to a run.
+    /// Whether it adds a message to a run, or offers the run to other processes.
     pub(super) has_message: bool,
     /// Whether that message must be announced, because this process does not own the run.
     pub(super) notifies_others: bool,
@@ -103,7 +103,7 @@ impl RowChange {
             runs::number_message(&self.stored, &mut record);
             self.run_records.extend(RecordRow::of_run(append.at, &record)?);
             self.publishes |= record.publishes();
-            self.has_message |= matches!(record, Record::Message { .. });
+            self.has_message |= matches!(record, Record::Message { .. }) || record.offers_run();
             self.version += 1;
             fold::apply(&mut self.stored, append.at, &record);
             return Ok(());

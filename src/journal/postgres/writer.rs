@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::adopt::Wanted;
 use super::batch::Statements;
 use super::contention::{self, Contention};
 use super::error::{Connection, Result, StorageError};
@@ -30,7 +31,7 @@ use crate::journal::{
     Answer, Append, HistoryFilter, JournalError, JournalReply, OpenCoordination,
     StoredCoordination, count_fitting,
 };
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(50);
@@ -468,7 +469,7 @@ impl<'a> Writer<'a> {
 
     async fn serve(&mut self, request: Request) {
         match request {
-            Request::Adopt(stores, reply) => self.adopt(stores, reply).await,
+            Request::Adopt(stores, due_by, reply) => self.adopt((&stores, due_by), reply).await,
             Request::Probe(reply) => reply.send(self.probe().await),
             Request::Streams(query) => {
                 if let Err(unsent) = self.streams.send(query) {
@@ -510,8 +511,8 @@ impl<'a> Writer<'a> {
         })
     }
 
-    async fn adopt(&mut self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
-        match self.try_adopt(&stores).await {
+    async fn adopt(&mut self, wanted: Wanted<'_>, reply: JournalReply<Vec<OpenCoordination>>) {
+        match self.try_adopt(wanted).await {
             Ok(open) => reply.send(Ok(open)),
             Err(error) => {
                 self.connection = None;
@@ -520,10 +521,10 @@ impl<'a> Writer<'a> {
         }
     }
 
-    async fn try_adopt(&mut self, stores: &[StoreName]) -> Result<Vec<OpenCoordination>> {
+    async fn try_adopt(&mut self, wanted: Wanted<'_>) -> Result<Vec<OpenCoordination>> {
         self.connect().await?;
         let Some((connection, _)) = &self.connection else { return Ok(Vec::new()) };
-        let adopted = adopt::adopt(connection, self.inner, stores, &mut self.undriven).await?;
+        let adopted = adopt::adopt(connection, self.inner, wanted, &mut self.undriven).await?;
         let mut open_coordinations = Vec::with_capacity(adopted.len());
         for (existing, open) in adopted {
             self.view.insert(open.id.clone(), existing);

@@ -212,6 +212,41 @@ fn adopted(
     found
 }
 
+impl ReplicatedJournal {
+    fn adopt_due(
+        &self,
+        stores: Vec<StoreName>,
+        due_by: Timestamp,
+        reply: JournalReply<Vec<OpenCoordination>>,
+    ) {
+        let (inner, returned) = (Arc::clone(&self.inner), Arc::clone(&self.returned));
+        // Without a session, another process could immediately adopt the same coordinations.
+        let adopt = Command::Adopt { stores, at: self.keeps_sleepers().then_some(due_by) };
+        let commands = vec![Command::KeepAlive { lease: SESSION }, adopt];
+        // A caller that wakes a run appends the ownership change first, so wait for pending
+        // appends.
+        self.inner.after_appends(Box::new(move |ready| {
+            if let Err(error) = ready {
+                return reply.send(Err(error));
+            }
+            let log = Arc::clone(&inner.log);
+            let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
+                let found = answers.and_then(|_| {
+                    let mut found = Ok(Vec::new());
+                    inner.log.read_local(&mut |replica| {
+                        found = cluster::query(Ok(replica), |replica| {
+                            adopted(replica, inner.log.instance(), &mut lock(&returned))
+                        });
+                    });
+                    found
+                });
+                reply.send(found.map_err(|error| inner.journal_error(error)));
+            };
+            log.propose(commands, Reply::new(answered));
+        }));
+    }
+}
+
 impl Journal for ReplicatedJournal {
     fn cluster(&self) -> &ClusterId {
         &self.cluster
@@ -250,31 +285,7 @@ impl Journal for ReplicatedJournal {
     }
 
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
-        let (inner, returned) = (Arc::clone(&self.inner), Arc::clone(&self.returned));
-        // Without a session, another process could immediately adopt the same coordinations.
-        let adopt = Command::Adopt { stores, at: self.keeps_sleepers().then(now) };
-        let commands = vec![Command::KeepAlive { lease: SESSION }, adopt];
-        // A caller that wakes a run appends the ownership change first, so wait for pending
-        // appends.
-        self.inner.after_appends(Box::new(move |ready| {
-            if let Err(error) = ready {
-                return reply.send(Err(error));
-            }
-            let log = Arc::clone(&inner.log);
-            let answered = move |answers: Result<Vec<Answer>, ClusterError>| {
-                let found = answers.and_then(|_| {
-                    let mut found = Ok(Vec::new());
-                    inner.log.read_local(&mut |replica| {
-                        found = cluster::query(Ok(replica), |replica| {
-                            adopted(replica, inner.log.instance(), &mut lock(&returned))
-                        });
-                    });
-                    found
-                });
-                reply.send(found.map_err(|error| inner.journal_error(error)));
-            };
-            log.propose(commands, Reply::new(answered));
-        }));
+        self.adopt_due(stores, now(), reply);
     }
 
     fn keeps_sleepers(&self) -> bool {

@@ -8,10 +8,11 @@ use super::{ReplicatedJournal, fold_records};
 use crate::base::reply::Reply;
 use crate::cluster::ClusterError;
 use crate::journal::runs::{self, RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalError, JournalReply, StoredCoordination, fold};
-use crate::model::ids::CoordinationId;
+use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination, fold};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::run::RunLog;
+use crate::model::sleep::WOKEN;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
 
@@ -62,6 +63,18 @@ impl Runs for ReplicatedJournal {
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query_in_background(reply, move |replica| list(replica, &filter));
+    }
+
+    fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
+        self.query(reply, |replica| replica.instances().cloned().collect());
+    }
+
+    fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
+        self.query_in_background(reply, Replica::unattended);
+    }
+
+    fn adopt_unattended(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
+        self.adopt_due(stores, WOKEN, reply);
     }
 }
 

@@ -429,7 +429,7 @@ impl Journal for SqliteJournal {
 
     fn adopt(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
         self.submit(reply, move |writer, reply| {
-            reply.send(writer.adopt(&stores).map_err(|error| error.at(&writer.path)));
+            reply.send(writer.adopt(&stores, None).map_err(|error| error.at(&writer.path)));
         });
     }
 

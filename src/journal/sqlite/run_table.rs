@@ -17,6 +17,7 @@ use crate::journal::{StoredCoordination, Texts};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
 use crate::model::run::{Kept, RunState};
+use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
 
 /// The schema version of the file.
@@ -136,6 +137,19 @@ pub(super) fn due(
         }
     }
     if ids.is_empty() { Ok(Vec::new()) } else { table::find_all(connection, &ids) }
+}
+
+/// The workflows that have a run that is woken or ready.
+pub(super) fn due_workflows(connection: &Connection) -> Result<Vec<StoreName>> {
+    // Without statistics, SQLite might scan all runs of a workflow through another index.
+    let sql = runs::DUE_WORKFLOWS
+        .replace("runs r ", "runs r INDEXED BY idx_workflow_runs_due ")
+        .replace("runs WHERE", "runs INDEXED BY idx_workflow_runs_due WHERE");
+    let name_in = |row: &rusqlite::Row<'_>| {
+        StoreName::new(table::text(row, 0)?)
+            .map_err(|error| StorageError::Corrupt(format!("workflow_runs.workflow: {error}")))
+    };
+    connection.prepare_cached(&sql)?.query_and_then([READY.to_rfc3339()], name_in)?.collect()
 }
 
 fn id_in(row: &rusqlite::Row<'_>) -> Result<CoordinationId> {

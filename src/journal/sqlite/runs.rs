@@ -19,10 +19,11 @@ use crate::base::sync::lock;
 use crate::db::instance::{self, Instances};
 use crate::db::sqlite::Location;
 use crate::journal::runs::{self, RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalError, JournalReply, StoredCoordination};
-use crate::model::ids::CoordinationId;
+use crate::journal::{JournalError, JournalReply, OpenCoordination, StoredCoordination};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
 use crate::model::run::RunLog;
+use crate::model::sleep::{READY, WOKEN};
 
 impl Runs for SqliteJournal {
     fn is_enabled(&self) -> bool {
@@ -61,6 +62,26 @@ impl Runs for SqliteJournal {
 
     fn accepts_before_sync(&self) -> bool {
         true
+    }
+
+    fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
+        self.submit(reply, |writer, reply| reply.send(Ok(writer.instances.alive())));
+    }
+
+    fn detects_frozen_owners(&self) -> bool {
+        false
+    }
+
+    fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
+        self.submit(reply, |writer, reply| {
+            reply.send(writer.unattended().map_err(|error| error.at(&writer.path)));
+        });
+    }
+
+    fn adopt_unattended(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
+        self.submit(reply, move |writer, reply| {
+            reply.send(writer.adopt(&stores, Some(WOKEN)).map_err(|error| error.at(&writer.path)));
+        });
     }
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
@@ -149,6 +170,20 @@ impl SqliteJournal {
 }
 
 impl Writer {
+    fn unattended(&mut self) -> Result<Vec<StoreName>> {
+        self.catch_up()?;
+        let mut stores = self.tables.reading().map_or(Ok(Vec::new()), run_table::due_workflows)?;
+        for (_, cached) in self.view.open() {
+            let stored = cached.summary.get();
+            let wake_at = stored.run.as_ref().and_then(|run| run.wake_at);
+            let is_listed = !stored.is_asleep() || wake_at.is_some_and(|at| at <= READY);
+            let store =
+                stored.request.stores.first().filter(|it| is_listed && !stores.contains(it));
+            stores.extend(store.cloned());
+        }
+        Ok(stores)
+    }
+
     fn read_run(
         &mut self,
         id: CoordinationId,

@@ -375,9 +375,13 @@ impl Writer {
         }
     }
 
-    pub(super) fn adopt(&mut self, stores: &[StoreName]) -> Result<Vec<OpenCoordination>> {
+    pub(super) fn adopt(
+        &mut self,
+        stores: &[StoreName],
+        due_by: Option<Timestamp>,
+    ) -> Result<Vec<OpenCoordination>> {
         let mut owners: HashMap<InstanceId, Liveness> = HashMap::new();
-        let ids = self.under_lock(|writer| writer.adopt_orphans(stores, &mut owners))?;
+        let ids = self.under_lock(|writer| writer.adopt_orphans((stores, due_by), &mut owners))?;
         if !ids.is_empty() {
             self.sync()?;
             failpoint::hit("after_record", "adopted");
@@ -398,11 +402,12 @@ impl Writer {
     /// adopts them.
     fn adopt_orphans(
         &mut self,
-        stores: &[StoreName],
+        (stores, due_by): (&[StoreName], Option<Timestamp>),
         owners: &mut HashMap<InstanceId, Liveness>,
     ) -> Result<Vec<CoordinationId>> {
         let (own, at) = (self.instances.own().clone(), now());
-        self.load_due_sleepers(stores, at)?;
+        let due_by = due_by.unwrap_or(at);
+        self.load_due_sleepers(stores, due_by)?;
         let mut orphans: Vec<(i64, CoordinationId, u32)> = Vec::new();
         for (id, cached) in self.view.open() {
             let stored = cached.summary.get();
@@ -412,7 +417,7 @@ impl Writer {
                 continue;
             }
             let is_free = if owner.is_asleep() {
-                stored.wake_time().is_some_and(|due| due <= at.to_rfc3339())
+                stored.wake_time().is_some_and(|due| due <= due_by.to_rfc3339())
             } else {
                 let probe = || self.instances.probe(owner);
                 matches!(owners.entry(owner.clone()).or_insert_with(probe), Liveness::Dead(_))

@@ -320,11 +320,16 @@ impl View {
     }
 
     fn note_arrival(&mut self, id: &CoordinationId, record: &Record, is_from_here: bool) {
-        if let Record::Message { number, .. } = record
+        let messages = match record {
+            Record::Message { number, .. } => Some(number + 1),
+            Record::Suspended { seen, .. } => record.offers_run().then_some(*seen),
+            _ => None,
+        };
+        if let Some(messages) = messages
             && let Some(cached) = self.coordinations.get(id)
         {
             let (id, owner) = (id.clone(), cached.summary.get().owner.clone());
-            self.arrivals.push(Arrival { id, owner, messages: number + 1, is_from_here });
+            self.arrivals.push(Arrival { id, owner, messages, is_from_here });
         } else if record.publishes() {
             self.publishers.push((id.clone(), is_from_here));
         }

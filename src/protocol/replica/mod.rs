@@ -51,7 +51,7 @@ use self::events::{Events, StoredEvents};
 use self::ledger::{Ledger, LogPoint, StoredLedger};
 use self::locks::{LockRequest, Locks, Step};
 use self::sessions::Sessions;
-use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StreamId};
+use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::lock::{Grant, LockId, RequesterId, WaitId};
 use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
@@ -176,7 +176,8 @@ impl Replica {
                     self.ledger.limit_ended(point);
                 }
                 effects.extend(record.publishes().then(|| Effect::Published(id.clone())));
-                if let (Record::Message { .. }, Answer::Recorded) = (record, &answer)
+                if (matches!(record, Record::Message { .. }) || record.offers_run())
+                    && matches!(answer, Answer::Recorded)
                     && let Some(found) = self.ledger.coordination(id)
                 {
                     let (run, owner) = (id.clone(), found.owner.clone());
@@ -337,6 +338,11 @@ impl Replica {
     /// Counts, by state, the coordinations that are not in memory.
     pub fn count_archived(&self) -> Vec<(TransactionState, u64)> {
         self.ledger.count_archived()
+    }
+
+    /// The first store of each open coordination, and of each run that is woken or ready.
+    pub fn unattended(&self) -> Vec<StoreName> {
+        self.ledger.unattended()
     }
 
     /// The number of queues and schedules.

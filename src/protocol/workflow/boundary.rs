@@ -20,10 +20,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::dispatch::Roster;
 use super::history::History;
 use crate::model::history::{CallNumber, Completion, Entry, Target};
-use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::queue::QueueSpec;
+use crate::model::ids::CoordinationId;
+use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::request::CoordinationRequest;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
@@ -104,6 +105,8 @@ pub enum Job {
     /// Read the records that an earlier release stored for the run, if any, and respond with
     /// [`ActivationReply::Converted`].
     Convert,
+    /// Complete the options of a remote start, and respond with [`ActivationReply::Resolved`].
+    Resolve,
     /// Deliver the outcome of a call, unless the function has abandoned it.
     Result {
         /// The position of the call.
@@ -214,6 +217,8 @@ pub enum ActivationReply {
     /// The history that corresponds to the records of an earlier release, and the lowest number for
     /// a new call.
     Converted(Vec<Entry>, CallNumber),
+    /// The options that the workflow's definition gives a remote start.
+    Resolved(Arc<RunOptions>),
     /// The worker has dropped the function, and a later replay may succeed.
     Interrupted,
 }
@@ -349,8 +354,10 @@ pub enum RunInput {
     Sent(Vec<Sent>),
     /// The response to [`RunEffect::Confirm`].
     Confirmed,
-    /// The response to [`RunEffect::FindDead`].
-    FoundDead(Vec<InstanceId>),
+    /// The response to [`RunEffect::FindWorkers`]; `None` if the read failed.
+    FoundWorkers(Option<Arc<Roster>>),
+    /// Whether the reservation with this number is granted. A grant may follow a rejection.
+    Reserved(u64, bool),
     /// The function of this call's attempt is being called.
     Began(CallNumber),
     /// This attempt of a call has appended a value to a stream.
@@ -385,8 +392,12 @@ pub enum RunEffect {
     Send(Vec<Outgoing>),
     /// Respond once the preceding records are written.
     Confirm,
-    /// Find out which of these instances have exited.
-    FindDead(Vec<InstanceId>),
+    /// Read the roster.
+    FindWorkers,
+    /// Under this number, reserve one of this process's slots in a queue, which has this many.
+    Reserve(u64, Text, usize),
+    /// End a reservation, whether or not it was granted.
+    Vacate(u64),
     /// Log a warning.
     Warn(String),
     /// The run is suspended. Drop the machine, but keep waiting for the run to finish.

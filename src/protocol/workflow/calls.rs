@@ -37,6 +37,7 @@ impl Workflow {
                 is_resumed: true,
                 may_have_committed: is_transaction && attempts.parked_at.is_none(),
                 is_compensation,
+                has_slot: self.history.tickets.unused.contains(number),
                 is_abandoned: self.history.abort_reason.is_some() && !is_compensation,
                 ..OpenCall::default()
             };
@@ -97,7 +98,7 @@ impl Workflow {
     }
 
     pub(super) fn advance_calls(&mut self, now: Timestamp, effects: &mut Effects) {
-        if self.is_closing {
+        if self.is_closing || !(self.has_code() || self.history.abort_reason.is_some()) {
             return;
         }
         self.open.wake(now, self.run_time(now));
@@ -116,7 +117,9 @@ impl Workflow {
             return;
         }
         self.queue_final_compensations(effects);
-        self.schedule_compensation(now);
+        if self.has_code() {
+            self.schedule_compensation(now);
+        }
         if !self.is_settling() {
             for call in std::mem::take(&mut self.new_calls) {
                 self.schedule(now, call);
@@ -127,7 +130,7 @@ impl Workflow {
 
     fn advance_changed(&mut self, now: Timestamp, effects: &mut Effects) {
         self.withdraw_pivots(now);
-        while let Some(call) = self.open.next_changed() {
+        while let Some(call) = self.open.next_changed().or_else(|| self.next_held_back()) {
             self.advance_call(now, call, effects);
         }
     }
@@ -233,7 +236,7 @@ impl Workflow {
             _ if is_stopped && open.is_stopping => {}
             _ if is_stopped => self.start_task(call, stop, effects),
             Activity::Ready | Activity::Isolated
-                if self.may_work() && !self.precedes_cancellation(call) =>
+                if self.may_work() && self.has_code() && !self.precedes_cancellation(call) =>
             {
                 self.attempt(now, call, effects);
             }

@@ -14,14 +14,14 @@ use std::time::Duration;
 use super::boundary::{Outgoing, RunEffect, Sent};
 use super::function::Function;
 use super::open::Group;
-use super::{Effects, PAUSE, Phase, RunMachine, Workflow};
+use super::{Effects, PAUSE, Phase, RunMachine, Suspension, Workflow};
 use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
 use crate::model::history::{CallNumber, Completion, Entry};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{CALL_KEY, INCARNATION_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::queue::Stage;
+use crate::model::queue::{Holder, Stage};
 use crate::model::record::{Durability, Record};
 use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
 use crate::model::schedule::ScheduleCommand;
@@ -239,6 +239,9 @@ impl Workflow {
 
     /// Suspends a run that has been idle for a while, or at least evicts a costly function.
     pub(super) fn advance_idle(&mut self, now: Timestamp, effects: &mut Effects) {
+        if self.must_move() {
+            return self.suspend(self.move_time(now), effects);
+        }
         if !self.can_leave_memory() {
             self.idle_until = None;
             return;
@@ -250,17 +253,11 @@ impl Workflow {
             return;
         }
         let due = self.next_due().map(|at| self.machine_time(at));
-        if self.may_suspend && due.is_none_or(|at| at >= now + self.settings.suspension_min) {
-            let wake_at =
-                self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
-            let (seen, epoch) = (self.reads.received(), self.epoch() + 1);
-            let record = Record::Suspended { seen, epoch, wake_at };
-            if !self.unwritten.is_empty() {
-                self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.late);
-            }
-            self.phase = Phase::Leaving;
-            effects.late.push(Effect::Record { record, durability: Durability::Accepted });
-            return effects.late.push(Effect::Run(RunEffect::Leave));
+        let may_suspend = self.suspension == Suspension::Always
+            || (self.suspension == Suspension::InQueue && self.awaited_queue().is_some());
+        if may_suspend && due.is_none_or(|at| at >= now + self.settings.suspension_min) {
+            let wake_at = self.next_due().map(|at| at - self.settings.wake_lead_time);
+            return self.suspend(wake_at, effects);
         }
         self.idle_until = Some(now + idle_time.max(self.settings.suspension_min));
         if let Function::Waiting(wait) = &self.function
@@ -268,6 +265,18 @@ impl Workflow {
         {
             self.evict(Function::Evicted(wait.clone()), effects);
         }
+    }
+
+    fn suspend(&mut self, wake_at: Option<Timestamp>, effects: &mut Effects) {
+        let (seen, epoch) = (self.reads.received(), self.epoch() + 1);
+        let wake_at = wake_at.map(|at| at.min(WAKE_AT_MAX));
+        let record = Record::Suspended { seen, epoch, wake_at };
+        if !self.unwritten.is_empty() {
+            self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.late);
+        }
+        self.phase = Phase::Leaving;
+        effects.late.push(Effect::Record { record, durability: Durability::Accepted });
+        effects.late.push(Effect::Run(RunEffect::Leave));
     }
 
     /// Whether only a timer or a message can continue the run.
@@ -279,6 +288,7 @@ impl Workflow {
         self.is_idle()
             && !self.is_closing
             && self.respond_by.is_none()
+            && !self.reservations.is_waiting(Holder::Run)
             && (self.is_queued() || (has_reason && is_replayed))
             && self.open.are_all(&[Group::Delayed, Group::Delegated, Group::Queued])
     }

@@ -19,7 +19,7 @@ use crate::model::value::Value;
 use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
-const HANDOVER_WAIT: Duration = Duration::from_secs(5);
+pub(super) const HANDOVER_WAIT: Duration = Duration::from_secs(5);
 
 /// The state of the workflow function in the worker.
 #[derive(Clone, Debug)]
@@ -109,7 +109,7 @@ impl Workflow {
 
     pub(super) fn advance_function(&mut self, now: Timestamp, effects: &mut Effects) {
         let is_over = self.history.abort_reason.is_some() || self.history.joined.is_some();
-        if self.is_closing || is_over || self.is_queued() {
+        if self.is_closing || is_over || self.is_queued() || !self.has_code() {
             return;
         }
         match &mut self.function {
@@ -143,7 +143,11 @@ impl Workflow {
     /// When the function must begin or continue, unless it is waiting for a slot.
     pub(super) fn timer(&self) -> Option<Timestamp> {
         let timer = self.function.timer().or_else(|| self.start_time());
-        timer.filter(|_| !self.history.tickets.is_waiting(Holder::Resumption))
+        let is_waiting = || {
+            self.history.tickets.is_waiting(Holder::Resumption)
+                || self.reservations.is_waiting(Holder::Run)
+        };
+        timer.filter(|_| !is_waiting())
     }
 
     pub(super) fn is_timer_due(&self, now: Timestamp) -> bool {
@@ -253,8 +257,13 @@ impl Workflow {
         effects: &mut Effects,
     ) {
         let Function::Busy { is_replay } = self.function else { return };
-        self.began(Holder::Run);
+        if !self.is_queued() {
+            self.began(Holder::Run);
+        }
         let mut commands = match reply {
+            ActivationReply::Resolved(options) if self.phase == Phase::Active => {
+                return self.resolved(options);
+            }
             ActivationReply::Converted(entries, next_call) if self.phase == Phase::Loading => {
                 return self.converted(entries, next_call);
             }

@@ -44,8 +44,9 @@ impl Workflow {
         }
         let (old, (received, unread)) = (&self.history, self.sort_messages());
         let next_call = old.next_call;
-        let mut entries =
-            vec![Entry::Started { version: HISTORY_VERSION, converted: 0, next_call }];
+        let (version, options) =
+            (old.version.unwrap_or(0).max(HISTORY_VERSION), old.options.clone());
+        let mut entries = vec![Entry::Started { version, converted: 0, next_call, options }];
         entries.extend(unread.into_iter().map(Entry::Imported));
         entries.extend(old.streams.to_carry());
         entries.extend(old.tickets.all().map(|ticket| Entry::Ticket(Box::new(ticket.clone()))));

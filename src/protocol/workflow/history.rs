@@ -12,9 +12,11 @@ use super::streams::Streams;
 use super::tickets::Tickets;
 use super::values::Values;
 use crate::model::history::{
-    CallKind, CallNumber, Completion, Entry, Event, Generation, HISTORY_VERSION, Scheduled, Stored,
+    CallKind, CallNumber, Completion, Entry, Event, Generation, HISTORY_VERSION_REMOTE, Scheduled,
+    Stored,
 };
 use crate::model::ids::CoordinationId;
+use crate::model::queue::RunOptions;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -89,6 +91,8 @@ pub struct History {
     received_earlier: BTreeSet<Text>,
     /// The run that this one has joined.
     pub(super) joined: Option<CoordinationId>,
+    /// The completed options of a remote start.
+    pub(super) options: Option<Arc<RunOptions>>,
     pub(super) tickets: Tickets,
     /// The published values.
     pub streams: Streams,
@@ -120,7 +124,7 @@ impl History {
 
     /// Whether a newer release wrote this history, so that replaying it might give other results.
     pub fn is_too_new(&self) -> bool {
-        self.version.is_some_and(|version| version > HISTORY_VERSION)
+        self.version.is_some_and(|version| version > HISTORY_VERSION_REMOTE)
     }
 
     /// Adds the next message of the inbox. Returns whether the function must receive it.
@@ -153,9 +157,12 @@ impl History {
     }
 
     pub(super) fn apply(&mut self, entry: &Entry) {
+        if let Entry::AttemptStarted { call, .. } = entry {
+            self.tickets.unused.remove(call);
+        }
         match entry {
-            Entry::Started { version, next_call, .. } => {
-                self.version = Some(*version);
+            Entry::Started { version, next_call, options, .. } => {
+                (self.version, self.options) = (Some(*version), options.clone());
                 self.next_call = self.next_call.max(*next_call);
             }
             Entry::Value(definition) => self.values.define(definition),

@@ -167,7 +167,12 @@ impl Workflow {
     /// Continues a run that had no history, with the entries for an earlier release's records.
     pub(super) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
         let converted = entries.len();
-        entries.push(Entry::Started { version: HISTORY_VERSION, converted, next_call });
+        entries.push(Entry::Started {
+            version: HISTORY_VERSION,
+            converted,
+            next_call,
+            options: None,
+        });
         self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
         self.unwritten = entries;
         self.function = Function::Absent;

@@ -7,7 +7,8 @@
 //! results, and `attempts` has the rules for retries. `inbox` reads messages and handles commands,
 //! `ending` compensates, suspends and finishes the run, and `status` describes it. `admission` has
 //! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with
-//! the run's `tickets`. `streams` publishes values, and `generations` continues the run as new.
+//! the run's `tickets`, and `capacity` for a slot of its process. `roles` handles a run that this
+//! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `dispatch` has the machines of queues and schedules.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
@@ -26,6 +27,7 @@ mod attempts;
 mod batches;
 mod boundary;
 mod calls;
+mod capacity;
 pub mod dispatch;
 mod ending;
 mod function;
@@ -33,6 +35,7 @@ mod generations;
 mod history;
 mod inbox;
 mod open;
+mod roles;
 mod slots;
 mod status;
 mod streams;
@@ -47,7 +50,9 @@ pub use boundary::{
     Activation, ActivationReply, Command, Compensated, Delays, Delivery, Job, NewCall, Outgoing,
     Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
+pub use capacity::{Capacity, Reserver};
 pub use history::{Call, History};
+pub use roles::Role;
 pub use slots::NEVER_BEGAN;
 pub use status::{NEEDS_CODE, running_outcome};
 pub use streams::{Streams, published_in};
@@ -56,6 +61,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::capacity::{Reservation, Reservations};
 use self::function::{Function, PendingJob};
 use self::inbox::Reads;
 use self::open::{Group, OpenCalls};
@@ -65,7 +71,7 @@ use self::values::ValueIndex;
 use super::lifecycle::began_at;
 use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 use crate::model::event::CoordinationEvent;
-use crate::model::history::{CallNumber, Entry, HISTORY_VERSION, Stored};
+use crate::model::history::{CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, Stored};
 use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
 use crate::model::queue::{Holder, QueueSpec, RunOptions};
@@ -83,11 +89,30 @@ const VALUE_BYTES_MAX: usize = 8 << 20;
 /// How long the start of a run waits until the runs that it supersedes have been notified.
 const SUCCESSION_WAIT: Duration = Duration::from_secs(5);
 
+/// When an idle run may leave its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Suspension {
+    /// It stays.
+    Never,
+    /// Only while it waits for a slot, which another process may use.
+    InQueue,
+    /// Whatever it waits for.
+    Always,
+}
+
 /// A state machine with a history and an inbox: a workflow run or a dispatcher.
 pub trait RunMachine: Machine {
     /// Sets whether it may be suspended. The caller knows whether the journal supports that, and
     /// whether anything here is waiting for it.
-    fn allow_suspension(&mut self, is_allowed: bool);
+    fn allow_suspension(&mut self, suspension: Suspension);
+
+    /// Whether another process can take it over now, without repeating any work.
+    fn can_hand_over(&self) -> bool;
+
+    /// The relation of this process to it.
+    fn role(&self) -> Role {
+        Role::Executor
+    }
 
     /// The status in the latest batch of the history.
     fn status(&self) -> &RunStatus;
@@ -171,7 +196,8 @@ pub struct Workflow {
     respond_by: Option<Timestamp>,
     is_closing: bool,
     /// Whether the run may leave this machine. See [`RunMachine::allow_suspension`].
-    may_suspend: bool,
+    suspension: Suspension,
+    role: Role,
     /// The outcome, once the end record has been requested.
     outcome: Option<Outcome>,
 
@@ -195,6 +221,10 @@ pub struct Workflow {
     /// The queue of the latest step that had one. Its release tells the queue the current limits.
     step_queue: Option<QueueSpec>,
     reports: Reports,
+    reservations: Reservations,
+    /// For each queue with `max_per_process`: that limit, and the calls that may not request a slot
+    /// yet, because the run could not use it.
+    held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
 
     function: Function,
     /// See [`RunStatus::buffered`].
@@ -244,7 +274,8 @@ impl Workflow {
             phase: Phase::New,
             awaits_response: true,
             is_closing: false,
-            may_suspend: false,
+            suspension: Suspension::Never,
+            role: Role::Executor,
             outcome: None,
             history: Arc::default(),
             value_index: ValueIndex::default(),
@@ -257,6 +288,8 @@ impl Workflow {
             declared_queue: None,
             step_queue: None,
             reports: Reports::default(),
+            reservations: Reservations::default(),
+            held_back: BTreeMap::new(),
             batches: 0,
             status: Arc::default(),
             reads: Reads::default(),
@@ -291,6 +324,11 @@ impl Workflow {
     /// Sets the options from the run's request, and the queue that the current code declares.
     pub fn with_options(self, options: RunOptions, declared_queue: Option<QueueSpec>) -> Self {
         Self { options, declared_queue, ..self }
+    }
+
+    /// Sets the relation of this process to the run.
+    pub fn with_role(self, role: Role) -> Self {
+        Self { role, ..self }
     }
 
     fn run_time(&self, now: Timestamp) -> Timestamp {
@@ -334,18 +372,21 @@ impl Workflow {
         let started =
             CoordinationEvent::Started { id, kind, stores, at: now, is_workflow_run: true };
         let mut effects = vec![Effect::Record { record, durability }, Effect::Publish(started)];
-        if !is_shared && !self.is_queued() {
+        let is_deferred = self.is_queued() || !self.has_code();
+        if !is_shared && !is_deferred {
             self.respond(&mut effects);
         }
         if !self.settings.can_record {
+            self.respond(&mut effects);
             self.phase = Phase::Leaving;
             let record = Record::Adopted { owner: InstanceId::nobody(), epoch: epoch + 1 };
             effects.push(Effect::Record { record, durability: Durability::Forced });
             return effects;
         }
         self.phase = Phase::Active;
-        self.note(Entry::Started { version: HISTORY_VERSION, converted: 0, next_call: 0 });
-        if self.is_queued() {
+        let version = if self.options.is_remote { HISTORY_VERSION_REMOTE } else { HISTORY_VERSION };
+        self.note(Entry::Started { version, converted: 0, next_call: 0, options: None });
+        if is_deferred {
             self.respond_by = self.options.succession.map(|_| now + SUCCESSION_WAIT);
             return self.advance(now, Effects { early: effects, late: Vec::new() });
         }
@@ -369,7 +410,12 @@ impl Workflow {
             RunInput::Replied(number, reply) if number == self.activations => {
                 self.replied(now, reply, effects);
             }
-            RunInput::Replied(..) | RunInput::FoundDead(_) => {}
+            RunInput::Replied(..) | RunInput::FoundWorkers(_) => {}
+            RunInput::Reserved(number, is_granted) => {
+                if let Some(Holder::Call(call)) = self.reservations.responded(number, is_granted) {
+                    self.open.update(call, |_| {});
+                }
+            }
             RunInput::Answered(call, answer) => self.answered(now, (call, answer), effects),
             RunInput::Woken => self.jobs.push(PendingJob::Nothing),
             RunInput::Outdated => self.outdated(),
@@ -389,7 +435,12 @@ impl Workflow {
             if self.respond_by.take_if(|at| *at <= now || self.is_closing).is_some() {
                 self.respond(&mut effects.early);
             }
+            if let Some(options) = self.history.options.as_ref().filter(|_| self.options.is_remote)
+            {
+                self.options = (**options).clone();
+            }
             self.handle_commands(now, &mut effects);
+            self.advance_stewardship(now, &mut effects);
             self.advance_admission(now, &mut effects);
             self.advance_function(now, &mut effects);
             self.advance_calls(now, &mut effects);
@@ -397,11 +448,15 @@ impl Workflow {
             // Stopping a call may have completed it.
             self.advance_function(now, &mut effects);
             if self.is_ready_to_seal() {
+                // The queue may grant the run's slot again before the run has ended.
+                self.reservations.vacate(Holder::Run);
+                effects.early.append(&mut self.reservations.effects);
                 self.seal(now, &mut effects);
                 return effects.early;
             }
             self.yield_run_slot(now);
             self.raise_alerts(&mut effects);
+            effects.early.append(&mut self.reservations.effects);
         }
         self.write(now, &mut effects);
         self.advance_reports(now, &mut effects);
@@ -428,7 +483,8 @@ impl Workflow {
             || self.is_closing
             || self.write_by.is_some_and(|at| at <= now)
             || self.reads.wants_history();
-        if self.function.is_busy() && !is_urgent {
+        let is_busy = self.function.is_busy() || self.reservations.has(Reservation::Requested);
+        if is_busy && !is_urgent {
             if self.has_news() {
                 self.write_by.get_or_insert(now + WRITE_DELAY_MAX);
             }
@@ -460,8 +516,19 @@ impl Workflow {
 }
 
 impl RunMachine for Workflow {
-    fn allow_suspension(&mut self, is_allowed: bool) {
-        self.may_suspend = is_allowed;
+    fn allow_suspension(&mut self, suspension: Suspension) {
+        self.suspension = suspension;
+    }
+
+    fn can_hand_over(&self) -> bool {
+        matches!(self.phase, Phase::Loading | Phase::Active)
+            && self.is_quiet()
+            && !self.has_news()
+            && self.reports.outstanding.is_empty()
+    }
+
+    fn role(&self) -> Role {
+        self.role
     }
 
     fn status(&self) -> &RunStatus {

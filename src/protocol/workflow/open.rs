@@ -66,7 +66,7 @@ pub(super) struct OpenCall {
     pub(super) is_abandoned: bool,
     /// Whether a child workflow has been asked to stop.
     pub(super) is_stopping: bool,
-    /// Whether its ticket was granted in this machine, so that no attempt can have used it.
+    /// Whether its ticket is granted, and no attempt of an earlier owner can have used it.
     pub(super) has_slot: bool,
 }
 

@@ -33,7 +33,8 @@ impl Workflow {
     /// Whether the function may not be called yet.
     pub(super) fn is_queued(&self) -> bool {
         let (options, history) = (&self.options, &self.history);
-        (options.queue.is_some() || options.succession.is_some() || options.start_at.is_some())
+        let has_delay = options.succession.is_some() || options.start_at.is_some();
+        (options.queue.is_some() || has_delay || options.is_remote)
             && history.began_at.is_none()
             && history.abort_reason.is_none()
             && history.joined.is_none()
@@ -62,7 +63,8 @@ impl Workflow {
 
     fn claim(&self, at: Timestamp) -> Claim {
         let (key, priority) = (self.options.key.clone(), self.options.priority);
-        Claim { key, priority, at, ..Claim::default() }
+        let workflow = self.assignment.request.operations[0].kind.as_str().into();
+        Claim { key, priority, at, workflow, ..Claim::default() }
     }
 
     /// Requests a slot, unless that has been done. Returns whether it was granted.
@@ -75,7 +77,7 @@ impl Workflow {
         !self.history.tickets.is_waiting(holder)
     }
 
-    fn advance_ticket(&mut self, holder: Holder, stage: Stage) {
+    pub(super) fn advance_ticket(&mut self, holder: Holder, stage: Stage) {
         if let Some(ticket) = self.history.tickets.of(holder).filter(|it| it.stage < stage) {
             self.note(Entry::TicketMoved { ticket: ticket.number, stage, is_reported: false });
         }
@@ -89,6 +91,9 @@ impl Workflow {
         if let Some(reason) = self.history.undelivered_cancellation() {
             return self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
         }
+        if self.options.is_remote && self.has_code() {
+            return self.resolve(now, effects);
+        }
         let (time, request) = (self.run_time(now), &self.assignment.request);
         let started_at = request.metadata.get(WORKFLOW_KEY).and_then(Value::as_int).map(Timestamp);
         // A delayed run replaces earlier runs immediately, and later ones replace it.
@@ -96,7 +101,8 @@ impl Workflow {
             let name = format!("{KEYS_PREFIX}{}", request.operations[0].kind).into();
             let queue =
                 QueueSpec { name, limits: Limits { max_per_key: Some(1), ..Limits::default() } };
-            let claim = Claim { succession, ..self.claim(started_at.unwrap_or(time)) };
+            let claim = self.claim(started_at.unwrap_or(time));
+            let claim = Claim { succession, workflow: Text::default(), ..claim };
             if !self.acquire(Holder::Key, queue, claim) {
                 return;
             }
@@ -106,22 +112,54 @@ impl Workflow {
         }
         let claim = self.claim(started_at.max(self.options.start_at).unwrap_or(time));
         let queue = self.own_queue().cloned();
-        if queue.is_none_or(|queue| self.acquire(Holder::Run, queue, claim)) && !self.is_closing {
+        let is_granted = queue.is_none_or(|queue| self.acquire(Holder::Run, queue, claim));
+        if is_granted && self.has_code() && !self.is_closing && self.reserve_for_run() {
             self.note(Entry::Admitted { at: time });
         }
+    }
+
+    fn reserve_for_run(&mut self) -> bool {
+        let queue = self.own_queue().filter(|it| it.limits.max_per_process.is_some()).cloned();
+        queue.is_none_or(|queue| self.reservations.reserve(Holder::Run, &queue))
     }
 
     /// Whether the run may work. If it has given up its slot, it requests another.
     pub(super) fn acquire_run_slot(&mut self, now: Timestamp) -> bool {
         if self.history.tickets.stage_of(Holder::Run) != Some(Stage::Paused) {
-            return true;
+            return self.reserve_for_run();
         }
-        let Some(queue) = self.own_queue().filter(|it| it.limits.max_running.is_some()) else {
+        let is_limited =
+            |it: &&QueueSpec| it.limits.max_running.or(it.limits.max_per_process).is_some();
+        let Some(queue) = self.own_queue().filter(is_limited).cloned() else {
             self.advance_ticket(Holder::Resumption, Stage::Released);
             return true;
         };
-        let claim = Claim { at: self.run_time(now), is_resumption: true, ..Claim::default() };
-        self.acquire(Holder::Resumption, queue.clone(), claim)
+        let claim = Claim { is_resumption: true, ..self.claim(self.run_time(now)) };
+        self.acquire(Holder::Resumption, queue, claim) && self.reserve_for_run()
+    }
+
+    /// Whether the run's steps have this many tickets in a queue.
+    fn has_step_tickets(&self, queue: &str, count: usize) -> bool {
+        let mut tickets = self.history.tickets.all().filter(|it| {
+            matches!(it.holder, Holder::Call(_))
+                && it.stage < Stage::Released
+                && it.queue.name == queue
+        });
+        tickets.nth(count.saturating_sub(1)).is_some()
+    }
+
+    /// Readies a call that was held back, once the run has room for its ticket.
+    pub(super) fn next_held_back(&mut self) -> Option<CallNumber> {
+        let mut queues = self.held_back.iter();
+        let (queue, _) = queues.find(|(queue, (most, calls))| {
+            !calls.is_empty() && !self.has_step_tickets(queue, *most)
+        })?;
+        let queue = queue.clone();
+        let call = self.held_back.get_mut(&queue)?.1.pop_front()?;
+        if self.history.tickets.of(Holder::Call(call)).is_none() {
+            self.leave_queue(call, false);
+        }
+        Some(call)
     }
 
     /// Whether a step may make an attempt. If not, it waits in its queue.
@@ -129,8 +167,9 @@ impl Workflow {
         let Some(policy) = self.policies.get(&call) else { return true };
         let Some(queue) = policy.queue.clone() else { return true };
         if self.open.get(call).is_some_and(|open| open.has_slot) {
+            let is_reserved = self.reservations.reserve(Holder::Call(call), &queue);
             self.step_queue = Some(queue);
-            return true;
+            return is_reserved;
         }
         let mut claim = self.claim(self.run_time(now));
         claim.key = policy.key.clone().unwrap_or(claim.key);
@@ -138,7 +177,15 @@ impl Workflow {
             // An earlier owner may have made an attempt with this ticket.
             self.release_step_slot(call);
         }
-        self.acquire(Holder::Call(call), queue, claim);
+        match queue.limits.max_per_process {
+            // All steps of a run are in one process, so further slots would lie idle.
+            Some(most)
+                if !self.history.is_queued(call) && self.has_step_tickets(&queue.name, most) =>
+            {
+                self.held_back.entry(queue.name).or_insert((most, [].into())).1.push_back(call);
+            }
+            _ => drop(self.acquire(Holder::Call(call), queue, claim)),
+        }
         self.open.update(call, |open| (open.activity, open.is_resumed) = (Activity::Queued, true));
         false
     }
@@ -146,6 +193,7 @@ impl Workflow {
     pub(super) fn release_step_slot(&mut self, call: CallNumber) {
         if self.history.tickets.of(Holder::Call(call)).is_some() {
             self.advance_ticket(Holder::Call(call), Stage::Released);
+            self.reservations.vacate(Holder::Call(call));
             self.leave_queue(call, false);
         }
     }
@@ -183,6 +231,7 @@ impl Workflow {
             }
         };
         if is_idle {
+            self.reservations.vacate(Holder::Run);
             self.advance_ticket(Holder::Run, Stage::Paused);
             self.advance_ticket(Holder::Resumption, Stage::Released);
         }

@@ -43,7 +43,7 @@ impl Workflow {
         self.status.state == RunState::Parked
     }
 
-    fn parked_calls(&self) -> impl Iterator<Item = ParkedCall> {
+    pub(super) fn parked_calls(&self) -> impl Iterator<Item = ParkedCall> {
         self.open.of(Group::Parked).take(PARKED_LISTED).filter_map(|number| {
             let call = self.history.calls.get(&number)?;
             Some(ParkedCall {
@@ -67,7 +67,8 @@ impl Workflow {
         let is_decided = self.reason_to_hold().is_some() || self.history.abort_reason.is_some();
         if !is_settled && !is_decided {
             // A replay does not change what the run is waiting for.
-            return RunStatus { queue, ..(*self.status).clone() };
+            let status = RunStatus { queue, ..(*self.status).clone() };
+            return if self.has_code() { status } else { self.status_without_code(status) };
         }
         let parked: Vec<ParkedCall> = self.parked_calls().collect();
         let (state, message) = self.state_and_message(parked.first());
@@ -111,6 +112,9 @@ impl Workflow {
     }
 
     pub(super) fn raise_alerts(&mut self, effects: &mut Effects) {
+        if !self.has_code() {
+            return;
+        }
         let request = &self.assignment.request;
         let (id, workflow) = (&request.id, &request.stores[0]);
         let held = self.reason_to_hold().map(|reason| {

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::model::history::CallNumber;
 use crate::model::queue::{Holder, Stage, Ticket, TicketNumber};
 
 #[derive(Clone, Debug, Default)]
@@ -12,6 +13,8 @@ pub(super) struct Tickets {
     /// The tickets that have not been released.
     by_holder: BTreeMap<Holder, TicketNumber>,
     unreported: BTreeSet<TicketNumber>,
+    /// The calls whose tickets are granted, and that have recorded no attempt since.
+    pub(super) unused: BTreeSet<CallNumber>,
     pub(super) next: TicketNumber,
 }
 
@@ -60,6 +63,15 @@ impl Tickets {
 
     pub(super) fn advance(&mut self, number: TicketNumber, stage: Stage, is_reported: bool) {
         if let Some(ticket) = self.all.remove(&number) {
+            if let Holder::Call(call) = ticket.holder
+                && ticket.stage != stage
+            {
+                if stage == Stage::Released {
+                    self.unused.remove(&call);
+                } else if ticket.stage == Stage::Requested {
+                    self.unused.insert(call);
+                }
+            }
             self.put(Ticket { stage, is_reported, ..ticket });
         }
     }

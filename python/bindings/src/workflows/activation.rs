@@ -19,7 +19,9 @@ use unanimity::protocol::workflow::{
 use super::dispatch::queue_of;
 use super::history::{RunHistory, entries_of};
 use super::streams::VALUE_BYTES_MAX;
-use super::values::{completion_of, delay_of, lossy, message_row, outcome_of, recordable, text_of};
+use super::values::{
+    completion_of, delay_of, json_error, lossy, message_row, outcome_of, recordable, text_of,
+};
 use super::worker::ReplyOnce;
 use crate::call::Caller;
 use crate::convert::from_value;
@@ -159,6 +161,7 @@ impl Activation {
                     ("replay", RunHistory(Arc::clone(history))).into_pyobject(py)?
                 }
                 Job::Convert => ("convert",).into_pyobject(py)?,
+                Job::Resolve => ("resolve",).into_pyobject(py)?,
                 Job::Result { path, completion, at } => {
                     let outcome = outcome_of(py, completion)?;
                     (intern!(py, "result"), at.0, path.as_str(), outcome).into_pyobject(py)?
@@ -170,6 +173,12 @@ impl Activation {
             })?;
         }
         Ok(jobs)
+    }
+
+    /// Responds with the options of a remote start, as JSON.
+    fn resolved(&self, py: Python<'_>, options: &str) -> PyResult<()> {
+        let options = serde_json::from_str(options).map_err(json_error)?;
+        self.reply.respond(py, ActivationReply::Resolved(options))
     }
 
     fn waiting(

@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use pyo3::prelude::*;
-use unanimity::model::dispatcher::{self, KEYS_PREFIX, QUEUE, SCHEDULE};
+use unanimity::model::dispatcher::{self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE};
+use unanimity::model::ids::InstanceId;
 use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::queue::QueueSpec;
 use unanimity::model::run::RunLog;
-use unanimity::model::schedule::{Plan, ScheduleCommand, ScheduleDefinition};
+use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
 use unanimity::protocol::workflow::NEVER_BEGAN;
-use unanimity::protocol::workflow::dispatch::{Schedule, Timetable};
+use unanimity::protocol::workflow::dispatch::{Roster, Schedule, Timetable, run_of_schedule};
 
 use super::activation::unknown;
 use super::history::records_of;
 use super::values::{COMPACT_TOPIC, json_error, recordable};
+use crate::convert::from_value;
 use crate::errors;
 
 /// A schedule rewrites its arguments with every change of its state.
@@ -64,6 +66,31 @@ fn schedule_in(text: &str) -> PyResult<Option<String>> {
     }))
 }
 
+/// The arguments of the next run of the schedule in the result of `read_run`.
+#[pyfunction]
+fn schedule_arguments(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>> {
+    let (batches, messages) = records_of(text)?;
+    let schedule = Schedule::of(&RunLog { batches, messages, ..RunLog::default() });
+    let (at, definition) = (schedule.state().position, schedule.state().definition.as_ref());
+    let request = definition.and_then(|it| run_of_schedule(it, (at, false), at));
+    let arguments = request.as_ref().and_then(|it| it.operations[0].body.get("arguments"));
+    arguments.map(|it| from_value(py, it)).transpose()
+}
+
+/// The known workflows that no live process has, and those that one has. `text` is the registry,
+/// from `read_run`. None if a process of an older release may have any workflow.
+#[pyfunction]
+fn workflows_by_roster(
+    text: &str,
+    alive: Vec<String>,
+) -> PyResult<Option<(Vec<String>, Vec<String>)>> {
+    let (batches, messages) = records_of(text)?;
+    let alive = alive.into_iter().filter_map(|id| InstanceId::new(&id).ok());
+    let roster = Roster::of(&RunLog { batches, messages, ..RunLog::default() }, alive);
+    let names = roster.known.iter().map(ToString::to_string);
+    Ok((!roster.has_unlisted).then(|| names.partition(|name| !roster.has(name))))
+}
+
 pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
@@ -71,8 +98,13 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("KEYS_PREFIX", KEYS_PREFIX)?;
     module.add("NEVER_BEGAN", NEVER_BEGAN)?;
     module.add("OPTIONS_KEY", OPTIONS_KEY)?;
+    module.add("OTHER_WORKFLOWS", OTHER_WORKFLOWS)?;
+    module.add("REGISTRY_ID", dispatcher::queue_id(REGISTRY).as_str())?;
+    module.add("REMOTE_ARGUMENTS", <(&str, &str)>::from(REMOTE_ARGUMENTS))?;
+    module.add_function(wrap_pyfunction!(workflows_by_roster, module)?)?;
     module.add("QUEUE_WORKFLOW", QUEUE)?;
     module.add("SCHEDULE_WORKFLOW", SCHEDULE)?;
+    module.add_function(wrap_pyfunction!(schedule_arguments, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_in, module)?)
 }

@@ -81,6 +81,24 @@ impl Runs {
         Ok(())
     }
 
+    fn attempts_running(&self, py: Python<'_>) -> PyResult<usize> {
+        Ok(self.engine(py)?.attempts_running())
+    }
+
+    /// Completes the future with whether a live process may have this workflow.
+    fn has_worker(
+        &self,
+        py: Python<'_>,
+        workflow: String,
+        warns: bool,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let engine = self.engine(py)?;
+        let reply = reply_to_future(&self.bridge, future, |py, found: bool| found.into_py_any(py));
+        engine.has_worker(workflow, warns, reply);
+        Ok(())
+    }
+
     fn is_enabled(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(self.engine(py)?.are_runs_enabled())
     }
@@ -293,6 +311,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     row.set_item("calls", strings(&status.calls))?;
     row.set_item("topics", strings(&status.topics))?;
     row.set_item("due", status.due.map(|at| at.0))?;
+    row.set_item("wake_at", stored.run.as_ref().and_then(|run| run.wake_at).map(|at| at.0))?;
     row.set_item("queue", status.queue.as_deref())?;
     row.set_item("joined", stored.joined().map(CoordinationId::as_str))?;
     row.set_item(

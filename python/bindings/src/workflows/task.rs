@@ -22,6 +22,17 @@ pub(super) struct Task {
 
 #[pymethods]
 impl Task {
+    fn thread_starts(&self) -> bool {
+        self.reply.thread_starts()
+    }
+
+    fn thread_ends(&self, py: Python<'_>) -> PyResult<()> {
+        crate::errors::guarded(py, || {
+            self.reply.thread_ends();
+            Ok(())
+        })
+    }
+
     #[getter]
     fn token(&self) -> u64 {
         self.run.token

@@ -1,5 +1,6 @@
 //! Passes the requests of a run's state machine to the worker in Python, in order.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use pyo3::prelude::*;
 use unanimity::base::reply::{Lost, Reply};
 use unanimity::model::history::CallNumber;
 use unanimity::model::queue::QueueSpec;
+use unanimity::model::value::Text;
 use unanimity::participants::workflows::{DrivenRun, WorkflowWorker};
 use unanimity::protocol::workflow::{self, ActivationReply, TaskAnswer};
 
@@ -21,12 +23,41 @@ use crate::once::intern;
 /// Steps enforce their own timeouts.
 const NO_TIMEOUT: Duration = Duration::from_secs(1 << 40);
 
-/// A reply that is sent at most once.
-pub(super) struct ReplyOnce<T: Lost>(Mutex<Option<Reply<T>>>);
+/// The number of threads in this process that are working for a task.
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+/// Whether a synchronous step is running, which only the end of the process can stop.
+pub(crate) fn has_step_threads() -> bool {
+    THREADS.load(Ordering::SeqCst) > 0
+}
+
+struct ReplyState<T: Lost> {
+    reply: Option<Reply<T>>,
+    /// The first response, while it waits for `threads`.
+    answer: Option<T>,
+    threads: usize,
+}
+
+/// A reply that is sent at most once, and not while a thread is working for its request.
+pub(super) struct ReplyOnce<T: Lost>(Mutex<ReplyState<T>>);
 
 impl<T: Lost> ReplyOnce<T> {
     fn new(reply: Reply<T>) -> Self {
-        Self(Mutex::new(Some(reply)))
+        Self(Mutex::new(ReplyState { reply: Some(reply), answer: None, threads: 0 }))
+    }
+
+    /// Delays the reply until [`Self::thread_ends`]. Returns false if there is a response already.
+    pub(super) fn thread_starts(&self) -> bool {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_open = state.reply.is_some() && state.answer.is_none();
+        state.threads += usize::from(is_open);
+        THREADS.fetch_add(usize::from(is_open), Ordering::SeqCst);
+        is_open
+    }
+
+    pub(super) fn thread_ends(&self) {
+        THREADS.fetch_sub(1, Ordering::SeqCst);
+        self.update(|state| state.threads -= 1);
     }
 
     /// Sends the response of Python code.
@@ -38,8 +69,21 @@ impl<T: Lost> ReplyOnce<T> {
     }
 
     fn send(&self, answer: T) {
-        let reply = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(reply) = reply {
+        self.update(|state| {
+            if state.reply.is_some() {
+                state.answer.get_or_insert(answer);
+            }
+        });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut ReplyState<T>)) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut state);
+        if state.threads == 0
+            && let Some(answer) = state.answer.take()
+            && let Some(reply) = state.reply.take()
+        {
+            drop(state);
             reply.send(answer);
         }
     }
@@ -51,6 +95,8 @@ pub(crate) struct PythonWorker {
     worker: Arc<Py<PyAny>>,
     work: Arc<Method>,
     queue: Option<QueueSpec>,
+    step_queues: Vec<QueueSpec>,
+    required: Vec<Text>,
 }
 
 impl PythonWorker {
@@ -62,7 +108,13 @@ impl PythonWorker {
         let callable = worker.getattr("work")?.unbind();
         let work = Arc::new(Method { callable, is_async: true, owner, name: "work" });
         let queue = queue_of(worker.getattr("queue")?.extract::<Option<String>>()?.as_deref())?;
-        Ok(Self { bridge: Arc::clone(bridge), worker: Arc::new(worker.unbind()), work, queue })
+        let strings = |name| worker.getattr(name)?.extract::<Vec<String>>();
+        let step_queues =
+            strings("step_queues")?.into_iter().filter_map(|it| queue_of(Some(&it)).transpose());
+        let step_queues = step_queues.collect::<PyResult<_>>()?;
+        let required = strings("required")?.into_iter().map(Text::from).collect();
+        let (bridge, worker) = (Arc::clone(bridge), Arc::new(worker.unbind()));
+        Ok(Self { bridge, worker, work, queue, step_queues, required })
     }
 
     fn run(&self, call: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<Py<PyAny>> + Send + 'static) {
@@ -74,6 +126,14 @@ impl PythonWorker {
 impl WorkflowWorker for PythonWorker {
     fn queue(&self) -> Option<&QueueSpec> {
         self.queue.as_ref()
+    }
+
+    fn step_queues(&self) -> &[QueueSpec] {
+        &self.step_queues
+    }
+
+    fn required(&self) -> &[Text] {
+        &self.required
     }
 
     fn activate(

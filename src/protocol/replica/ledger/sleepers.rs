@@ -3,6 +3,7 @@
 //!
 //! Invariant: the set of due runs does not depend on which runs are archived.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::super::archive::{Owners, Sleeper};
@@ -11,7 +12,7 @@ use super::Ledger;
 use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::sleep::{WOKEN_MAX, due_keys, wake_key};
+use crate::model::sleep::{ASLEEP, READY, WOKEN_MAX, due_keys, store_in_key, wake_key};
 use crate::model::time::Timestamp;
 
 impl Ledger {
@@ -19,6 +20,22 @@ impl Ledger {
     pub(super) fn due(&self, stores: &[StoreName], at: Timestamp) -> Vec<CoordinationId> {
         let of_store = |store| self.sleepers(&due_keys(store, at), WOKEN_MAX);
         stores.iter().flat_map(of_store).map(|(_, id)| id).collect()
+    }
+
+    pub(in super::super) fn unattended(&self) -> Vec<StoreName> {
+        let mut stores: BTreeSet<_> =
+            self.open().filter_map(|it| it.request.stores.first().cloned()).collect();
+        // Visit the first key of each workflow, which has its earliest time.
+        let mut range = ASLEEP.map(str::to_owned);
+        while let Some((key, _)) = self.sleepers(&range, 1).pop()
+            && let Some(store) = store_in_key(&key)
+        {
+            range[0] = format!("{}\u{1}", wake_key(&store, None).max(key.clone()));
+            if key <= wake_key(&store, Some(READY)) {
+                stores.insert(store);
+            }
+        }
+        stores.into_iter().collect()
     }
 
     pub(in super::super) fn count_dispatchers(&self) -> u64 {

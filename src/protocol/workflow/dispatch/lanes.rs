@@ -1,8 +1,8 @@
 //! The tickets of a queue, in one lane per key, and the order in which they get slots.
 //!
-//! Runs that want to continue go first. Then the keys take turns, and priority and arrival order
-//! the tickets of one key. Invariant: the cost of an operation is logarithmic in the number of
-//! tickets, however many of them are blocked.
+//! The keys take turns. Within a key, runs that want to continue go first, and then priority and
+//! arrival decide. Invariant: the cost of an operation is logarithmic in the number of tickets,
+//! however many of them are blocked, and linear in the number of workflows.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +11,21 @@ use crate::model::queue::{Member, QueueEntry, Stage, TicketId};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
-type Rank = (Reverse<i32>, Timestamp, u64, TicketId);
+type Rank = (Reverse<(bool, i32)>, Timestamp, u64, TicketId);
+
+/// The tickets that can only be granted under the same conditions, whatever their keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Class {
+    pub(super) workflow: Text,
+    pub(super) is_resumption: bool,
+}
 
 #[derive(Clone, Debug, Default)]
 struct Lane {
     /// Lanes with lower turns go first.
     turn: u64,
-    waiting: BTreeSet<Rank>,
+    /// No set is empty.
+    waiting: BTreeMap<Class, BTreeSet<Rank>>,
     /// The number of its tickets, and of those that count for `max_per_key`.
     tickets: usize,
     held: usize,
@@ -29,9 +37,8 @@ struct Lane {
 pub(super) struct Lanes {
     members: BTreeMap<TicketId, Member>,
     by_key: BTreeMap<Text, Lane>,
-    /// The lanes that have a waiting ticket and room for it, by turn.
-    ready: BTreeMap<u64, Text>,
-    resuming: BTreeSet<Rank>,
+    /// The lanes that have a waiting ticket of each class and room for it, by turn.
+    ready: BTreeMap<Class, BTreeMap<u64, Text>>,
     /// The debounced tickets, by the end of their delay.
     delayed: BTreeSet<(Timestamp, TicketId)>,
     /// The key of the latest grant. It yields even to keys that have arrived since.
@@ -40,12 +47,29 @@ pub(super) struct Lanes {
     max_per_key: Option<usize>,
     pub(super) waiting: usize,
     pub(super) running: usize,
+    /// The part of `running` of each workflow that has one.
+    pub(super) running_by_workflow: BTreeMap<Text, usize>,
     /// The number of tickets with [`Member::is_rated`].
     pub(super) starting: usize,
 }
 
 fn rank(id: &TicketId, member: &Member) -> Rank {
-    (Reverse(member.claim.priority), member.claim.at, member.arrival, id.clone())
+    let claim = &member.claim;
+    (Reverse((claim.is_resumption, claim.priority)), claim.at, member.arrival, id.clone())
+}
+
+fn class(member: &Member) -> Class {
+    Class { workflow: member.claim.workflow.clone(), is_resumption: member.claim.is_resumption }
+}
+
+impl Lane {
+    fn include(&mut self, class: Class, rank: Rank, is_included: bool) {
+        if is_included {
+            self.waiting.entry(class).or_default().insert(rank);
+        } else if self.waiting.get_mut(&class).is_some_and(|it| it.remove(&rank) && it.is_empty()) {
+            self.waiting.remove(&class);
+        }
+    }
 }
 
 fn delay_end(member: &Member) -> Option<Timestamp> {
@@ -97,20 +121,21 @@ impl Lanes {
         };
         let is_waiting = member.stage == Stage::Requested && member.successor.is_none();
         count(&mut self.waiting, is_waiting);
-        count(&mut self.running, matches!(member.stage, Stage::Granted | Stage::Started));
+        if matches!(member.stage, Stage::Granted | Stage::Started) {
+            count(&mut self.running, true);
+            count(self.running_by_workflow.entry(member.claim.workflow.clone()).or_default(), true);
+            self.running_by_workflow.retain(|_, running| *running > 0);
+        }
         count(&mut self.starting, member.is_rated);
         let waits = is_added && is_waiting;
-        if member.claim.is_resumption {
-            return include(&mut self.resuming, rank(id, member), waits);
-        }
         let delay_end = delay_end(member);
         if let Some(at) = delay_end {
             include(&mut self.delayed, (at, id.clone()), waits);
         }
         self.update(&member.claim.key, |lane| {
             count(&mut lane.tickets, true);
-            count(&mut lane.held, member.stage != Stage::Requested);
-            include(&mut lane.waiting, rank(id, member), waits && delay_end.is_none());
+            count(&mut lane.held, member.stage != Stage::Requested && !member.claim.is_resumption);
+            lane.include(class(member), rank(id, member), waits && delay_end.is_none());
             if member.claim.succession.is_some() {
                 include(&mut lane.rivals, id.clone(), is_added && member.successor.is_none());
             }
@@ -121,11 +146,17 @@ impl Lanes {
         self.turns += 1;
         let new = || Lane { turn: self.turns, ..Lane::default() };
         let lane = self.by_key.entry(key.clone()).or_insert_with(new);
-        self.ready.remove(&lane.turn);
+        for class in lane.waiting.keys() {
+            let is_last =
+                |it: &mut BTreeMap<_, _>| it.remove(&lane.turn).is_some() && it.is_empty();
+            if self.ready.get_mut(class).is_some_and(is_last) {
+                self.ready.remove(class);
+            }
+        }
         change(lane);
         let has_room = key.is_empty() || self.max_per_key.is_none_or(|most| lane.held < most);
-        if has_room && !lane.waiting.is_empty() {
-            self.ready.insert(lane.turn, key.clone());
+        for class in lane.waiting.keys().filter(|class| has_room || class.is_resumption) {
+            self.ready.entry(class.clone()).or_default().insert(lane.turn, key.clone());
         }
     }
 
@@ -154,19 +185,25 @@ impl Lanes {
             && let Some((_, id)) = self.delayed.pop_first()
         {
             let member = &self.members[&id];
-            let (key, rank) = (member.claim.key.clone(), rank(&id, member));
-            self.update(&key, |lane| include(&mut lane.waiting, rank, true));
+            let (key, class, rank) = (member.claim.key.clone(), class(member), rank(&id, member));
+            self.update(&key, |lane| lane.include(class, rank, true));
         }
     }
 
-    pub(super) fn next_to_resume(&self) -> Option<&TicketId> {
-        self.resuming.first().map(|(.., id)| id)
+    /// The classes that have a ticket whose key has room.
+    pub(super) fn ready_classes(&self) -> impl Iterator<Item = &Class> {
+        self.ready.keys()
     }
 
-    pub(super) fn next_to_start(&self) -> Option<&TicketId> {
-        let other = self.ready.values().find(|key| self.served.as_ref() != Some(key));
-        let lane = self.by_key.get(other.or_else(|| self.ready.values().next())?)?;
-        lane.waiting.first().map(|(.., id)| id)
+    /// The ticket that is next among the classes that `may_go`.
+    pub(super) fn next(&self, may_go: impl Fn(&Class) -> bool) -> Option<&TicketId> {
+        let open: Vec<_> = self.ready.iter().filter(|(class, _)| may_go(class)).collect();
+        let first = open.iter().flat_map(|(_, lanes)| lanes.iter().take(2));
+        let (turn, key) =
+            first.min_by_key(|(turn, key)| (self.served.as_ref() == Some(key), *turn))?;
+        let classes = open.iter().filter(|(_, lanes)| lanes.contains_key(turn));
+        let lane = self.by_key.get(key)?;
+        classes.filter_map(|(class, _)| lane.waiting.get(class)?.first()).min().map(|(.., id)| id)
     }
 
     /// The entries that rebuild the tickets, and the order of their lanes.

@@ -2,7 +2,8 @@
 //!
 //! A dispatcher is stored like a workflow run. It has one owner at a time, any instance can send it
 //! a message, and it is suspended while it has nothing to do. This file reads its inbox, records
-//! its decisions and sends them. `queue` and `schedule` make the decisions.
+//! its decisions and sends them. `queue` and `schedule` make the decisions, and `registry` knows
+//! which processes can act on them. `watchdog` detects a frozen owner.
 //!
 //! Invariants: a decision is sent only after the journal has accepted its record from this owner,
 //! and is sent until it has arrived. It needs no sync, because nothing leaves the journal before a
@@ -12,26 +13,33 @@
 mod lanes;
 mod latest;
 mod queue;
+mod registry;
 mod schedule;
 #[cfg(test)]
 mod tests;
 mod timetable;
+mod watchdog;
 
+pub use registry::Roster;
 pub use schedule::{Schedule, run_of_schedule};
 pub use timetable::Timetable;
+pub use watchdog::{Progress, Remedy, Watchdog};
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use self::queue::Queue;
+use self::registry::Registry;
 use super::boundary::{Outgoing, RunEffect, RunInput, Sent};
 use super::ending::WAKE_AT_MAX;
 use super::inbox::Reads;
-use super::{PAUSE, Phase, RunMachine, Settings, batches, running_outcome};
-use crate::model::dispatcher::QUEUE;
+use super::{PAUSE, Phase, RunMachine, Settings, Suspension, batches, running_outcome};
+use crate::model::dispatcher::{QUEUE, REGISTRY};
 use crate::model::history::{Entry, HISTORY_VERSION};
+use crate::model::ids::InstanceId;
 use crate::model::record::{Durability, Record};
 use crate::model::run::{Kept, Message, MessageBody, RunLog, RunStatus};
+use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
 use crate::protocol::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 
@@ -39,6 +47,10 @@ use crate::protocol::{Assignment, Effect, Header, Input, Machine, ProtocolError,
 const IDLE_PER_ITEM: Duration = Duration::from_millis(10);
 /// How often a queue whose declarations differ checks which of their instances have exited.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a dispatcher that lacks workers looks for them.
+const ROSTER_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a roster is trusted. After that, only this process is known to be alive.
+const ROSTER_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The decisions of one kind of dispatcher. Times are those of runs.
 trait Rules {
@@ -46,8 +58,10 @@ trait Rules {
     fn load(&mut self, entries: &mut dyn Iterator<Item = &Entry>);
     fn receive(&mut self, time: Timestamp, message: &Message);
     /// Makes the decisions that are due by this time.
-    fn decide(&mut self, time: Timestamp);
-    fn next_due(&self) -> Option<Timestamp>;
+    fn decide(&mut self, _time: Timestamp, _roster: &Roster) {}
+    fn next_due(&self, _roster: &Roster) -> Option<Timestamp> {
+        None
+    }
     /// The entries for the changes since the last call. `is_last` precedes a suspension.
     fn take_changes(&mut self, is_last: bool) -> Vec<Entry>;
     /// The entries that rebuild the state. Any prefix of them leaves the state unchanged.
@@ -55,15 +69,56 @@ trait Rules {
     /// The number of entries after which a snapshot is worth its cost.
     fn entries_max(&self) -> usize;
     /// The decisions to send next. [`Self::sent`] follows unless there are none.
-    fn take_outgoing(&mut self, time: Timestamp) -> Vec<Outgoing>;
-    fn sent(&mut self, time: Timestamp, results: &[Sent]);
+    fn take_outgoing(&mut self, _time: Timestamp) -> Vec<Outgoing> {
+        Vec::new()
+    }
+    fn sent(&mut self, _time: Timestamp, _results: &[Sent]) {}
     fn status(&self) -> RunStatus;
+    /// Whether more workers would change a decision.
+    fn lacks_workers(&self, _roster: &Roster) -> bool {
+        false
+    }
+    /// Whether an instance has declared something since the last call.
+    fn take_new_declaration(&mut self) -> bool {
+        false
+    }
+    /// The instances whose exit would make a difference.
+    fn instances_to_check(&self, _is_new: bool) -> Vec<InstanceId> {
+        Vec::new()
+    }
+    /// Handles a roster that was just read, and the checked instances that are not on it.
+    fn found_workers(&mut self, _dead: &[InstanceId], _roster: &Roster) {}
 }
 
 #[derive(Clone, Debug)]
 enum Kind {
     Queue(Box<Queue>),
     Schedule(Box<Schedule>),
+    Registry(Registry),
+}
+
+impl Kind {
+    fn rules(&self) -> &dyn Rules {
+        match self {
+            Self::Queue(queue) => &**queue,
+            Self::Schedule(schedule) => &**schedule,
+            Self::Registry(registry) => registry,
+        }
+    }
+}
+
+/// What a dispatcher knows about the workers, and its requests for them.
+#[derive(Clone, Debug)]
+struct Workers {
+    /// The roster with only this process.
+    own: Arc<Roster>,
+    roster: Arc<Roster>,
+    expires_at: Option<Timestamp>,
+    has_new_declaration: bool,
+    asked_at: Option<Timestamp>,
+    /// The instances to check, while a request is outstanding.
+    checking: Option<Vec<InstanceId>>,
+    ask_at: Option<Timestamp>,
 }
 
 /// The state machine of a queue or a schedule.
@@ -87,7 +142,7 @@ pub struct Dispatcher {
     status: Arc<RunStatus>,
     is_sending: bool,
     send_at: Option<Timestamp>,
-    check_liveness_at: Option<Timestamp>,
+    workers: Workers,
     idle_until: Option<Timestamp>,
 }
 
@@ -106,8 +161,15 @@ fn entries_of(log: &RunLog) -> impl DoubleEndedIterator<Item = &Entry> {
 
 impl Dispatcher {
     /// Creates the machine, which then receives [`Input::Started`] or [`Input::Resumed`].
-    pub fn new(assignment: Assignment, settings: Settings, now: Timestamp) -> Self {
+    /// `own` is the roster with only this process.
+    pub fn new(
+        assignment: Assignment,
+        settings: Settings,
+        own: Arc<Roster>,
+        now: Timestamp,
+    ) -> Self {
         let kind = match assignment.request.id.as_str().split_once('/') {
+            Some((QUEUE, REGISTRY)) => Kind::Registry(Registry::default()),
             Some((QUEUE, name)) => Kind::Queue(Box::new(Queue::new(name.into()))),
             _ => Kind::Schedule(Box::default()),
         };
@@ -127,7 +189,15 @@ impl Dispatcher {
             status: Arc::default(),
             is_sending: false,
             send_at: None,
-            check_liveness_at: None,
+            workers: Workers {
+                roster: Arc::clone(&own),
+                own,
+                expires_at: None,
+                has_new_declaration: false,
+                asked_at: None,
+                checking: None,
+                ask_at: None,
+            },
             idle_until: None,
         }
     }
@@ -136,6 +206,7 @@ impl Dispatcher {
         match &mut self.kind {
             Kind::Queue(queue) => &mut **queue,
             Kind::Schedule(schedule) => &mut **schedule,
+            Kind::Registry(registry) => registry,
         }
     }
 
@@ -153,11 +224,7 @@ impl Dispatcher {
                 self.is_sending = false;
                 self.send_at = results.contains(&Sent::Failed).then_some(now + PAUSE);
             }
-            RunInput::FoundDead(dead) => {
-                if let Kind::Queue(queue) = &mut self.kind {
-                    queue.forget_declarations(&dead);
-                }
-            }
+            RunInput::FoundWorkers(roster) => self.found_workers(now, roster),
             RunInput::Outdated => {
                 self.phase = Phase::Active;
                 self.reads.expect_more();
@@ -186,8 +253,12 @@ impl Dispatcher {
 
     fn advance(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
         let time = self.run_time(now);
+        if self.workers.expires_at.take_if(|at| *at <= now).is_some() {
+            self.workers.roster = Arc::clone(&self.workers.own);
+        }
         if let Some(current_at) = self.reads.current_at().filter(|_| !self.is_closing) {
-            self.rules().decide(current_at);
+            let roster = Arc::clone(&self.workers.roster);
+            self.rules().decide(current_at, &roster);
         }
         self.write(false, out);
         if self.is_closing {
@@ -202,7 +273,10 @@ impl Dispatcher {
         if self.next_due().is_some_and(|at| at <= time) {
             self.reads.want_messages();
         }
-        self.check_liveness(now, out);
+        if let Kind::Schedule(schedule) = &mut self.kind {
+            out.extend(schedule.warning.take().map(|it| Effect::Run(RunEffect::Warn(it))));
+        }
+        self.find_workers(now, out);
         self.advance_idle(now, out);
     }
 
@@ -212,6 +286,8 @@ impl Dispatcher {
         if entries.is_empty() && received == self.handled {
             return;
         }
+        // A probe must not keep the dispatcher in memory.
+        self.idle_until.take_if(|_| !entries.is_empty());
         let kept = self.status.kept;
         let messages = usize::try_from(received - kept.first_message).unwrap_or(usize::MAX);
         entries.push(Entry::Handled { messages });
@@ -228,8 +304,9 @@ impl Dispatcher {
 
     fn record(&mut self, mut entries: Vec<Entry>, kept: Kept, out: &mut Vec<Effect>) {
         if self.batches == kept.first_batch {
+            let version = HISTORY_VERSION;
             entries
-                .insert(0, Entry::Started { version: HISTORY_VERSION, converted: 0, next_call: 0 });
+                .insert(0, Entry::Started { version, converted: 0, next_call: 0, options: None });
         }
         let status = Arc::new(RunStatus { kept, ..self.rules().status() });
         let before = std::mem::replace(&mut self.status, status).kept;
@@ -242,35 +319,62 @@ impl Dispatcher {
         );
     }
 
-    fn check_liveness(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
-        let Kind::Queue(queue) = &mut self.kind else { return };
-        let is_new = std::mem::take(&mut queue.has_new_declaration);
-        let instances = queue.instances_to_check(is_new);
-        if instances.is_empty() {
-            self.check_liveness_at.take_if(|at| *at <= now);
-        } else if is_new || self.check_liveness_at.is_none_or(|at| at <= now) {
-            self.check_liveness_at = Some(now + LIVENESS_INTERVAL);
-            out.push(Effect::Run(RunEffect::FindDead(instances)));
+    /// Requests the roster, if the rules need it and have not had it recently.
+    fn find_workers(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
+        let is_new = self.rules().take_new_declaration() || self.workers.has_new_declaration;
+        let (rules, workers) = (self.kind.rules(), &mut self.workers);
+        (workers.has_new_declaration, workers.ask_at) = (is_new, None);
+        if workers.checking.is_some() {
+            return;
+        }
+        workers.has_new_declaration = false;
+        let instances = rules.instances_to_check(is_new);
+        let lacks_workers = !workers.own.has_workers() || rules.lacks_workers(&workers.roster);
+        if !lacks_workers && instances.is_empty() {
+            return;
+        }
+        let interval = if lacks_workers { ROSTER_INTERVAL } else { LIVENESS_INTERVAL };
+        workers.ask_at = workers.asked_at.map(|at| at + interval).filter(|at| *at > now && !is_new);
+        if workers.ask_at.is_none() {
+            (workers.asked_at, workers.checking) = (Some(now), Some(instances));
+            out.push(Effect::Run(RunEffect::FindWorkers));
         }
     }
 
+    fn found_workers(&mut self, now: Timestamp, roster: Option<Arc<Roster>>) {
+        // After an error, the lowest limits apply until the next check.
+        let (Some(mut dead), Some(roster)) = (self.workers.checking.take(), roster) else { return };
+        dead.retain(|instance| !roster.alive.contains(instance));
+        self.rules().found_workers(&dead, &roster);
+        let time = self.run_time(now);
+        if let Kind::Schedule(schedule) = &mut self.kind {
+            schedule.decide_from(time);
+        }
+        (self.workers.roster, self.workers.expires_at) = (roster, Some(now + ROSTER_AGE_MAX));
+    }
+
     fn advance_idle(&mut self, now: Timestamp, out: &mut Vec<Effect>) {
-        let soon = self.run_time(now) + self.settings.suspension_min;
-        let is_needed =
-            self.check_liveness_at.is_some() || self.next_due().is_some_and(|at| at < soon);
-        if is_needed || !self.may_suspend || !self.is_idle() {
+        let (soon, workers) = (self.run_time(now) + self.settings.suspension_min, &self.workers);
+        // A process without workflows keeps a dispatcher only while there is no worker.
+        let is_stand_in = !workers.own.has_workers();
+        let is_needed = workers.ask_at.is_some()
+            || workers.checking.is_some()
+            || self.next_due().is_some_and(|at| at < soon);
+        if !self.may_suspend || (is_needed && !is_stand_in) {
             self.idle_until = None;
             return;
         }
+        let is_relieved = is_stand_in && workers.roster.has_workers();
         let waiting = self.status.load.as_ref().map_or(0, |load| load.waiting);
         let reload = IDLE_PER_ITEM.saturating_mul(u32::try_from(waiting).unwrap_or(u32::MAX));
-        if *self.idle_until.get_or_insert(now + self.settings.idle_before_suspension + reload) > now
-        {
+        let until =
+            *self.idle_until.get_or_insert(now + self.settings.idle_before_suspension + reload);
+        if !self.is_idle() || (until > now && !is_relieved) {
             return;
         }
         self.write(true, out);
-        let wake_at =
-            self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
+        let due = self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
+        let wake_at = if is_stand_in { Some(READY) } else { due };
         let record = Record::Suspended { seen: self.handled, epoch: self.epoch() + 1, wake_at };
         (self.phase, self.idle_until) = (Phase::Leaving, None);
         out.push(Effect::Record { record, durability: Durability::Accepted });
@@ -279,8 +383,12 @@ impl Dispatcher {
 }
 
 impl RunMachine for Dispatcher {
-    fn allow_suspension(&mut self, is_allowed: bool) {
-        self.may_suspend = is_allowed;
+    fn allow_suspension(&mut self, suspension: Suspension) {
+        self.may_suspend = suspension == Suspension::Always;
+    }
+
+    fn can_hand_over(&self) -> bool {
+        matches!(self.phase, Phase::Loading | Phase::Active)
     }
 
     fn status(&self) -> &RunStatus {
@@ -299,10 +407,7 @@ impl RunMachine for Dispatcher {
     }
 
     fn next_due(&self) -> Option<Timestamp> {
-        match &self.kind {
-            Kind::Queue(queue) => queue.next_due(),
-            Kind::Schedule(schedule) => schedule.next_due(),
-        }
+        self.kind.rules().next_due(&self.workers.roster)
     }
 }
 
@@ -343,7 +448,8 @@ impl Machine for Dispatcher {
         }
         let due = self.next_due().filter(|_| !self.reads.is_active());
         let due = due.map(|at| Timestamp(at.0.saturating_sub(self.settings.clock_offset)));
-        let own = [self.reads.retry_at(), self.send_at, self.check_liveness_at, self.idle_until];
+        let idle_until = self.idle_until.filter(|_| self.is_idle());
+        let own = [self.reads.retry_at(), self.send_at, self.workers.ask_at, idle_until];
         own.into_iter().flatten().chain(due).min()
     }
 

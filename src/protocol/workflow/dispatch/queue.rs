@@ -1,6 +1,7 @@
 //! The rules of a queue: which tickets get slots, and which runs supersede others.
 //!
-//! Invariants: a grant never exceeds the lowest declared limit. A slot is freed only when its run
+//! Invariants: a grant never exceeds the lowest declared limit, and is made only while the processes
+//! with its workflow have capacity, so that it does not lie idle. A slot is freed only when its run
 //! has released it or is sealed, never by a timeout. A start counts against a rate limit from its
 //! grant until one window after its report, so a late start cannot crowd a window. A run is
 //! superseded only by one that was started later.
@@ -9,9 +10,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::boundary::{Outgoing, Sent};
-use super::Rules;
-use super::lanes::Lanes;
+use super::lanes::{Class, Lanes};
 use super::latest::LatestRuns;
+use super::{Roster, Rules};
 use crate::model::history::Entry;
 use crate::model::ids::InstanceId;
 use crate::model::queue::{
@@ -35,7 +36,7 @@ pub(super) struct Queue {
     latest: LatestRuns,
     arrivals: u64,
     declarations: Vec<(InstanceId, Limits)>,
-    pub(super) has_new_declaration: bool,
+    has_new_declaration: bool,
     /// The recent starts in order, and the number of all starts.
     starts: VecDeque<Timestamp>,
     start_count: u64,
@@ -45,6 +46,10 @@ pub(super) struct Queue {
     /// The tickets whose runs must be notified, and the ticket of each outstanding notice.
     to_notify: VecDeque<TicketId>,
     outstanding: Vec<TicketId>,
+}
+
+fn declared<'a>(all: impl IntoIterator<Item = &'a (InstanceId, Limits)>) -> QueueEntry {
+    QueueEntry::Declared(all.into_iter().map(|(id, it)| (id.clone(), (*it).into())).collect())
 }
 
 impl Queue {
@@ -73,7 +78,8 @@ impl Queue {
                 self.starts.drain(..expired.min(self.starts.len().saturating_sub(needed)));
             }
             QueueEntry::Declared(declarations) => {
-                self.declarations.clone_from(declarations);
+                self.declarations =
+                    declarations.iter().map(|(id, it)| (id.clone(), it.limits)).collect();
                 self.lanes.set_max_per_key(self.lowest(|limits| limits.max_per_key));
             }
             QueueEntry::Start(..) | QueueEntry::Notified => {}
@@ -96,30 +102,20 @@ impl Queue {
     fn declare(&mut self, instance: &InstanceId, limits: Limits) {
         let new = (instance.clone(), limits);
         if !self.declarations.contains(&new) {
-            self.note(QueueEntry::Declared(
-                self.declarations.iter().cloned().chain([new]).collect(),
-            ));
+            self.note(declared(self.declarations.iter().chain([&new])));
             self.has_new_declaration = true;
         }
     }
 
-    /// The instances whose exit would make a difference.
-    pub(super) fn instances_to_check(&self, is_new: bool) -> Vec<InstanceId> {
-        let differ = self.declarations.windows(2).any(|pair| pair[0].1 != pair[1].1);
-        let are_many = self.declarations.len() >= DECLARATIONS_UNCHECKED;
-        let matters = if is_new { differ || are_many } else { differ && self.lanes.waiting > 0 };
-        self.declarations.iter().filter(|_| matters).map(|(id, _)| id.clone()).collect()
-    }
-
     /// Drops the declarations of these instances. If no other is left, the latest stays.
-    pub(super) fn forget_declarations(&mut self, dead: &[InstanceId]) {
+    fn forget_declarations(&mut self, dead: &[InstanceId]) {
         let mut left = self.declarations.clone();
         left.retain(|(instance, _)| !dead.contains(instance));
         if left.is_empty() {
             left.extend(self.declarations.last().cloned());
         }
         if left != self.declarations {
-            self.note(QueueEntry::Declared(left));
+            self.note(declared(&left));
         }
     }
 
@@ -188,6 +184,34 @@ impl Queue {
         self.lowest(|limits| limits.max_running).is_none_or(|most| self.lanes.running < most)
     }
 
+    /// Whether the processes that have a workflow can work on one more of its tickets. Each process
+    /// enforces its own limit, so an estimate that is too high only makes a run wait for one.
+    fn has_capacity(&self, workflow: &str, roster: &Roster) -> bool {
+        if workflow.is_empty() || roster.has_unlisted {
+            return true;
+        }
+        let Some(lowest) = self.lowest(|limits| limits.max_per_process) else {
+            return roster.has(workflow);
+        };
+        let limit_of = |instance: &&InstanceId| {
+            let own = self.declarations.iter().filter(|(id, _)| id == *instance);
+            own.map(|(_, it)| it.max_per_process.unwrap_or(usize::MAX)).min().unwrap_or(lowest)
+        };
+        let instances: Vec<_> = roster.instances_with(workflow).collect();
+        let competes = |other: &str| {
+            roster.has(other) && roster.instances_with(other).all(|it| instances.contains(&it))
+        };
+        let running = self.lanes.running_by_workflow.iter().filter(|(other, _)| competes(other));
+        running.map(|(_, count)| count).sum::<usize>()
+            < instances.iter().map(limit_of).fold(0, usize::saturating_add)
+    }
+
+    /// The workflows that hold slots, although no process is known to have them.
+    fn deserted(&self, roster: &Roster) -> impl Iterator<Item = &Text> {
+        let workflows = self.lanes.running_by_workflow.keys();
+        workflows.filter(|it| self.lanes.waiting > 0 && !it.is_empty() && !roster.has(it))
+    }
+
     /// When the rate limits allow the next start. `None` if a start must be reported first.
     fn next_start_at(&self) -> Option<Timestamp> {
         self.rates().try_fold(Timestamp::default(), |earliest, rate| {
@@ -248,22 +272,22 @@ impl Rules for Queue {
             MessageBody::Report(report) => self.reported(time, report, message.sent_at),
             // The ids of erased runs must not remain.
             MessageBody::Compact => self.latest = LatestRuns::default(),
-            MessageBody::Declare(instance, limits) => self.declare(instance, *limits),
+            MessageBody::Declare(instance, declared) => self.declare(instance, declared.limits),
             _ => {}
         }
     }
 
-    fn decide(&mut self, time: Timestamp) {
+    fn decide(&mut self, time: Timestamp, roster: &Roster) {
         self.lanes.end_delays(time);
         while self.has_room() {
             let may_start = self.next_start_at().is_some_and(|at| at <= time);
-            let start = || self.lanes.next_to_start().filter(|_| may_start);
-            let Some(id) = self.lanes.next_to_resume().or_else(start).cloned() else { return };
+            let may_go = |it: &Class| {
+                (may_start || it.is_resumption) && self.has_capacity(&it.workflow, roster)
+            };
+            let Some(id) = self.lanes.next(may_go).cloned() else { return };
             let mut member = Member { stage: Stage::Granted, ..self.lanes.members()[&id].clone() };
-            if !member.claim.is_resumption {
-                member.is_rated = self.rates().next().is_some();
-                self.note(QueueEntry::Served(member.claim.key.clone()));
-            }
+            member.is_rated = !member.claim.is_resumption && self.rates().next().is_some();
+            self.note(QueueEntry::Served(member.claim.key.clone()));
             self.note(QueueEntry::Member(id.clone(), Some(member)));
             if self.to_notify.back() != Some(&id) {
                 self.to_notify.push_back(id);
@@ -271,8 +295,39 @@ impl Rules for Queue {
         }
     }
 
-    fn next_due(&self) -> Option<Timestamp> {
-        let start = self.lanes.next_to_start().filter(|_| self.has_room());
+    fn lacks_workers(&self, roster: &Roster) -> bool {
+        let is_blocked = |it: &Class| !self.has_capacity(&it.workflow, roster);
+        (self.has_room() && self.lanes.ready_classes().any(is_blocked))
+            || self.deserted(roster).next().is_some()
+    }
+
+    fn take_new_declaration(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_declaration)
+    }
+
+    fn instances_to_check(&self, is_new: bool) -> Vec<InstanceId> {
+        let differ = self.declarations.windows(2).any(|pair| pair[0].1 != pair[1].1);
+        let are_many = self.declarations.len() >= DECLARATIONS_UNCHECKED;
+        let matters = if is_new { differ || are_many } else { differ && self.lanes.waiting > 0 };
+        self.declarations.iter().filter(|_| matters).map(|(id, _)| id.clone()).collect()
+    }
+
+    fn found_workers(&mut self, dead: &[InstanceId], roster: &Roster) {
+        self.forget_declarations(dead);
+        let deserted: Vec<Text> = self.deserted(roster).cloned().collect();
+        if !deserted.is_empty() && self.to_notify.is_empty() {
+            // A repeated notice wakes the run, so that a process without its code frees the slot.
+            let holders = self.lanes.members().iter().filter(|(_, it)| {
+                matches!(it.stage, Stage::Granted | Stage::Started)
+                    && deserted.contains(&it.claim.workflow)
+            });
+            self.to_notify.extend(holders.map(|(id, _)| id.clone()));
+        }
+    }
+
+    fn next_due(&self, roster: &Roster) -> Option<Timestamp> {
+        let can_start = |it: &&Class| !it.is_resumption && self.has_capacity(&it.workflow, roster);
+        let start = self.has_room().then(|| self.lanes.ready_classes().find(can_start)).flatten();
         start
             .and_then(|_| self.next_start_at())
             .into_iter()
@@ -290,7 +345,7 @@ impl Rules for Queue {
     fn snapshot(&self) -> Vec<Entry> {
         let numbers = self.start_count - self.starts.len() as u64..;
         let starts = numbers.zip(&self.starts).map(|(number, at)| QueueEntry::Start(number, *at));
-        let declared = [QueueEntry::Declared(self.declarations.clone())].into_iter();
+        let declared = [declared(&self.declarations)].into_iter();
         let notified = self.is_notified.then_some(QueueEntry::Notified);
         let all = declared.chain(starts).chain(self.lanes.snapshot());
         let all = all.chain(self.latest.snapshot()).chain(notified);
@@ -332,6 +387,7 @@ impl Rules for Queue {
             max_running: self.lowest(|limits| limits.max_running),
             max_per_key: self.lowest(|limits| limits.max_per_key),
             rate: self.rates().max_by_key(interval),
+            max_per_process: self.lowest(|limits| limits.max_per_process),
         };
         let load = QueueLoad { waiting: self.lanes.waiting, running: self.lanes.running, limits };
         RunStatus { state: RunState::Waiting, load: Some(Box::new(load)), ..RunStatus::default() }

@@ -1,16 +1,17 @@
 //! The rules of a schedule: which of its times get a run.
 //!
 //! Invariants: one record advances the schedule and chooses the run, whose id contains its time.
-//! The runs of a schedule never overlap. A command takes effect as of the time when it was sent.
+//! The runs of a schedule never overlap. A command takes effect as of the time when it was sent. A time
+//! waits until a live process can run the definition, and is missed like any other meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::boundary::{Outgoing, Sent};
 use super::timetable::Timetable;
-use super::{Rules, entries_of, handled_in};
+use super::{Roster, Rules, entries_of, handled_in};
 use crate::model::history::Entry;
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::SCHEDULE_KEY;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
@@ -31,6 +32,12 @@ pub struct Schedule {
     has_changed: bool,
     /// The run whose start is outstanding.
     outstanding: Option<CoordinationId>,
+    /// Whether a time is due, but no process is known that can run it.
+    is_blocked: bool,
+    /// Decisions as of an earlier time would overlook the times that were missed while blocked.
+    decides_from: Timestamp,
+    has_warned: bool,
+    pub(super) warning: Option<String>,
 }
 
 fn run_id(definition: &ScheduleDefinition, at: Timestamp) -> Option<CoordinationId> {
@@ -76,6 +83,10 @@ impl Schedule {
     /// The first time that has neither got its run nor been dropped, unless the schedule is paused.
     pub fn next_time(&self) -> Option<Timestamp> {
         self.next.filter(|_| !self.state.is_paused)
+    }
+
+    pub(super) fn decide_from(&mut self, time: Timestamp) {
+        self.decides_from = time;
     }
 
     fn set_definition(&mut self, definition: Option<Arc<ScheduleDefinition>>) {
@@ -144,16 +155,21 @@ impl Rules for Schedule {
             }
             ScheduleCommand::Resume | ScheduleCommand::RunEnded(_) => return,
         }
-        self.has_changed = true;
+        (self.has_changed, self.is_blocked) = (true, false);
     }
 
-    fn decide(&mut self, time: Timestamp) {
-        let first = self.next_due().filter(|at| *at <= time);
+    fn decide(&mut self, time: Timestamp, roster: &Roster) {
+        let first = self.next_due(roster).filter(|at| *at <= time && self.decides_from <= time);
         let (Some(first), Some(timetable), Some(definition)) =
             (first, &self.timetable, self.state.definition.clone())
         else {
             return;
         };
+        if !roster.can_run(&definition) {
+            self.is_blocked = true;
+            return;
+        }
+        self.has_warned = false;
         let at = match definition.plan.missed {
             Missed::All => first,
             Missed::Last | Missed::None => timetable.latest(self.state.anchor, first, time),
@@ -168,8 +184,26 @@ impl Rules for Schedule {
         }
     }
 
-    fn next_due(&self) -> Option<Timestamp> {
-        self.next_time().filter(|_| !self.state.is_running)
+    fn next_due(&self, _: &Roster) -> Option<Timestamp> {
+        self.next_time().filter(|_| !self.state.is_running && !self.is_blocked)
+    }
+
+    fn lacks_workers(&self, _: &Roster) -> bool {
+        self.is_blocked
+    }
+
+    fn found_workers(&mut self, _: &[InstanceId], roster: &Roster) {
+        let Some(definition) = self.state.definition.as_ref().filter(|_| self.is_blocked) else {
+            return;
+        };
+        self.is_blocked = !roster.can_run(definition);
+        if self.is_blocked && !std::mem::replace(&mut self.has_warned, true) {
+            self.warning = Some(format!(
+                "the schedule '{}' is due, but no live process has a workflow '{}' that accepts \
+                 its arguments; start such a process, or define the schedule again",
+                definition.plan.id, definition.plan.workflow
+            ));
+        }
     }
 
     fn take_changes(&mut self, _: bool) -> Vec<Entry> {

@@ -2,6 +2,7 @@
 
 mod queues;
 mod schedules;
+mod workers;
 
 use std::collections::VecDeque;
 
@@ -35,24 +36,30 @@ struct Driver {
     now: Timestamp,
     log: RunLog,
     sent: Vec<Outgoing>,
-    dead: Vec<InstanceId>,
+    /// What the journal would report about the workers.
+    roster: Roster,
 }
 
 impl Driver {
     fn start(id: &CoordinationId, now: Timestamp) -> Self {
+        Self::start_in(Roster::unlisted(), id, now)
+    }
+
+    /// Starts a dispatcher in a process that has this roster for itself.
+    fn start_in(own: Roster, id: &CoordinationId, now: Timestamp) -> Self {
         let request = Arc::new(CoordinationRequest::of_dispatcher(id, now).unwrap());
         let assignment =
             Assignment { request, owner: instance("owner"), epoch: 1, locks: Arc::new([]) };
-        let machine = Dispatcher::new(assignment, Settings::default(), now);
-        let mut driver =
-            Self { machine, now, log: RunLog::default(), sent: Vec::new(), dead: Vec::new() };
+        let machine = Dispatcher::new(assignment, Settings::default(), Arc::new(own), now);
+        let roster = Roster { alive: ["one", "two"].map(instance).into(), ..Roster::unlisted() };
+        let mut driver = Self { machine, now, log: RunLog::default(), sent: Vec::new(), roster };
         driver.step(Input::Started);
         driver
     }
 
     fn restart(&mut self) {
-        self.machine =
-            Dispatcher::new(self.machine.assignment.clone(), Settings::default(), self.now);
+        let (assignment, own) = (self.machine.assignment.clone(), &self.machine.workers.own);
+        self.machine = Dispatcher::new(assignment, Settings::default(), Arc::clone(own), self.now);
         self.step(Input::Resumed);
     }
 
@@ -91,7 +98,9 @@ impl Driver {
                 self.sent.extend(outgoing);
                 Some(RunInput::Sent(results))
             }
-            Effect::Run(RunEffect::FindDead(_)) => Some(RunInput::FoundDead(self.dead.clone())),
+            Effect::Run(RunEffect::FindWorkers) => {
+                Some(RunInput::FoundWorkers(Some(Arc::new(self.roster.clone()))))
+            }
             _ => None,
         }
     }

@@ -184,4 +184,16 @@ impl Runs for WrappedJournal {
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
         self.inner.list_runs(filter, reply);
     }
+
+    fn detects_frozen_owners(&self) -> bool {
+        false
+    }
+
+    fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
+        self.inner.unattended(reply);
+    }
+
+    fn adopt_unattended(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
+        self.inner.adopt_unattended(stores, reply);
+    }
 }

@@ -87,7 +87,7 @@ struct State {
     runs: BTreeMap<CoordinationId, Run>,
     /// The calls that workers want to make to their own engines.
     engine_calls: Vec<(InstanceId, EngineCall)>,
-    /// Set if the processes also have the workflow of `jobs`.
+    /// Set if the processes have the workflow of `jobs` instead.
     jobs: Option<Arc<jobs::Jobs>>,
     flaw: Option<Flaw>,
     /// The percentage of attempts and activations that fail at random.

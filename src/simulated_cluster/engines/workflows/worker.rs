@@ -54,10 +54,12 @@ impl Workflows {
         host: &Arc<Host>,
         mut adapters: Adapters,
     ) -> Adapters {
-        adapters.stores.extend(super::jobs::store(self, host));
-        let (workflows, host) = (Arc::clone(self), Arc::clone(host));
-        let worker = Worker { workflows, host, running: Arc::default() };
-        adapters.stores.push((StoreName::new(WORKFLOW).unwrap(), Arc::new(Store(worker)), true));
+        let stores = super::jobs::stores(self, host).unwrap_or_else(|| {
+            let (workflows, host) = (Arc::clone(self), Arc::clone(host));
+            let worker = Worker { workflows, host, running: Arc::default() };
+            vec![(StoreName::new(WORKFLOW).unwrap(), Arc::new(Store(worker)), true)]
+        });
+        adapters.stores.extend(stores);
         let (cluster, syncs) = (Arc::clone(&self.cluster), !self.has(Flaw::NoSync));
         let wrap: JournalWrapper =
             Box::new(move |inner| Arc::new(WrappedJournal::on_disk(inner, cluster, syncs)));

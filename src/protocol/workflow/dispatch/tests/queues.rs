@@ -23,11 +23,11 @@ fn run(number: u64) -> CoordinationId {
 impl Driver {
     fn queue(limits: Limits) -> Self {
         let mut queue = Self::start(&queue_id("imports"), Timestamp(0));
-        queue.send(MessageBody::Declare(instance("one"), limits));
+        queue.send(MessageBody::Declare(instance("one"), limits.into()));
         queue
     }
 
-    fn report(&mut self, number: u64, stage: Stage, claim: Option<Claim>) {
+    pub(super) fn report(&mut self, number: u64, stage: Stage, claim: Option<Claim>) {
         let (ticket, limits) = ((run(number), number), Limits::default());
         self.send(MessageBody::Report(Box::new(Report {
             ticket,
@@ -38,7 +38,7 @@ impl Driver {
         })));
     }
 
-    fn request(&mut self, number: u64, claim: Claim) {
+    pub(super) fn request(&mut self, number: u64, claim: Claim) {
         self.report(number, Stage::Requested, Some(claim));
     }
 
@@ -51,7 +51,7 @@ impl Driver {
         self.sent.drain(..).filter_map(notice).collect()
     }
 
-    fn grants(&mut self) -> Vec<u64> {
+    pub(super) fn grants(&mut self) -> Vec<u64> {
         let grants = self.notices().into_iter().filter(|it| matches!(it.1, Notice::Granted { .. }));
         grants.map(|(ticket, _)| ticket).collect()
     }
@@ -73,14 +73,16 @@ impl Model {
 
     /// The tickets that could get a slot now.
     fn eligible(&self, now: Timestamp) -> Vec<(u64, Claim)> {
-        let Limits { max_running, max_per_key, rate } = self.limits;
+        let Limits { max_running, max_per_key, rate, .. } = self.limits;
         let working = self.count(|_, stage| matches!(stage, Stage::Granted | Stage::Started));
         let starting = self.count(|it, stage| stage == Stage::Granted && !it.is_resumption);
         let may_start = rate.is_none_or(|rate| {
             starting + self.starts.iter().filter(|at| at.0 + rate.micros > now.0).count()
                 < rate.starts
         });
-        let held = |key: &Text| self.count(|it, stage| it.key == *key && stage > Stage::Requested);
+        let held = |key: &Text| {
+            self.count(|it, stage| it.key == *key && stage > Stage::Requested && !it.is_resumption)
+        };
         let has_room =
             |key: &Text| key.is_empty() || max_per_key.is_none_or(|most| held(key) < most);
         let eligible = self.tickets.iter().filter(|(_, (claim, stage))| {
@@ -96,17 +98,15 @@ impl Model {
         if stage != Stage::Requested {
             return;
         }
-        let rivals = eligible.iter().filter(|(_, it)| it.is_resumption || it.key == claim.key);
+        let rivals = eligible.iter().filter(|(_, it)| it.key == claim.key);
         let first = rivals.min_by_key(|(_, it)| (!it.is_resumption, Reverse(it.priority)));
         assert_eq!(first.map(|it| it.0), Some(number));
         self.tickets.insert(number, (claim.clone(), Stage::Granted));
-        if !claim.is_resumption {
-            let others: BTreeSet<_> =
-                eligible.into_iter().map(|it| it.1.key).filter(|it| *it != claim.key).collect();
-            self.overtaken.retain(|(key, _)| others.contains(key));
-            for key in others {
-                assert!(self.overtaken.insert((key, claim.key.clone())), "a key has two turns");
-            }
+        let others: BTreeSet<_> =
+            eligible.into_iter().map(|it| it.1.key).filter(|it| *it != claim.key).collect();
+        self.overtaken.retain(|(key, _)| others.contains(key));
+        for key in others {
+            assert!(self.overtaken.insert((key, claim.key.clone())), "a key has two turns");
         }
     }
 
@@ -127,7 +127,8 @@ fn a_queue_grants_exactly_what_a_plain_model_allows_across_restarts_and_snapshot
         let mut random = Random(seed << 32);
         let mut limit = || random.pick(&[None, Some(1), Some(2), Some(4)]);
         let rate = limit().map(|starts| Rate { starts, micros: 20 });
-        let limits = Limits { max_running: limit(), max_per_key: limit(), rate };
+        let limits =
+            Limits { max_running: limit(), max_per_key: limit(), rate, max_per_process: None };
         let (mut queue, mut model) = (Driver::queue(limits), Model { limits, ..Model::default() });
         for number in 0..500 {
             let open: Vec<_> = model.tickets.keys().copied().collect();
@@ -137,7 +138,9 @@ fn a_queue_grants_exactly_what_a_plain_model_allows_across_restarts_and_snapshot
                 2..5 => queue.wait_until(queue.now + Duration::from_micros(10)),
                 5..12 if open.len() < 12 => {
                     let claim = match random.pick(&["a", "a", "b", "c", "", "resumption"]) {
-                        "resumption" => Claim { is_resumption: true, ..claim("") },
+                        "resumption" => {
+                            Claim { is_resumption: true, ..claim(random.pick(&["", "a"])) }
+                        }
                         key => Claim { priority: random.pick(&[0, 0, 1]), ..claim(key) },
                     };
                     model.tickets.insert(number, (claim.clone(), Stage::Requested));
@@ -184,14 +187,14 @@ fn a_backlog_delays_another_key_by_at_most_one_run() {
 #[test]
 fn the_lowest_limit_applies_until_its_instance_has_exited() {
     let mut queue = Driver::queue(running(1));
-    queue.send(MessageBody::Declare(instance("two"), running(3)));
+    queue.send(MessageBody::Declare(instance("two"), running(3).into()));
     queue.restart();
     for number in 0..5 {
         queue.request(number, claim(""));
     }
     queue.wait_until(queue.now + MINUTE);
     assert_eq!(queue.grants(), [0]);
-    queue.dead.push(instance("one"));
+    queue.roster.alive.remove(&instance("one"));
     queue.wait_until(queue.now + MINUTE);
     assert_eq!(queue.grants(), [1, 2]);
 }

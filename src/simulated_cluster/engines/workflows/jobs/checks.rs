@@ -12,11 +12,13 @@ use super::function::{OPERATIONS, PROGRESS, QUEUED_STEP};
 use super::worker::TOKENS;
 use super::{Attempt, INTERVAL, Jobs, Kind, MESSAGES, key_of};
 use crate::base::sync::lock;
-use crate::model::history::{Completion, Entry, Publication};
-use crate::model::ids::InstanceId;
+use crate::model::dispatcher::KEYS_PREFIX;
+use crate::model::history::{CallKind, Completion, Entry, Publication};
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::queue::{Holder, QueueEntry, Rate};
 use crate::model::record::Record;
+use crate::model::run::MessageBody;
 use crate::model::schedule::Missed;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
@@ -51,6 +53,45 @@ pub(super) fn unfinished(row: &Coordination) -> Option<String> {
     is_open |= !tickets.is_empty() || (!row.request.is_dispatcher() && row.ended_at().is_none());
     is_open
         .then(|| format!("{} ({}, {:?}) {tickets:?}", row.request.id, row.owner, status(row).state))
+}
+
+/// Checks that processes without the code have freed all slots and carried out the cancellations.
+pub(super) fn check_without_workers(workflows: &Workflows) -> Verdict {
+    workflows.network.count("times without workers");
+    for row in rows(workflows).iter().filter(|row| row.ended_at().is_none()) {
+        let id = &row.request.id;
+        if row.request.is_dispatcher() {
+            let running = status(row).load.as_ref().map_or(0, |load| load.running);
+            ensure(
+                running == 0 || id.as_str().contains(KEYS_PREFIX),
+                &format!("{id} has a slot in use"),
+            )?;
+        } else if bodies(row).any(|it| matches!(it, MessageBody::Cancel { .. })) {
+            ensure(!history(row).calls.is_empty(), &format!("{id} is not cancelled"))?;
+        }
+    }
+    Ok(())
+}
+
+fn bodies(row: &Coordination) -> impl Iterator<Item = &MessageBody> {
+    row.records.iter().filter_map(|(_, record)| match record {
+        Record::Message { message, .. } => Some(&message.body),
+        _ => None,
+    })
+}
+
+/// Checks that the message for a debounced run has reached the last run that it has joined, once.
+fn check_forwarding(workflows: &Workflows, id: &CoordinationId) -> Verdict {
+    let mut row = workflows.row(id).ok_or("a run with a message is lost")?;
+    while let Some(later) = status(&row).joined {
+        workflows.network.count("forwarded messages");
+        row = workflows.row(&later).ok_or("a joined run is lost")?;
+    }
+    let is_it = |it: &&MessageBody| matches!(it, MessageBody::Value { value, .. } if *value == id.as_str().into());
+    // A replaced run may have finished before the message was forwarded.
+    let count = bodies(&row).filter(is_it).count();
+    let is_late = count == 0 && returned(&row).is_none();
+    ensure(count == 1 || is_late, &format!("the message for {id} has arrived {count} times"))
 }
 
 /// Checks a limit, and counts how often it is reached.
@@ -121,8 +162,13 @@ impl Jobs {
         within(network, "limit of a key's steps", of_key, limits.max_per_key)?;
         let working = attempts().filter(|it| Kind::of(&it.run).has_queue()).count();
         within(network, "limit of runs", working, self.runs.limits.max_running)?;
+        let here = || observed.attempts.iter().filter(|((at, ..), _)| at == by).map(|(_, it)| it);
+        let steps = here().filter(|it| it.is_queued).count();
+        within(network, "limit of a process's steps", steps, limits.max_per_process)?;
+        let runs = here().filter(|it| Kind::of(&it.run).has_queue()).count();
+        within(network, "limit of a process's runs", runs, self.runs.limits.max_per_process)?;
         let open = observed.begun.iter().filter(|it| key_of(it) == key_of(id)).count();
-        if matches!(Kind::of(id), Kind::Queued | Kind::Chat) {
+        if matches!(Kind::of(id), Kind::Queued | Kind::Chat | Kind::Parent | Kind::Child) {
             return within(network, "limit of a key's runs", open, self.runs.limits.max_per_key);
         }
         ensure(open <= 1, "the runs of a key or a schedule overlap")
@@ -157,6 +203,8 @@ impl Jobs {
             network.count(if is_next { "consecutive times" } else { "missed times" });
             ensure(is_next || missed != Missed::All, "a schedule has lost a time")?;
         }
+        let messaged = lock(&self.observed).messaged.clone();
+        messaged.iter().try_for_each(|id| check_forwarding(workflows, id))?;
         check_rate(network, "rate of runs", &starts, self.runs.limits.rate)?;
         check_rate(
             network,
@@ -193,7 +241,7 @@ fn check_outcome(network: &Network, row: &Coordination, all: &[Arc<Coordination>
             );
             ensure(history.calls.len() == 1 && !has_old_message, "an earlier generation is kept")
         }
-        (Kind::Replacing, None) => {
+        (Kind::Replacing | Kind::Latest, None) => {
             let has_begun = !history.calls.is_empty();
             network.count(if has_begun { "replaced runs" } else { "replaced waiting runs" });
             ensure(later.next().is_some(), "the newest run is replaced")
@@ -224,7 +272,9 @@ fn check_streams(network: &Network, row: &Coordination) -> Verdict {
         progress.len() as u64 == (history.generation_number() + 1) * OPERATIONS as u64;
     let has_returned = returned(row).is_some() && status(row).joined.is_none();
     ensure(is_in_order && (is_complete || !has_returned), "a value does not appear exactly once")?;
-    for (number, call) in &history.calls {
+    for (number, call) in
+        history.calls.iter().filter(|(_, it)| it.scheduled.target.kind != CallKind::Child)
+    {
         let Some(Completion::Returned(result)) = history.completion_of(call) else { continue };
         let attempt =
             |it: &Publication| it.source.as_ref().filter(|it| it.0 == *number).map(|it| it.2);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use super::super::super::log::EPOCH;
 use super::super::super::network::Network;
@@ -11,24 +12,30 @@ use super::super::super::world::{SETTLE_MAX, World};
 use super::super::function::TOPIC;
 use super::super::play::with_faults;
 use super::super::request;
-use super::checks::{rows, unfinished};
-use super::{INTERVAL, Jobs, Kind, MESSAGES, SCHEDULE, STORE, WORKFLOW, key_of};
+use super::checks::{check_without_workers, rows, unfinished};
+use super::{INTERVAL, Jobs, Kind, MESSAGES, SCHEDULE, STORE, WORKFLOW};
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::engine::{Coordinator, EngineError};
 use crate::model::dispatcher::schedule_id;
 use crate::model::ids::CoordinationId;
 use crate::model::notes::OPTIONS_KEY;
-use crate::model::queue::{Limits, QueueSpec, Rate, RunOptions, Succession};
+use crate::model::queue::{Limits, QueueSpec, Rate, RunOptions};
+use crate::model::request::RequestParts;
 use crate::model::run::{CANCEL_ID, MessageBody};
 use crate::model::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
+
+/// How long the producers have to free all slots, if no worker is left.
+const WITHOUT_WORKERS: Duration = Duration::from_secs(40);
 
 /// The client of one job.
 struct Client {
     id: CoordinationId,
     started_at: Timestamp,
     options: RunOptions,
+    jobs: Arc<Jobs>,
     /// The number of its messages that have been acknowledged.
     sent: Arc<AtomicI64>,
 }
@@ -49,6 +56,7 @@ fn queue(network: &Network, name: &str) -> QueueSpec {
     let limits = Limits {
         max_running: network.pick(&[None, Some(1), Some(2), Some(3)]),
         max_per_key: network.pick(&[None, Some(1), Some(2)]),
+        max_per_process: network.pick(&[None, None, Some(1), Some(2)]),
         rate: network
             .pick(&[None, Some(2), Some(3)])
             .map(|starts| Rate { starts, micros: 1_000_000 }),
@@ -56,40 +64,50 @@ fn queue(network: &Network, name: &str) -> QueueSpec {
     QueueSpec { name: name.into(), limits }
 }
 
+/// The request that starts a job.
+pub(super) fn request_of(
+    id: &CoordinationId,
+    at: Timestamp,
+    options: &RunOptions,
+    parent: Option<&CoordinationId>,
+) -> RequestParts {
+    let mut parts = request(id, (0, at), parent);
+    let operation = vec![("store".into(), STORE.into()), ("type".into(), WORKFLOW.into())];
+    (parts.stores, parts.operations) = (vec![STORE.into()], vec![Value::Map(operation)]);
+    if let Value::Map(metadata) = &mut parts.metadata {
+        let options = serde_json::to_string(options).unwrap();
+        metadata.push((OPTIONS_KEY.into(), options.as_str().into()));
+    }
+    parts
+}
+
 impl Client {
-    fn new(network: &Network, jobs: &Jobs, number: usize) -> Self {
-        let kinds = [Kind::Queued, Kind::Queued, Kind::Debounced, Kind::Replacing];
-        let kind = if number % 12 == 1 { Kind::Chat } else { network.pick(&kinds) };
+    fn new(network: &Network, jobs: &Arc<Jobs>, number: usize) -> Self {
+        use Kind::{Chat, Debounced, Latest, Parent, Queued, Replacing, Settled};
+        let debounced = network.pick(&[Debounced, Settled, Latest]);
+        let kinds = [Queued, Queued, Queued, Parent, debounced, debounced, Replacing, Replacing];
+        let kind = if number % 12 == 1 { Chat } else { network.pick(&kinds) };
         let key = network.pick(&[0, 0, 0, 1]);
         let id = CoordinationId::new(&format!("{kind:?}{key}@{number}")).unwrap();
-        let succession = match kind {
-            Kind::Debounced => Some(Succession {
-                debounce: Some(700_000),
-                debounce_max: Some(2_000_000),
-                replaces: false,
-            }),
-            Kind::Replacing => Some(Succession { replaces: true, ..Succession::default() }),
-            _ => None,
-        };
-        let is_delayed = kind.has_queue() && network.chance(20);
-        let options = RunOptions {
-            queue: kind.has_queue().then(|| jobs.runs.clone()),
-            succession,
-            key: key_of(&id).into(),
+        let is_delayed = kind.has_queue() && !kind.is_debounced() && network.chance(20);
+        let mut options = RunOptions {
             priority: network.pick(&[0, 0, 1]),
             start_at: is_delayed.then(|| EPOCH + network.after(100, 6_000)),
+            is_remote: network.chance(20),
+            ..RunOptions::default()
         };
-        Self { id, started_at: EPOCH + network.now(), options, sent: Arc::default() }
+        if !options.is_remote {
+            options = jobs.options_of(&id, options);
+        } else if kind.has_queue() && network.chance(50) {
+            options.queue =
+                Some(QueueSpec { name: jobs.runs.name.clone(), ..QueueSpec::default() });
+        }
+        let (started_at, jobs) = (EPOCH + network.now(), Arc::clone(jobs));
+        Self { id, started_at, options, jobs, sent: Arc::default() }
     }
 
     fn start(&self, world: &World) {
-        let mut parts = request(&self.id, (0, self.started_at), None);
-        let operation = vec![("store".into(), STORE.into()), ("type".into(), WORKFLOW.into())];
-        (parts.stores, parts.operations) = (vec![STORE.into()], vec![Value::Map(operation)]);
-        if let Value::Map(metadata) = &mut parts.metadata {
-            let options = serde_json::to_string(&self.options).unwrap();
-            metadata.push((OPTIONS_KEY.into(), options.as_str().into()));
-        }
+        let parts = request_of(&self.id, self.started_at, &self.options, None);
         call(world, |engine| engine.coordinate(parts, None, Reply::new(drop)));
     }
 
@@ -101,6 +119,14 @@ impl Client {
             Kind::Queued if network.chance(1) => {
                 let body = MessageBody::Cancel { reason: "a client wants it".to_owned() };
                 call(world, |engine| engine.send(id, CANCEL_ID.into(), body, Reply::new(drop)));
+            }
+            kind if kind.is_debounced() && network.chance(50) => {
+                let (jobs, run) = (Arc::clone(&self.jobs), id.clone());
+                let body = MessageBody::Value { topic: TOPIC.into(), value: id.as_str().into() };
+                let reply = Reply::new(move |answer: Result<bool, EngineError>| {
+                    lock(&jobs.observed).messaged.extend(matches!(answer, Ok(true)).then_some(run));
+                });
+                call(world, move |engine| engine.send(id.clone(), id.as_str().into(), body, reply));
             }
             Kind::Chat => {
                 let sent = Arc::clone(&self.sent);
@@ -125,6 +151,7 @@ pub(super) fn play(world: &mut World) {
     let missed = network.pick(&[Missed::All, Missed::Last, Missed::None]);
     network.note(|| format!("{runs:?}, {steps:?}, missed: {missed:?}"));
     let jobs = Arc::new(Jobs { runs, steps, observed: Mutex::default() });
+    lock(&jobs.observed).producers.0 = network.pick(&[0, 0, 40, 60]);
     workflows.state().jobs = Some(Arc::clone(&jobs));
     let (id, workflow, times) = (SCHEDULE.into(), WORKFLOW.into(), Times::Every(INTERVAL));
     let definition = Arc::new(ScheduleDefinition {
@@ -151,12 +178,18 @@ pub(super) fn play(world: &mut World) {
         clients.iter().filter(|_| every(250)).for_each(|client| client.act(world));
     });
     world.end_faults();
+    let producers = std::mem::take(&mut lock(&jobs.observed).producers).1;
+    if world.processes.iter().flatten().all(|it| producers.contains(&it.host.instance)) {
+        world.run_for(WITHOUT_WORKERS);
+        check_without_workers(&workflows).unwrap_or_else(|invariant| network.fail(invariant));
+        world.start(world.processes.len());
+    }
     let until = network.now() + SETTLE_MAX;
     while !network.has_failed() {
         for client in &clients {
             client.act(world);
         }
-        world.run_for(std::time::Duration::from_secs(1));
+        world.run_for(Duration::from_secs(1));
         let left: Vec<_> = rows(&workflows).iter().filter_map(|row| unfinished(row)).collect();
         if left.is_empty() {
             let verdict = jobs.check_final_state(&workflows, missed);

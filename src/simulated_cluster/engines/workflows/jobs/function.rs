@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::super::function::TOPIC;
 use super::{Kind, MESSAGES};
-use crate::model::history::{Completion, Event, Target};
+use crate::model::history::{CallKind, Completion, Event, Target};
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::queue::QueueSpec;
 use crate::model::request::CoordinationRequest;
@@ -19,6 +19,7 @@ use crate::protocol::workflow::{
 
 pub(super) const PROGRESS: &str = "progress";
 pub(super) const QUEUED_STEP: &str = "queued";
+const CHILD: &str = "child";
 /// The number of operations in each generation.
 pub(super) const OPERATIONS: usize = 3;
 
@@ -87,6 +88,7 @@ impl Function {
         use Operation::{Receive, Sleep, Step};
         let operations: [_; OPERATIONS] = match self.kind {
             Kind::Chat => [Receive, Step(QUEUED_STEP), Receive],
+            Kind::Parent => [Step("plain"), Step(CHILD), Step(QUEUED_STEP)],
             _ => [Step("plain"), Sleep, Step(QUEUED_STEP)],
         };
         operations.get(self.position).copied().filter(|_| !self.is_cancelled)
@@ -106,8 +108,9 @@ impl Function {
             Operation::Receive => self.receive(),
             Operation::Step(name) => {
                 let is_queued = name == QUEUED_STEP;
-                let target =
-                    Target { name: name.into(), is_compensable: true, ..Target::default() };
+                let kind = if name == CHILD { CallKind::Child } else { CallKind::Step };
+                let (name, is_compensable) = (name.into(), name != CHILD);
+                let target = Target { name, kind, is_compensable, ..Target::default() };
                 let policy = Arc::new(Policy {
                     queue: is_queued.then(|| self.queue.clone()),
                     delays: Delays { first: pause, factor: 1.0, max: pause },

@@ -4,17 +4,20 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use super::super::super::log::EPOCH;
 use super::super::super::network::Host;
 use super::super::Workflows;
 use super::super::worker::{Store, failure};
+use super::clients::request_of;
 use super::function::Function;
 use super::{Jobs, STORE};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::engine::{Coordinator, NamedStore};
-use crate::model::history::{CallNumber, Completion};
+use crate::model::dispatcher::OTHER_WORKFLOWS;
+use crate::model::history::{CallKind, CallNumber, Completion};
 use crate::model::ids::StoreName;
-use crate::model::queue::QueueSpec;
+use crate::model::queue::{QueueSpec, RunOptions};
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::workflow::{
     Activation, ActivationReply, History, Job, Purpose, Task, TaskAnswer,
@@ -26,15 +29,29 @@ struct Worker {
     workflows: Arc<Workflows>,
     jobs: Arc<Jobs>,
     host: Arc<Host>,
+    has_code: bool,
     functions: Mutex<BTreeMap<u64, Function>>,
 }
 
-/// The workflow for a process, if the simulation has jobs.
-pub(in super::super) fn store(workflows: &Arc<Workflows>, host: &Arc<Host>) -> Option<NamedStore> {
+/// The workflows for a process, if the simulation has jobs.
+pub(in super::super) fn stores(
+    workflows: &Arc<Workflows>,
+    host: &Arc<Host>,
+) -> Option<Vec<NamedStore>> {
     let jobs = workflows.state().jobs.clone()?;
-    let (workflows, host) = (Arc::clone(workflows), Arc::clone(host));
-    let worker = Worker { workflows, jobs, host, functions: Mutex::default() };
-    Some((StoreName::new(STORE).unwrap(), Arc::new(Store(worker)), true))
+    let store = |name| -> NamedStore {
+        let (workflows, jobs, host) = (Arc::clone(workflows), Arc::clone(&jobs), Arc::clone(host));
+        let worker =
+            Worker { workflows, jobs, host, has_code: name == STORE, functions: Mutex::default() };
+        (StoreName::new(name).unwrap(), Arc::new(Store(worker)), true)
+    };
+    let (percent, producers) = &mut lock(&jobs.observed).producers;
+    if workflows.network.chance(*percent) {
+        workflows.network.count("producers");
+        producers.insert(host.instance.clone());
+        return Some(vec![store(OTHER_WORKFLOWS)]);
+    }
+    Some(vec![store(OTHER_WORKFLOWS), store(STORE)])
 }
 
 impl Worker {
@@ -45,6 +62,13 @@ impl Worker {
         for job in &activation.jobs {
             match job {
                 Job::Convert => return ActivationReply::Converted(Vec::new(), 0),
+                _ if !self.has_code => panic!("{} is activated without its code", run.request.id),
+                Job::Resolve => {
+                    self.workflows.network.count("remote starts");
+                    let options =
+                        self.jobs.options_of(&run.request.id, run.request.run_options().unwrap());
+                    return ActivationReply::Resolved(Arc::new(options));
+                }
                 Job::Start => function = Some(call(&History::default())),
                 Job::Replay(history) => function = Some(call(history)),
                 job => function.as_mut().unwrap().deliver(job, activation.now),
@@ -62,11 +86,28 @@ impl Worker {
         }
         reply
     }
+
+    fn start_child(&self, parent: &DrivenRun, task: &Task, reply: Reply<TaskAnswer>) {
+        let (workflows, id) = (Arc::clone(&self.workflows), task.id.clone());
+        workflows.network.count("queued children");
+        let options = self.jobs.options_of(&id, RunOptions::default());
+        let parts =
+            request_of(&id, EPOCH + workflows.network.now(), &options, Some(&parent.request.id));
+        let started =
+            move |_| workflows.row(&id).map_or(TaskAnswer::Interrupted, |_| TaskAnswer::Pending);
+        let start =
+            |engine: &Coordinator| engine.coordinate(parts, None, reply.from_answer(started));
+        self.workflows.state().engine_calls.push((self.host.instance.clone(), Box::new(start)));
+    }
 }
 
 impl WorkflowWorker for Worker {
     fn queue(&self) -> Option<&QueueSpec> {
-        Some(&self.jobs.runs)
+        self.has_code.then_some(&self.jobs.runs)
+    }
+
+    fn step_queues(&self) -> &[QueueSpec] {
+        std::slice::from_ref(&self.jobs.steps)
     }
 
     fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>) {
@@ -84,6 +125,10 @@ impl WorkflowWorker for Worker {
         }
         if task.purpose != Purpose::Attempt {
             return host.inbox.add(network.arrival(), move || reply.send(TaskAnswer::Pending));
+        }
+        assert!(self.has_code, "{} is attempted without its code", task.id);
+        if task.target.kind == CallKind::Child {
+            return self.start_child(&run, &task, reply);
         }
         network.note(|| format!("{} attempts {}", host.instance, task.id));
         if let Err(invariant) = jobs.check_attempt(workflows, &host.instance, &run, &task) {

@@ -43,6 +43,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             self._serve()
         elif arguments == ["recover"]:
             self._recover()
+        elif arguments[:1] == ["worker"]:
+            sys.exit(main(["worker", *arguments[1:], *_default_service(arguments)]))
         else:
             _forward_to_cli(arguments)
 
@@ -70,6 +72,12 @@ class Command(BaseCommand):  # type: ignore[misc]
             close_service()
             for each, handler in zip(signals, before, strict=True):
                 signal.signal(each, handler)
+
+
+def _default_service(arguments: list[str]) -> list[str]:
+    """Return the project's service for `worker`, unless the arguments begin with another."""
+    is_named = len(arguments) > 1 and not arguments[1].startswith("-")
+    return [] if is_named else ["unanimity.contrib.django:get_service"]
 
 
 def _forward_to_cli(arguments: list[str]) -> None:

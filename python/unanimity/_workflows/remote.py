@@ -1,0 +1,105 @@
+"""Starts workflows whose definitions this process lacks.
+
+A remote start records its arguments as they were passed, and only a part of its options. Invariant:
+the first process with the definition completes both, so the run observes every declared limit.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+from .._base.log import logger
+from .._base.workflow_names import DISPATCHERS
+from .._engine import REMOTE_ARGUMENTS
+from .._exceptions import ConfigError, InvalidUse
+from .definitions import WorkflowFunction
+from .queues import Queue
+from .run_options import RunOptions
+from .values import Shape, is_same, plain
+
+__all__ = ["RemoteWorkflow", "completed_options", "is_remote", "remote_workflow"]
+
+_logger = logger("unanimity.workflows")
+
+
+async def _elsewhere(*args: Any, **kwargs: Any) -> Any:
+    raise InvalidUse("a remote workflow has no code in this process")
+
+
+class _RemoteShape(Shape):
+    """Records arguments without knowing the parameters."""
+
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
+        """Record the positional and the keyword arguments."""
+        listed = [plain(it, f"the argument {n + 1} of {name}()") for n, it in enumerate(args)]
+        named = {key: plain(it, f"the argument {key} of {name}()") for key, it in kwargs.items()}
+        return dict(zip(REMOTE_ARGUMENTS, (listed, named), strict=True))
+
+    def accepts(self, recorded: Any, called: Any) -> bool:
+        """Whether a call is the recorded one, which may have been made with the definition."""
+        if REMOTE_ARGUMENTS[0] in recorded or REMOTE_ARGUMENTS[0] not in called:
+            return is_same(recorded, called)
+        listed, named = (called[key] for key in REMOTE_ARGUMENTS)
+        return is_same(list(recorded.values())[: len(listed)], listed) and all(
+            key in recorded and is_same(recorded[key], value) for key, value in named.items()
+        )
+
+
+class RemoteWorkflow(WorkflowFunction[..., Any]):
+    """Stands for a workflow that is known only by its name."""
+
+    def __init__(self, name: str, queue: Queue | None = None) -> None:
+        """Keep the name and the queue."""
+        super().__init__(_elsewhere, name, RunOptions(queue=queue, is_remote=True))
+        self.shape, self.__name__ = _RemoteShape(_elsewhere), name
+
+    def __repr__(self) -> str:
+        return f"<remote workflow {self.name}>"
+
+
+def remote_workflow(name: object, queue: object) -> RemoteWorkflow:
+    """Validate the arguments of `durable.remote`."""
+    if not isinstance(name, str) or name.startswith("unanimity.") or name in DISPATCHERS:
+        raise ConfigError(f"remote() needs the name of one of your workflows, got {name!r}")
+    if queue is not None and not isinstance(queue, str):
+        raise ConfigError(f"the queue of remote() must be the name of a queue, got {queue!r}")
+    return RemoteWorkflow(name, None if queue is None else Queue(queue))
+
+
+def is_remote(options: str | None) -> bool:
+    """Whether a run with these recorded options was started without its definition."""
+    return options is not None and '"is_remote"' in options and "is_remote" in json.loads(options)
+
+
+def completed_options(
+    workflow: WorkflowFunction[..., Any],
+    options: str,
+    arguments: dict[str, Any],
+    *,
+    is_child: bool,
+    warns: bool = False,
+) -> str:
+    """Return the options that a remote start would have had with the definition, as JSON."""
+    given, own, name = json.loads(options), workflow.run_options, workflow.name
+    named = given.get("queue", {}).get("name")
+    if warns and own.queue is not None and named not in (None, own.queue.name):
+        _logger.warning(
+            "%s() was started for the queue '%s', but declares the queue '%s', which applies",
+            *(name, named, own.queue.name),
+        )
+    own = replace(own, priority=given.get("priority", 0), held=tuple(given.get("held", ())))
+    if is_child or "start_at" in given:
+        # Neither can be combined with a delay.
+        own = replace(own, debounce_seconds=None, debounce_max_seconds=None)
+    try:
+        args, kwargs = workflow.shape.arguments(arguments)
+        found = json.loads(
+            own.recorded(name, workflow.shape.bind(tuple(args), kwargs, name)) or "{}"
+        )
+    except Exception:
+        # The run is parked for this error when it begins.
+        found = {} if own.queue is None else {"queue": own.queue._for_engine()}
+    del given["is_remote"]
+    return json.dumps({**given, **found})

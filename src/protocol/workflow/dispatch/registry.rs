@@ -1,0 +1,184 @@
+//! The registry of workers: which instance executes which workflows. It is stored like a queue.
+//!
+//! Only the journal knows which instances are alive, so a reader combines the two into a
+//! [`Roster`]. Invariant: a reader needs nothing from the registry's owner, which only compacts it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Rules, entries_of, handled_in};
+use crate::model::history::Entry;
+use crate::model::ids::InstanceId;
+use crate::model::queue::{Declaration, QueueEntry, Signature};
+use crate::model::run::{Message, MessageBody, RunLog, RunState, RunStatus};
+use crate::model::schedule::{REMOTE_ARGUMENTS, ScheduleDefinition};
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+
+/// From this number of instances on, those that have exited are removed.
+const INSTANCES_UNCHECKED: usize = 8;
+/// The number of workflows that are remembered without an instance.
+const NAMES_MAX: usize = 1_000;
+
+/// The live workers of a journal.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    /// The live instances, including those that execute no workflow.
+    pub alive: BTreeSet<InstanceId>,
+    /// The live instances that execute workflows.
+    pub workers: BTreeMap<InstanceId, Declaration>,
+    /// Whether a live instance may execute workflows without saying so, as older releases do.
+    pub has_unlisted: bool,
+    /// The workflows that an instance has had, or that one has found runs of.
+    pub known: BTreeSet<Text>,
+}
+
+impl Roster {
+    /// A roster that rules nothing out.
+    pub fn unlisted() -> Self {
+        Self { has_unlisted: true, ..Self::default() }
+    }
+
+    /// Combines the registry's records with the instances that were alive afterwards.
+    pub fn of(log: &RunLog, alive: impl IntoIterator<Item = InstanceId>) -> Self {
+        let mut registry = Registry::default();
+        registry.load(&mut entries_of(log));
+        for message in log.messages.iter().skip(handled_in(log)) {
+            registry.receive(message.sent_at, message);
+        }
+        let (mut workers, alive) = (registry.instances, BTreeSet::from_iter(alive));
+        let known = workers.values().flat_map(|it| &it.workflows).map(|it| it.name.clone());
+        let known = known.collect();
+        workers.retain(|instance, _| alive.contains(instance));
+        let has_unlisted = alive.iter().any(InstanceId::is_before_rosters);
+        Self { alive, workers, has_unlisted, known }
+    }
+
+    /// Whether any process may execute workflows.
+    pub fn has_workers(&self) -> bool {
+        self.has_unlisted || !self.workers.is_empty()
+    }
+
+    /// Whether a process may have this workflow.
+    pub fn has(&self, workflow: &str) -> bool {
+        self.has_unlisted || self.instances_with(workflow).next().is_some()
+    }
+
+    pub(super) fn instances_with(&self, workflow: &str) -> impl Iterator<Item = &InstanceId> {
+        let has_it = move |it: &Declaration| it.workflows.iter().any(|it| it.name == workflow);
+        self.workers.iter().filter(move |(_, it)| has_it(it)).map(|(instance, _)| instance)
+    }
+
+    /// Whether a process that takes new work can call the workflow with a schedule's arguments.
+    pub(super) fn can_run(&self, definition: &ScheduleDefinition) -> bool {
+        let ScheduleDefinition { plan, arguments, .. } = definition;
+        let [positional, named] = REMOTE_ARGUMENTS.map(|key| arguments.get(key));
+        let given = positional.and_then(Value::as_list).map_or(0, |it| it.len() + 1);
+        let is_given = |name: &Text| {
+            named.unwrap_or(arguments).get(name).is_some()
+                || plan.time_parameter.as_ref() == Some(name)
+        };
+        let fits = |it: &Signature| {
+            it.name == plan.workflow && it.required.iter().skip(given).all(is_given)
+        };
+        let mut workers = self.workers.values().filter(|it| !it.is_closing);
+        self.has_unlisted || workers.any(|it| it.workflows.iter().any(fits))
+    }
+}
+
+/// The declarations. That of [`InstanceId::nobody`] has the workflows without an instance.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Registry {
+    instances: BTreeMap<InstanceId, Declaration>,
+    changes: Vec<Entry>,
+    has_new_declaration: bool,
+}
+
+fn entry_of(instance: &InstanceId, declaration: &Declaration) -> Entry {
+    Entry::Queue(Box::new(QueueEntry::Declared(vec![(instance.clone(), declaration.clone())])))
+}
+
+impl Registry {
+    fn apply(&mut self, instance: &InstanceId, declaration: Declaration) {
+        if declaration.workflows.is_empty() {
+            self.instances.remove(instance);
+        } else {
+            self.instances.insert(instance.clone(), declaration);
+        }
+    }
+
+    fn note(&mut self, instance: &InstanceId, declaration: Declaration) {
+        if self.instances.get(instance) != Some(&declaration) {
+            self.changes.push(entry_of(instance, &declaration));
+            self.apply(instance, declaration);
+        }
+    }
+
+    fn remember(&mut self, workflows: &[Signature]) {
+        let mut all = self.instances.get(&InstanceId::nobody()).cloned().unwrap_or_default();
+        for Signature { name, .. } in workflows {
+            if all.workflows.iter().all(|it| it.name != *name) {
+                all.workflows.push(Signature { name: name.clone(), required: Vec::new() });
+            }
+        }
+        all.workflows.drain(..all.workflows.len().saturating_sub(NAMES_MAX));
+        self.note(&InstanceId::nobody(), all);
+    }
+}
+
+impl Rules for Registry {
+    fn load(&mut self, entries: &mut dyn Iterator<Item = &Entry>) {
+        for entry in entries {
+            if let Entry::Queue(entry) = entry
+                && let QueueEntry::Declared(changed) = &**entry
+            {
+                for (instance, declaration) in changed {
+                    self.apply(instance, declaration.clone());
+                }
+            }
+        }
+    }
+
+    fn receive(&mut self, _: Timestamp, message: &Message) {
+        let MessageBody::Declare(instance, declaration) = &message.body else { return };
+        if *instance == InstanceId::nobody() {
+            return self.remember(&declaration.workflows);
+        }
+        self.note(instance, declaration.clone());
+        self.has_new_declaration = true;
+    }
+
+    fn take_changes(&mut self, _: bool) -> Vec<Entry> {
+        std::mem::take(&mut self.changes)
+    }
+
+    fn snapshot(&self) -> Vec<Entry> {
+        self.instances.iter().map(|(instance, it)| entry_of(instance, it)).collect()
+    }
+
+    fn entries_max(&self) -> usize {
+        16 + 3 * self.instances.len()
+    }
+
+    fn status(&self) -> RunStatus {
+        RunStatus { state: RunState::Waiting, ..RunStatus::default() }
+    }
+
+    fn take_new_declaration(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_declaration)
+    }
+
+    fn instances_to_check(&self, is_new: bool) -> Vec<InstanceId> {
+        let matters = is_new && self.instances.len() >= INSTANCES_UNCHECKED;
+        let instances = self.instances.keys().filter(|it| matters && **it != InstanceId::nobody());
+        instances.cloned().collect()
+    }
+
+    fn found_workers(&mut self, dead: &[InstanceId], _: &Roster) {
+        for instance in dead {
+            if let Some(declaration) = self.instances.get(instance).cloned() {
+                self.remember(&declaration.workflows);
+                self.note(instance, Declaration::default());
+            }
+        }
+    }
+}

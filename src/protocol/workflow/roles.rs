@@ -1,0 +1,142 @@
+//! What a process does with a run that it cannot execute: one whose code it lacks, or for which it
+//! has no capacity.
+//!
+//! Invariants: without the code, neither the function nor an attempt is started. A cancellation
+//! ends a run without its code only if nothing would have to be compensated.
+
+use std::sync::Arc;
+
+use super::boundary::Job;
+use super::capacity::Reservation;
+use super::function::{Function, HANDOVER_WAIT};
+use super::open::Group;
+use super::status::NEEDS_CODE;
+use super::{Effects, NEVER_BEGAN, RunMachine, Suspension, Workflow};
+use crate::model::history::{Entry, HISTORY_VERSION_REMOTE};
+use crate::model::queue::{Holder, RunOptions, Stage};
+use crate::model::run::{CANCEL_ID, RunState, RunStatus};
+use crate::model::sleep::{READY, WOKEN};
+use crate::model::time::Timestamp;
+
+/// The relation of a process to a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// It has the code.
+    #[default]
+    Executor,
+    /// It records the run, puts it in its queue, and leaves it to a process with the code.
+    Producer,
+    /// Like `Producer`, while no live process has the code. It also frees the run's slots, and
+    /// carries out cancellations.
+    Steward,
+}
+
+impl Workflow {
+    pub(super) fn has_code(&self) -> bool {
+        self.role == Role::Executor
+    }
+
+    fn has_begun(&self) -> bool {
+        let history = &self.history;
+        history.began_at.is_some() || !history.events.is_empty() || !history.calls.is_empty()
+    }
+
+    /// Asks the worker for the options of a remote start.
+    pub(super) fn resolve(&mut self, now: Timestamp, effects: &mut Effects) {
+        let is_due = match self.function {
+            Function::Absent => true,
+            Function::Interrupted(at) => at <= now,
+            _ => false,
+        };
+        if is_due && !self.is_closing {
+            effects.early.push(self.activate(self.run_time(now), vec![Job::Resolve]));
+        }
+    }
+
+    pub(super) fn resolved(&mut self, options: Arc<RunOptions>) {
+        let name = |options: &RunOptions| options.queue.as_ref().map(|queue| queue.name.clone());
+        let has_key = !options.key.is_empty() || options.succession.is_some();
+        if has_key || name(&options) != name(&self.options) {
+            self.advance_ticket(Holder::Run, Stage::Released);
+        }
+        let (version, options) = (HISTORY_VERSION_REMOTE, Some(options));
+        self.note(Entry::Started { version, converted: 0, next_call: 0, options });
+        self.function = Function::Absent;
+    }
+
+    /// The reason and the time of a cancellation that needs no code.
+    fn plain_cancellation(&self) -> Option<(&str, Timestamp)> {
+        let history = &self.history;
+        let reason =
+            history.undelivered_cancellation().filter(|_| history.abort_reason.is_none())?;
+        let needs_code = history.may_be_past_pivot()
+            || history.calls.values().any(|call| {
+                let is_open = call.completed.is_none();
+                let is_undone = call.undone_by.is_some() || call.scheduled.undoes.is_some();
+                call.scheduled.target.is_compensable && (is_open || call.has_effect() && !is_undone)
+            });
+        let sent_at = history.message(CANCEL_ID).map(|it| it.sent_at).unwrap_or_default();
+        (!needs_code).then_some((reason, sent_at))
+    }
+
+    pub(super) fn advance_stewardship(&mut self, now: Timestamp, effects: &mut Effects) {
+        if self.role != Role::Steward {
+            return;
+        }
+        if let Some((reason, sent_at)) = self.plain_cancellation() {
+            // A process that is only being restarted can still run the function's cleanup.
+            if !self.has_begun() {
+                self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
+            } else if self.was_parked() || sent_at + HANDOVER_WAIT <= self.run_time(now) {
+                self.abort(format!("aborted on request: {reason}"), effects);
+            }
+        }
+        if self.history.began_at.is_some() {
+            self.advance_ticket(Holder::Run, Stage::Paused);
+            self.advance_ticket(Holder::Resumption, Stage::Released);
+        } else if self.history.tickets.stage_of(Holder::Run) > Some(Stage::Requested) {
+            self.advance_ticket(Holder::Run, Stage::Released);
+        }
+        for call in self.open.numbers().collect::<Vec<_>>() {
+            self.release_step_slot(call);
+        }
+    }
+
+    /// The status of a run that is neither queued nor aborted, in a process without its code.
+    pub(super) fn status_without_code(&self, mut status: RunStatus) -> RunStatus {
+        status.parked = self.parked_calls().collect();
+        let needs_code = status.message.as_ref().is_some_and(|it| it.starts_with(NEEDS_CODE));
+        if status.state != RunState::Parked && !self.has_begun() {
+            status.state = RunState::Queued;
+        } else if status.state == RunState::Parked && status.parked.is_empty() && !needs_code {
+            (status.state, status.message) = (RunState::Running, None);
+        }
+        status
+    }
+
+    /// Whether the run must be suspended immediately, for another process.
+    pub(super) fn must_move(&self) -> bool {
+        let lacks_slot = self.suspension != Suspension::Never
+            && self.reservations.has(Reservation::Rejected)
+            && !self.open.has(Group::Held);
+        // Lists of parked runs do not include suspended ones.
+        (lacks_slot || !self.has_code())
+            && self.is_idle()
+            && self.respond_by.is_none()
+            && !self.was_parked()
+    }
+
+    /// The wake-up time of a run that [`Self::must_move`].
+    pub(super) fn move_time(&self, now: Timestamp) -> Option<Timestamp> {
+        let is_in_queue = self.is_queued() && !self.options.is_remote;
+        let is_unfinished =
+            self.plain_cancellation().is_some() || self.open.next_pause_end().is_some();
+        match self.start_time().map(|at| at - self.settings.wake_lead_time) {
+            // This brings the run back to a steward.
+            _ if self.role == Role::Steward && is_unfinished => Some(WOKEN),
+            _ if is_in_queue && self.awaited_queue().is_some() => None,
+            Some(at) if is_in_queue && at > self.run_time(now) => Some(at),
+            _ => Some(READY),
+        }
+    }
+}
