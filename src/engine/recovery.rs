@@ -83,11 +83,14 @@ impl EngineState {
                 return None;
             }
         };
-        tracing::info!(coordination = %open.id, epoch = open.epoch, "resumed");
         let mut entry = Entry::new(machine, None);
         entry.standing = Standing::Recorded;
         if entry.machine.run().is_some() {
+            // Runs change their process as a matter of course.
+            tracing::debug!(coordination = %open.id, epoch = open.epoch, "resumed");
             entry.end_waiters = self.followers.take_end_waiters(&open.id);
+        } else {
+            tracing::info!(coordination = %open.id, epoch = open.epoch, "resumed");
         }
         entry.locks.is_resumed = true;
         entry.locks.is_reacquiring = !entry.machine.locks().is_empty();

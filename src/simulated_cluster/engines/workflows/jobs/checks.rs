@@ -83,7 +83,7 @@ fn bodies(row: &Coordination) -> impl Iterator<Item = &MessageBody> {
 /// Checks that the message for a debounced run has reached the last run that it has joined, once.
 fn check_forwarding(workflows: &Workflows, id: &CoordinationId) -> Verdict {
     let mut row = workflows.row(id).ok_or("a run with a message is lost")?;
-    while let Some(later) = status(&row).joined {
+    while let Some(later) = status(&row).joined.clone() {
         workflows.network.count("forwarded messages");
         row = workflows.row(&later).ok_or("a joined run is lost")?;
     }
