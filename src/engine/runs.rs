@@ -377,7 +377,7 @@ impl EngineState {
                 core.read_roster(core.run_reply(key, found));
             }
             (RunEffect::Reserve(number, queue, most), _) => {
-                self.reserve(core, key, number, (queue, most))
+                self.reserve(core, key, number, (queue, most));
             }
             (RunEffect::Vacate(number), _) => self.vacate(core, (token, number)),
             (RunEffect::Warn(message), _) => {

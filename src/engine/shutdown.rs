@@ -2,7 +2,8 @@
 //! journal.
 //!
 //! Invariants: a coordination that does not finish in time stays in the journal, and the next
-//! process adopts it. While steps are being drained, all other runs are handed over. Stores are closed after the last call to them.
+//! process adopts it. While steps are being drained, all other runs are handed over. Stores are
+//! closed after the last call to them.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -17,8 +17,8 @@ pub const ASLEEP: [&str; 2] = [PREFIX, "asleep-"];
 pub const WOKEN: Timestamp = Timestamp(0);
 /// The wake-up time of a run that needs a process with its code and a free slot.
 pub const READY: Timestamp = Timestamp(1_000_000);
-/// Bytes 10 and 11 of the id of an instance that registers its workflows. Older releases have
-/// random bytes there.
+/// Marks the id of an instance that registers its workflows: as bytes 10 and 11, or in a cluster as
+/// the first two after the node's name. Older releases have random bytes there.
 pub const REGISTERS: u16 = 0x7772;
 
 const PREFIX: &str = "asleep, ";
@@ -46,8 +46,9 @@ impl InstanceId {
     /// Whether this is a process of a release that does not register its workflows.
     pub fn is_before_rosters(&self) -> bool {
         let id = self.as_str();
-        let is_minted = id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit());
-        is_minted && id[20..24] != format!("{REGISTERS:04x}")
+        let (digits, length, place) = id.rsplit_once('-').map_or((id, 32, 20), |it| (it.1, 16, 0));
+        let is_minted = digits.len() == length && digits.bytes().all(|it| it.is_ascii_hexdigit());
+        is_minted && !digits[place..].starts_with(&format!("{REGISTERS:04x}"))
     }
 
     /// Whether this is the pseudo-owner of a suspended run rather than a process.

@@ -258,7 +258,7 @@ async def describe_in(service: ServiceCore, run: CoordinationRecord) -> Workflow
     history, roster = await history_in(service, run.coordination_id), None
     name, host = run.operations[0]["type"], service._workflows
     if run.completed_at is None and host is not None and name not in host.known:
-        is_served = await service._call_coordinator(
+        is_served: bool = await service._call_coordinator(
             lambda it, future: it.runs().has_worker(name, False, future)
         )
         roster = None if is_served else Roster(frozenset())

@@ -137,8 +137,9 @@ class _Supervisor:
             _logger.error("worker process %d %s, and is being replaced", child.number, how)
         elif child.process is None and child.start_at <= monotonic():
             child.start(self._selector)
+            # The signal handler may have run before the child existed.
             if self.is_stopping:
-                child.signal(signal.SIGTERM)
+                child.signal(signal.SIGTERM)  # type: ignore[unreachable]
 
     def _reload_if_changed(self) -> None:
         if self._sources is None or monotonic() < self._checked_at + _RELOAD_SECONDS:

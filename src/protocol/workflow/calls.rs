@@ -98,7 +98,7 @@ impl Workflow {
     }
 
     pub(super) fn advance_calls(&mut self, now: Timestamp, effects: &mut Effects) {
-        if self.is_closing || !(self.has_code() || self.history.abort_reason.is_some()) {
+        if self.is_closing || !self.advances_calls() {
             return;
         }
         self.open.wake(now, self.run_time(now));

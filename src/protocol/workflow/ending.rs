@@ -288,6 +288,7 @@ impl Workflow {
         self.is_idle()
             && !self.is_closing
             && self.respond_by.is_none()
+            && !self.options.is_remote
             && !self.reservations.is_waiting(Holder::Run)
             && (self.is_queued() || (has_reason && is_replayed))
             && self.open.are_all(&[Group::Delayed, Group::Delegated, Group::Queued])

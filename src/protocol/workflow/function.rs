@@ -369,6 +369,8 @@ impl Workflow {
             // The response to the read, the conversion or the inspection continues the function.
             _ if self.reads.is_active() || self.phase == Phase::Loading => None,
             _ if self.open.has(Group::Uncertain) => None,
+            // The run is about to move to another process, or to get its options.
+            _ if !self.has_code() || self.options.is_remote => None,
             _ => self.timer().map(|at| self.machine_time(at)),
         }
     }

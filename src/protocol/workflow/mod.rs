@@ -597,8 +597,9 @@ impl Machine for Workflow {
                     self.reads.retry_at(),
                 ];
                 let attempt = self.open.next_attempt().map(|(at, _)| self.machine_time(at));
-                let others = [self.function_deadline(), attempt, self.open.next_pause_end()];
-                own.into_iter().chain(others).flatten().min()
+                let calls = [attempt, self.open.next_pause_end()];
+                let calls = calls.into_iter().filter(|_| self.advances_calls());
+                own.into_iter().chain([self.function_deadline()]).chain(calls).flatten().min()
             }
         }
     }

@@ -36,6 +36,11 @@ impl Workflow {
         self.role == Role::Executor
     }
 
+    /// Whether this process works on calls. Stopping those of an aborted run needs no code.
+    pub(super) fn advances_calls(&self) -> bool {
+        self.has_code() || self.history.abort_reason.is_some()
+    }
+
     fn has_begun(&self) -> bool {
         let history = &self.history;
         history.began_at.is_some() || !history.events.is_empty() || !history.calls.is_empty()

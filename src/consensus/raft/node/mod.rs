@@ -49,6 +49,7 @@ use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::cluster::{ClusterError, QuorumLost, ReplicaReader, ReplicatedLog};
 use crate::db::private;
 use crate::model::ids::{ID_CHARACTERS_MAX, InstanceId};
+use crate::model::sleep::REGISTERS;
 use crate::protocol::replica::Command;
 
 /// The maximum number of queued calls, and of queued reads, on this node.
@@ -379,7 +380,7 @@ fn new_instance(node_id: &str) -> Result<InstanceId, RaftError> {
     let mut bytes = [0; 8];
     getrandom::fill(&mut bytes).map_err(|error| RaftError::Stopped(error.to_string()))?;
     let node: String = node_id.chars().take(ID_CHARACTERS_MAX - 17).collect();
-    let text = format!("{node}-{:016x}", u64::from_le_bytes(bytes));
+    let text = format!("{node}-{REGISTERS:04x}{:012x}", u64::from_le_bytes(bytes) >> 16);
     let invalid = |error| RaftError::Stopped(format!("invalid node id: {error}"));
     InstanceId::new(&text).map_err(invalid)
 }

@@ -1,10 +1,10 @@
 //! The rules of a queue: which tickets get slots, and which runs supersede others.
 //!
-//! Invariants: a grant never exceeds the lowest declared limit, and is made only while the processes
-//! with its workflow have capacity, so that it does not lie idle. A slot is freed only when its run
-//! has released it or is sealed, never by a timeout. A start counts against a rate limit from its
-//! grant until one window after its report, so a late start cannot crowd a window. A run is
-//! superseded only by one that was started later.
+//! Invariants: a grant never exceeds the lowest declared limit, and is made only while the
+//! processes with its workflow have capacity, so that it does not lie idle. A slot is freed only
+//! when its run has released it or is sealed, never by a timeout. A start counts against a rate
+//! limit from its grant until one window after its report, so a late start cannot crowd a window. A
+//! run is superseded only by one that was started later.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

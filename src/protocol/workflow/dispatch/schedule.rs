@@ -1,8 +1,8 @@
 //! The rules of a schedule: which of its times get a run.
 //!
 //! Invariants: one record advances the schedule and chooses the run, whose id contains its time.
-//! The runs of a schedule never overlap. A command takes effect as of the time when it was sent. A time
-//! waits until a live process can run the definition, and is missed like any other meanwhile.
+//! The runs of a schedule never overlap. A command takes effect as of the time when it was sent. A
+//! time waits until a live process can run the definition, and is missed like any other meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;

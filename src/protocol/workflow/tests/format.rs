@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 
 use super::super::History;
-use super::super::dispatch::Schedule;
-use crate::model::history::{Completion, Entry, HISTORY_VERSION};
+use super::super::dispatch::{Roster, Schedule};
+use crate::model::history::{Completion, Entry, HISTORY_VERSION_REMOTE};
+use crate::model::ids::InstanceId;
 use crate::model::queue::{Holder, Stage};
 use crate::model::record::Record;
 use crate::model::run::{MessageBody, RunLog};
@@ -14,8 +15,12 @@ use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
 
 /// The second has the records of a run, a joined run, a queue and a schedule, in this order.
-const SAMPLES: [&str; HISTORY_VERSION as usize] =
-    [include_str!("history-1.jsonl"), include_str!("history-2.jsonl")];
+/// The third has a remote start, and a message to the registry of workers.
+const SAMPLES: [&str; HISTORY_VERSION_REMOTE as usize] = [
+    include_str!("history-1.jsonl"),
+    include_str!("history-2.jsonl"),
+    include_str!("history-3.jsonl"),
+];
 
 fn log_of(sample: &str) -> RunLog {
     let mut log = RunLog::default();
@@ -111,4 +116,12 @@ fn version_2_keeps_its_meaning() {
     assert_eq!(history.joined.unwrap().as_str(), "later");
     log.messages.clear();
     assert_eq!(Schedule::of(&log).next_time(), Some(Timestamp(5_400_000_000)));
+}
+
+#[test]
+fn version_3_keeps_its_meaning() {
+    let log = log_of(SAMPLES[2]);
+    let options = History::of(&log).options.unwrap();
+    assert_eq!(options.queue.as_ref().unwrap().limits.max_per_process, Some(2));
+    assert!(Roster::of(&log, [InstanceId::new("one").unwrap()]).has("ingest"));
 }

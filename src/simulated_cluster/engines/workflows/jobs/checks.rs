@@ -87,9 +87,11 @@ fn check_forwarding(workflows: &Workflows, id: &CoordinationId) -> Verdict {
         workflows.network.count("forwarded messages");
         row = workflows.row(&later).ok_or("a joined run is lost")?;
     }
-    let is_it = |it: &&MessageBody| matches!(it, MessageBody::Value { value, .. } if *value == id.as_str().into());
+    let sent = Value::from(id.as_str());
+    let is_it =
+        |it: &&MessageBody| matches!(it, MessageBody::Value { value, .. } if *value == sent);
     // A replaced run may have finished before the message was forwarded.
-    let count = bodies(&row).filter(is_it).count();
+    let count = history(&row).messages().map(|(it, _)| &it.body).filter(is_it).count();
     let is_late = count == 0 && returned(&row).is_none();
     ensure(count == 1 || is_late, &format!("the message for {id} has arrived {count} times"))
 }

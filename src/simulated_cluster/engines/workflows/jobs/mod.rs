@@ -1,7 +1,8 @@
 //! Queues, debounce, replace, schedules, continue-as-new and streams, under the faults of `play`.
 //!
 //! A job is a run with a fixed function, whose id names its kind and key. In some seeds, some
-//! processes lack its code. `function` has the functions, and `worker` runs them. `clients` starts jobs, and `checks` has their invariants.
+//! processes lack its code. `function` has the functions, and `worker` runs them. `clients` starts
+//! jobs, and `checks` has their invariants.
 
 mod checks;
 mod clients;
