@@ -214,6 +214,17 @@ WORKLOADS = (
         note="Each process has the given number of callers. The rate is their sum.",
     ),
     Workload(
+        "workers",
+        "Blocking steps in several workers, on a journal in PostgreSQL",
+        tuple(Subject(name, "cases.workers", "") for name in ("1 worker", "4 workers")),
+        callers=(1,),
+        server="database",
+        journal="postgres",
+        relative_goals={("4 workers", "1 worker"): {1: 3.5}},
+        note="Another process has queued a backlog of runs. Each has one synchronous step that "
+        "blocks for 50 ms, and the queue has `max_per_process=2`.",
+    ),
+    Workload(
         "workflow-step",
         "A transaction over two PostgreSQL databases as a workflow step",
         (

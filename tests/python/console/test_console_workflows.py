@@ -24,6 +24,7 @@ from unanimity._base.workflow_names import WORKFLOW_KEY
 from unanimity._console import run_page, workflows
 from unanimity._console.frame import PAGES
 from unanimity._control.service_reader import ServiceReader
+from unanimity._engine import REGISTRY_ID
 from unanimity._history.records import CoordinationRecord, history_filter
 from unanimity._runtime.http_server import Response
 from unanimity._views.model import Lanes
@@ -141,7 +142,7 @@ def test_the_list_filters_and_pages_without_reading_histories(
         id = f"https://example.org/{number}-?a=%20"
         start(running, workflow, 0 if number % 3 else "", id=id, until=state)
         known.insert(0, {"id": id, "workflow": name, "state": state, "label": f"team={label}"})
-    monkeypatch.delattr(ServiceReader, "read_run")
+    monkeypatch.setattr(ServiceReader, "read_run", lambda _, id: {REGISTRY_ID: None}[id])
     ask = served_by(running)
     for chosen in (
         {},

@@ -26,10 +26,10 @@ from django.test import TestCase, override_settings
 from postgres_cluster import PostgresCluster
 from server_places import free_port
 from suite import ROOT
-from unanimity import ConfigError, InvalidUse, TransactionAborted, sync
+from unanimity import ConfigError, InvalidUse, TransactionAborted, durable, sync
 from unanimity.contrib.celery import TaskStore, send_after_commit
 from unanimity.contrib.django import atomic, close_service, database_store, get_service
-from waiting import eventually
+from waiting import PATIENCE, eventually
 from web_orders import ask, order_while_killing
 
 if not settings.configured:
@@ -96,6 +96,26 @@ def using(request: pytest.FixtureRequest) -> Iterator[str]:
 
 def names(using: str) -> list[str]:
     return sorted(Item.objects.using(using).values_list("name", flat=True))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_step_replaces_a_broken_connection(postgres: PostgresCluster, is_async: bool) -> None:
+    items = Item.objects.using("postgres")
+
+    async def acount() -> int:
+        return await items.acount()
+
+    @durable.workflow
+    async def count() -> int:
+        return await durable.call("count", acount if is_async else items.count, max_retries=0)
+
+    name = connections["postgres"].settings_dict["NAME"]
+    connections["postgres"].close()
+    with sync.CoordinationService({}, journal="memory:", workflows=[count]) as service:
+        for _ in range(2):
+            assert service.start_workflow(count).result(PATIENCE) == 0
+            sessions = f"pg_stat_activity WHERE datname = '{name}' AND query LIKE '%COUNT(%'"
+            postgres.query("postgres", f"SELECT pg_terminate_backend(pid) FROM {sessions}")
 
 
 def test_the_orm_commits_with_the_others_and_its_own_rules_hold(using: str) -> None:

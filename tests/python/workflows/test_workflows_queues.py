@@ -106,7 +106,7 @@ async def test_random_runs_keep_the_limits_and_lose_no_slot(on_journal, quick_su
     assert peak["model"] == 1 and peak <= Counter(runs=3, a=2, b=2, model=1)
 
 
-async def test_a_waiting_run_keeps_its_key_and_gets_the_next_slot():
+async def test_a_waiting_run_keeps_its_key_and_continues_in_that_keys_turn():
     job = limited(max_running=1, max_per_key=1)
     async with memory_service(workflows=[job]) as service:
         first = await service.start_workflow(job, "a", "a1", "receive")
@@ -119,7 +119,7 @@ async def test_a_waiting_run_keeps_its_key_and_gets_the_next_slot():
         assert log == ["a1", "b1"]
         gates["b1"].set()
         await until_load(service, (0, 0))
-    assert log[2:] == ["a1 continues", "a2", "c1"]
+    assert log[2:] == ["a1 continues", "c1", "a2"]
 
 
 async def test_the_time_of_a_run_begins_when_it_leaves_the_queue():

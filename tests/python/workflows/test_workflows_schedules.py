@@ -83,7 +83,7 @@ async def test_a_year_agrees_with_zoneinfo(zone, hour):
     assert {(it.hour, it.minute, it.fold) for it in times} == {(hour, 30, 0), (hour + 1, 0, 0)}
 
 
-async def test_a_process_without_the_workflow_leaves_the_run_to_another(on_journal):
+async def test_a_process_without_the_workflow_leaves_the_time_to_another(on_journal):
     @durable.workflow
     async def other():
         pass
@@ -92,10 +92,12 @@ async def test_a_process_without_the_workflow_leaves_the_run_to_another(on_journ
         await service.schedule(tick, id="hourly", every_seconds=3600)
     async with on_journal(workflows=[other]) as service:
         await skip_time(service, 5400)
-        (schedule,) = await service.schedules()
+        assert (await service.schedules())[0].last_run is None
     async with on_journal(workflows=[tick]) as service:
+        await skip_time(service, 5400)
+        (schedule,) = await service.schedules()
         assert await service.get_workflow(schedule.last_run).result() == "ann"
-        assert not (await service.schedules())[0].is_running
+        assert not schedule.is_running
 
 
 def test_two_schedules_with_one_pattern_fire_in_real_time(tmp_path):

@@ -1,0 +1,357 @@
+"""Producers start runs, and workers execute them. Each service stands for one process."""
+
+import asyncio
+import threading
+from collections import Counter
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+
+import pytest
+
+from server_places import free_ports
+from unanimity import (
+    ConfigError,
+    CoordinationService,
+    InvalidRequest,
+    RaftConsensusService,
+    durable,
+    sync,
+)
+from unanimity.testing import memory_service
+from waiting import PATIENCE, until
+from workflow_log import empty_log as empty_log
+from workflow_log import log, note
+
+UNSERVED = "no live process has the workflow 'ingest'"
+
+
+@asynccontextmanager
+async def _cluster(folder):
+    """Give each service one of three nodes. The first stops with its service."""
+    peers = [f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
+    nodes = [RaftConsensusService(it, peers, 1_500, 60, data_dir=folder / it) for it in "abc"]
+    await asyncio.gather(*(node.start() for node in nodes))
+    free = list(nodes)
+
+    def make(workflows):
+        node = free.pop()
+        service = CoordinationService({}, node, workflows=workflows)
+        if len(free) == 2:
+            service._owned_parts.append(node)
+        return service
+
+    yield make
+    await asyncio.gather(*(node.close() for node in nodes))
+
+
+@pytest.fixture(params=["file", "postgres", "cluster"])
+async def process(request, tmp_path):
+    """Start services that are open at the same time on one journal."""
+    async with AsyncExitStack() as stack:
+        if request.param == "cluster":
+            make = await stack.enter_async_context(_cluster(tmp_path))
+        elif request.param == "postgres":
+            postgres = request.getfixturevalue("postgres")
+            make = partial(
+                CoordinationService, {}, journal=postgres.dsn(postgres.create_database())
+            )
+        else:
+            make = partial(CoordinationService, {}, journal=tmp_path / "journal.db")
+        yield lambda *workflows: stack.enter_async_context(make(workflows=workflows))
+
+
+@dataclass
+class Pages:
+    count: int
+
+
+@durable.workflow(queue=durable.Queue("gpu", max_running=1, max_per_key=1), key="tenant")
+async def ingest(tenant: str, pages: Pages, waits: bool = False) -> Pages:
+    await note(tenant)
+    if waits:
+        await durable.receive("go")
+    return Pages(pages.count + 1)
+
+
+@durable.workflow
+async def parent(tenant: str) -> object:
+    return await durable.remote("ingest")(tenant, {"count": 1})
+
+
+async def test_a_producer_starts_and_awaits_what_only_a_worker_executes(process, caplog):
+    web = await process()
+    typed = await web.start_workflow(ingest, "a", Pages(1))
+    assert UNSERVED in caplog.text and UNSERVED in (await typed.describe()).message
+    remote = durable.remote("ingest", queue="gpu")
+    named = await web.start_workflow(remote, "b", pages={"count": 5}, id="named")
+    async with web.transaction() as tx:
+        tx.start_workflow(remote, "c", Pages(7), id="committed")
+    assert sorted(it.why for it in await web.stuck()) == [UNSERVED] * 3
+    await process(ingest)
+    assert [await typed.result(), await named.result()] == [Pages(2), Pages(6)]
+    assert await web.get_workflow("committed").result() == Pages(8)
+    again = await web.start_workflow(ingest, "b", Pages(5), id="named")
+    assert await again.result() == Pages(6) and sorted(log) == ["a", "b", "c"]
+    await process(parent)
+    assert await (await web.start_workflow(parent, "d")).result() in (Pages(2), {"count": 2})
+    assert not await web.stuck()
+
+
+async def test_a_remote_start_observes_the_declared_key(process):
+    web, _ = await process(), await process(ingest)
+    remote = durable.remote("ingest")
+    first = await web.start_workflow(remote, "a", {"count": 1}, waits=True)
+    await until(lambda: log)
+    second = await web.start_workflow(remote, tenant="a", pages={"count": 1})
+    await (await web.start_workflow(remote, "b", {"count": 1})).result()
+    assert log == ["a", "b"]
+    await first.send("go")
+    await second.result()
+
+
+async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(process):
+    web, _ = await process(), await process(ingest)
+    wrong = await web.start_workflow(durable.remote("ingest", queue="gpu"), "a", size=1)
+
+    async def is_parked():
+        return (await wrong.describe()).state == "parked"
+
+    await until(is_parked)
+    assert "do not fit the workflow" in (await wrong.describe()).message
+    assert await (await web.start_workflow(ingest, "b", Pages(1))).result() == Pages(2)
+
+
+async def test_a_journal_in_memory_rejects_a_workflow_that_nobody_could_execute():
+    async with memory_service(workflows=[parent]) as service:
+        for workflow in (ingest, durable.remote("ingest")):
+            with pytest.raises(InvalidRequest, match="is not registered"):
+                await service.start_workflow(workflow, "a", Pages(1))
+    with pytest.raises(ConfigError, match="workflows must contain functions"):
+        memory_service(workflows=[durable.remote("ingest")])
+
+
+async def test_runs_of_a_removed_workflow_are_ended_and_free_their_slots(process):
+    queue = durable.Queue("shared", max_running=1)
+
+    @durable.step
+    async def hang():
+        log.append("hangs")
+        await asyncio.Event().wait()
+
+    @durable.workflow(queue=queue)
+    async def removed():
+        await hang()
+
+    @durable.workflow(queue=queue)
+    async def kept():
+        return "done"
+
+    old = await process(removed)
+    await old.start_workflow(removed, id="begun")
+    await until(lambda: log)
+    await old.start_workflow(removed, id="queued")
+    await old.close(0)
+    new = await process(kept)
+    assert await (await new.start_workflow(kept)).result() == "done"
+    await new.get_workflow("queued").cancel()
+    await new.abort_coordination("begun", "its workflow is gone")
+    for id in ("queued", "begun"):
+        with pytest.raises(durable.WorkflowCancelled):
+            await new.get_workflow(id).result()
+
+
+@pytest.mark.parametrize("limited", ["runs", "steps"])
+async def test_awaited_runs_go_to_the_processes_that_have_capacity(process, limited):
+    queue, running, gate = durable.Queue("gpu", max_per_process=2), Counter(), asyncio.Event()
+
+    def job_of(name):
+        @durable.workflow(name="job", queue=queue if limited == "runs" else None)
+        async def job():
+            await durable.call("work", work, queue=queue if limited == "steps" else None)
+
+        async def work():
+            running[name] += 1
+            log.append(running[name])
+            await gate.wait()
+            running[name] -= 1
+
+        return job
+
+    job = job_of("first")
+    first, _ = await process(job), await process(job_of("second"))
+    runs = [await first.start_workflow(job) for _ in range(8)]
+    results = asyncio.gather(*(run.result() for run in runs))
+    await until(lambda: running == {"first": 2, "second": 2})
+    gate.set()
+    await results
+    assert max(log) == 2 and len(log) == 8
+
+
+async def test_synchronous_steps_get_as_many_threads_as_their_queue_allows():
+    together = threading.Barrier(40)
+
+    @durable.step(queue=durable.Queue("wide", max_running=40), max_retries=0)
+    def meet(_):
+        together.wait(PATIENCE / 4)
+
+    @durable.workflow
+    async def wide():
+        await asyncio.gather(*map(meet, range(40)))
+
+    async with memory_service(workflows=[wide]) as service:
+        await (await service.start_workflow(wide)).result()
+
+
+async def test_a_raised_limit_applies_to_the_backlog_of_steps(process):
+    def job_with(limit):
+        @durable.step(queue=durable.Queue("steps", max_running=limit))
+        async def hang():
+            log.append(limit)
+            await asyncio.Event().wait()
+
+        @durable.workflow
+        async def job():
+            await hang()
+
+        return job
+
+    job = job_with(1)
+    old = await process(job)
+    for _ in range(4):
+        await old.start_workflow(job)
+    await until(lambda: log)
+    await old.close(0)
+    new = await process(job_with(3))
+    await until(lambda: log.count(3) == 3)
+    await new.close(0)
+
+
+async def test_a_schedule_waits_for_a_process_that_can_run_it(process):
+    @durable.workflow(name="tidy")
+    async def wider(at: datetime, user: str, depth: int):
+        await note("wider")
+
+    @durable.workflow
+    async def tidy(at: datetime, user: str):
+        await note((at.tzname(), user))
+
+    web, _ = await process(), await process(wider)
+    schedule = await web.schedule(durable.remote("tidy"), "ann", id="often", every_seconds=0.05)
+
+    async def is_overdue():
+        return [it.state for it in await web.stuck(after_seconds=0)] == ["overdue"]
+
+    await until(is_overdue)
+    assert (await schedule.describe()).last_run is None
+    await process(tidy)
+    await until(lambda: log)
+    assert list(log[0]) == ["UTC", "ann"]
+
+
+async def test_closing_waits_for_a_step_that_can_still_use_the_service(process):
+    gate = asyncio.Event()
+
+    @durable.step
+    async def slow():
+        log.append("begins")
+        await gate.wait()
+        await old.start_workflow(ingest, "a", Pages(1), id="from-step")
+
+    @durable.workflow
+    async def job():
+        await slow()
+        await note("continues")
+
+    old = await process(job, ingest)
+    await old.start_workflow(job, id="job")
+    await until(lambda: log)
+    closing = asyncio.ensure_future(old.close(PATIENCE))
+    await until(lambda: old._workflows.is_closing)
+    assert not await old.ready()
+    gate.set()
+    await closing
+    assert log == ["begins"]
+    new = await process(job, ingest)
+    await asyncio.gather(*(new.get_workflow(id).result() for id in ("job", "from-step")))
+    assert sorted(log) == ["a", "begins", "continues"]
+
+
+async def test_closing_cancels_async_steps_and_keeps_the_run_of_a_thread(process):
+    gate = threading.Event()
+
+    @durable.step(queue=durable.Queue("exports", max_running=1))
+    def export():
+        log.append("export")
+        gate.wait(PATIENCE)
+
+    @durable.step
+    async def stream():
+        try:
+            log.append("stream")
+            await (asyncio.sleep(0) if "cancelled" in log else asyncio.Event().wait())
+        except asyncio.CancelledError:
+            log.append("cancelled")
+            raise
+
+    @durable.workflow
+    async def job(is_async: bool):
+        await (stream() if is_async else export())
+
+    old = await process(job)
+    await old.start_workflow(job, False, id="thread")
+    await old.start_workflow(job, True, id="async")
+    await until(lambda: len(log) == 2)
+    await old.close(0)
+    assert log[2:] == ["cancelled"]
+    new = await process(job)
+    await new.get_workflow("async").result()
+    assert log.count("export") == 1
+    gate.set()
+    await new.get_workflow("thread").result()
+    assert log.count("export") == 1
+
+
+async def test_runs_that_continue_take_turns_with_other_keys():
+    gate = asyncio.Event()
+
+    @durable.step
+    async def hold():
+        log.append("holds")
+        await gate.wait()
+
+    @durable.workflow(queue=durable.Queue("fair", max_running=1), key="tenant")
+    async def job(tenant: str):
+        if tenant == "large":
+            await durable.receive("go")
+        await (hold() if tenant == "blocker" else note(tenant))
+
+    async with memory_service(workflows=[job]) as service:
+        runs = [await service.start_workflow(job, "large") for _ in range(10)]
+
+        async def has_load(waiting):
+            return [it.waiting for it in await service.queues()] == [waiting]
+
+        await until(partial(has_load, 0))
+        await service.start_workflow(job, "blocker")
+        await until(lambda: log)
+        for run in runs:
+            await run.send("go")
+        runs.append(await service.start_workflow(job, "small"))
+        await until(partial(has_load, 11))
+        gate.set()
+        await asyncio.gather(*(run.result() for run in runs))
+    assert log.index("small") <= 2
+
+
+def test_a_blocking_producer_and_worker(tmp_path):
+    @sync.durable.workflow(queue=sync.durable.Queue("sums", max_per_process=1))
+    def add(left: int, right: int) -> int:
+        return sync.durable.call("add", lambda: left + right)
+
+    journal = tmp_path / "journal.db"
+    with sync.CoordinationService({}, journal=journal, workflows=[]) as web:
+        run = web.start_workflow(sync.durable.remote("add", queue="sums"), 1, right=2)
+        with sync.CoordinationService({}, journal=journal, workflows=[add]) as worker:
+            assert run.result() == 3 and worker.ready()
