@@ -58,7 +58,7 @@ PAGES = (
         _names(
             "unanimity.durable",
             "workflow step transaction saga sleep receive now random uuid4 run_id patched "
-            "call map start_child continue_as_new publish Queue QueueSummary Schedule "
+            "call map remote start_child continue_as_new publish Queue QueueSummary Schedule "
             "ScheduleSummary ChildRun StreamItem Draft DraftDecision KeyChange Proposal "
             "ServiceDraft DraftOutdated "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
