@@ -271,7 +271,7 @@ impl<'a> Footprint<'a> {
                 | QueueEntry::Notified => {}
             },
             Entry::Schedule(state) => self.schedule(state),
-            Entry::Started { version: _, converted: _, next_call: _ }
+            Entry::Started { version: _, converted: _, next_call: _, options: _ }
             | Entry::AttemptStarted { call: _, code: _ }
             | Entry::Parked { call: _, at: _ }
             | Entry::ChildStarted { call: _ }
