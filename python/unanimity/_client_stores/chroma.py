@@ -344,6 +344,12 @@ class ChromaStore(StagedStore):
         # Chroma scores are always distances, so lower is nearer.
         return sorted(found, key=lambda match: match.score)[:limit]
 
+    def _cosine_scale(self, using: str | None) -> int | None:
+        """Return -1 if the scores of `nearest` are cosine distances."""
+        configuration = self.collection.configuration_json or {}
+        index = configuration.get("hnsw") or configuration.get("spann") or {}
+        return -1 if index.get("space") == "cosine" else None
+
     def _clean_traces(self, keys: list[str]) -> list[str]:
         """Report what remains in Chroma's log, which only Chroma itself may modify."""
         client = self._client.get()

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from .._base.batches import batches, batches_by_size
+from .._base.extras import needed
 from .._exceptions import ConfigError, InvalidRequest
 from .._stores.clients import checked_text
 from .._stores.operations import AddOperation, VectorOperations
@@ -282,11 +283,7 @@ class LanceStore(StagedStore):
         keys: list[str] | None,
     ) -> list[Match]:
         layout, key = self._layout(table), self._columns.key
-        if len(vector) != layout.dimensions:
-            raise InvalidRequest(
-                f"the query vector has {len(vector)} dimensions, but the table "
-                f"'{self._table.name}' has {layout.dimensions}"
-            )
+        self._check_dimensions(layout, vector)
         if keys is None:
             count = limit * _OVERFETCH_FACTOR if allowed else limit
             found = self._search(table, layout, vector, count, None)
@@ -330,6 +327,59 @@ class LanceStore(StagedStore):
             for row in query.select([key, *layout.payload_columns, "_distance"]).to_list()
             if row[key] is not None
         ]
+
+    def _by_cosine(
+        self, vector: list[float], limit: int, keys: list[str] | None
+    ) -> list[tuple[str, float, float]] | None:
+        """Return the most similar keys, each with its distance and its cosine similarity.
+
+        Returns None if the search should use an index that has another metric.
+        """
+        key, column, _ = self._columns
+        numpy = needed("numpy", "LanceStore")
+        wanted = numpy.asarray(vector, dtype="f8")
+
+        def search(table: Any, metric: str, target: Any, some: list[str] | None) -> dict[str, Any]:
+            query = table.search(target, vector_column_name=column).distance_type(metric)
+            if some is not None:
+                query = query.where(self._has_key(some), prefilter=True)
+            if some is not None or metric != self._distance:
+                query = query.bypass_vector_index()
+            rows = query.limit(limit).select([key, column, "_distance"]).to_arrow()
+            stored = rows[column].combine_chunks().flatten().to_numpy().reshape(-1, len(vector))
+            return dict(zip(rows[key].to_pylist(), stored.astype("f8"), strict=True))
+
+        def measured(name: str, stored: Any) -> tuple[str, float, float]:
+            product = float(stored @ wanted)
+            lengths = float(numpy.linalg.norm(stored) * numpy.linalg.norm(wanted))
+            cosine = product / lengths if lengths else 0.0
+            distances = {"l2": ((stored - wanted) ** 2).sum(), "cosine": 1 - cosine}
+            return name, float(distances.get(self._distance, 1 - product)), cosine
+
+        def query(table: Any) -> list[tuple[str, float, float]] | None:
+            is_indexed = any(index.columns == [column] for index in table.list_indices())
+            if is_indexed and self._distance != "cosine":
+                return None
+            self._check_dimensions(self._layout(table), vector)
+            found: dict[str, Any] = {}
+            for some in [None] if keys is None else batches(keys, _KEYS_PER_QUERY):
+                near = search(table, "cosine" if wanted.any() else "l2", vector, some)
+                if len(near) < limit or min(it @ wanted for it in near.values()) <= 0:
+                    # Lance omits zero vectors from a search by cosine.
+                    shortest = search(table, "l2", [0.0] * len(vector), some)
+                    near |= {name: it for name, it in shortest.items() if not it.any()}
+                found |= near
+            matches = [measured(name, it) for name, it in found.items() if name is not None]
+            return sorted(matches, key=lambda match: -match[2])[:limit]
+
+        return [] if self.table is None else self._table.read(query, None)
+
+    def _check_dimensions(self, layout: Layout, vector: list[float]) -> None:
+        if len(vector) != layout.dimensions:
+            raise InvalidRequest(
+                f"the query vector has {len(vector)} dimensions, but the table "
+                f"'{self._table.name}' has {layout.dimensions}"
+            )
 
     # ---- hooks --------------------------------------------------------------------------------
 

@@ -361,6 +361,12 @@ class QdrantStore(StagedStore):
             for point in found.points
         ]
 
+    def _cosine_scale(self, using: str | None) -> int | None:
+        """Return 1 if the scores of `nearest` are cosine similarities."""
+        with self._client_lock:
+            parameters = self.client.get_collection(self._collection).config.params
+        return 1 if _distance_of(parameters, using) == "Cosine" else None
+
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._collection}"
 

@@ -30,6 +30,9 @@ class DraftLayer(Protocol):
     store: str
     """The SQL store that should keep the drafts."""
 
+    def for_name(self, name: str) -> DraftLayer | None:
+        """Return a layer for the records of an earlier configuration, if this one succeeds it."""
+
     async def start(self) -> None:
         """Prepare for use."""
 
@@ -75,14 +78,15 @@ class Content:
         known: Mapping[str, DraftLayer] = Internals(self._service).draft_layers
         layers = []
         for name in dict.fromkeys(self._all("layers")):
-            if name not in known:
+            successors = filter(None, (it.for_name(name) for it in known.values()))
+            if (layer := known.get(name) or next(successors, None)) is None:
                 raise InvalidUse(
                     f"the draft changes a {name}, which this service does not have; create it "
                     "with service=, and use the draft again"
                 )
-            await known[name].start()
+            await layer.start()
             records = [it["layers"][name] for it in self._additions if name in it["layers"]]
-            layers.append((known[name], records))
+            layers.append((layer, records))
         return layers
 
     async def apply(self, tx: Transaction) -> Keys:

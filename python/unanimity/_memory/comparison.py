@@ -17,6 +17,7 @@ from .editor import missing
 from .graph_comparison import GraphComparer
 from .rows import Operation
 from .unindexed import is_unindexed, unindexed_among
+from .words import INDEXES_WORDS
 
 if TYPE_CHECKING:
     from .core import MemoryCore
@@ -106,7 +107,8 @@ class MemoryComparison:
         margin = timedelta(seconds=self._stores.patience)
         ids: dict[str, None] = {}
         async for record in records_of(self._stores.service, since=since - margin):
-            ids |= dict.fromkeys(id for id, _ in record["metadata"].get(NOTED_IDS, ()))
+            if INDEXES_WORDS not in record["metadata"]:
+                ids |= dict.fromkeys(id for id, _ in record["metadata"].get(NOTED_IDS, ()))
         unindexed = await unindexed_among(self._stores.rows, ids)
         for id in (id for id in ids if id not in unindexed):
             await self._core.editor.embed_again(id, embed)

@@ -126,10 +126,8 @@ class Document:
         if stores.embeddings.embedder is None or not new:
             return
         made = await stores.embeddings.embedder.of_all([self._facts[id]["text"] for id in new])
-        for id, embedding in zip(new, made, strict=True):
-            stores.embeddings.checked(embedding)
-            await stores.embeddings.check_comparable(embedding)
-            self._embeddings[id] = embedding
+        await stores.embeddings.check_comparable(*map(stores.embeddings.checked, made))
+        self._embeddings |= zip(new, made, strict=True)
 
 
 def _is_same(old: Mapping[str, Any] | None, new: Mapping[str, Any] | None) -> bool:
@@ -150,7 +148,8 @@ def facts_of(
 ) -> dict[str, dict[str, Any]]:
     """Return a document's facts, keyed by id."""
     common = plain_metadata(metadata)
-    if isinstance(chunks, (str, bytes, Mapping)):
+    # Iterating a data frame yields the names of its columns.
+    if isinstance(chunks, (str, bytes, Mapping)) or hasattr(chunks, "columns"):
         raise InvalidRequest(
             "chunks must be a list of strings or of (text, metadata) pairs, got "
             f"{type(chunks).__name__}"

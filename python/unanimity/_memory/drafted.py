@@ -62,6 +62,24 @@ class MemoryDrafts:
         self.store = stores.names["rows"]
         keys = json.dumps(stores.keys, sort_keys=True)
         self.name = f"Memory({keys}, history={stores.history is not None})"
+        self._is_for_other_vectors = False
+
+    def for_name(self, name: str) -> MemoryDrafts | None:
+        """Return a layer for the drafts that this memory had with other vectors, if they match."""
+        stores, prefix = self._stores, "Memory("
+        keys, separator, end = name.removeprefix(prefix).rpartition(", history=")
+        if not (name.startswith(prefix) and self.name.endswith(separator + end)):
+            return None
+        old, vectors = json.loads(keys), stores.names.get("vectors")
+        kept = {store: it for store, it in stores.keys.items() if store != vectors}
+        if self.store not in kept or len(old) != len(stores.keys) or kept.items() - old.items():
+            return None
+        layer = MemoryDrafts(stores)
+        layer._is_for_other_vectors = True
+        return layer
+
+    def _stamp_in(self, entry: Mapping[str, Any]) -> Mapping[str, Any]:
+        return _stamp_in(entry, {} if self._is_for_other_vectors else self._stores.embeddings.stamp)
 
     async def start(self) -> None:
         """Start the memory."""
@@ -84,7 +102,7 @@ class MemoryDrafts:
         await embeddings.refresh()
         for id, entry in entries.items():
             before, edit, saved = decoded(entry["before"]), _edit_in(entry), entry["saved"]
-            stamp = _stamp_in(entry, embeddings.stamp)
+            stamp = self._stamp_in(entry)
             embedding = await embeddings.for_transition(
                 id, before, edit.fact, edit.embedding, stamp
             )
@@ -101,7 +119,7 @@ class MemoryDrafts:
             before, applied = decoded(entry["before"]), _edit_in(entry)
             if applied.fact is not None or before is not None:
                 edit = await inverse(embeddings, id, before, applied.fact, entry["saved"])
-                is_known = embeddings.is_current(_stamp_in(entry, embeddings.stamp))
+                is_known = embeddings.is_current(self._stamp_in(entry))
                 expected = applied.embedding if is_known else None
                 transitions[id] = Transition(applied.fact, edit, expected)
         joined = part_of(self._stores, tx)
@@ -204,7 +222,7 @@ def _recorded(edit: Edit) -> dict[str, Any]:
 
 
 def _stamp_in(entry: Mapping[str, Any], own: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Earlier releases recorded no stamp. The location is the same, as the layer's name has it."""
+    """Earlier releases recorded no stamp, but the layer's name implies the location."""
     stamp: Mapping[str, Any] = entry.get("stamp", {"location": own.get("location")})
     return stamp
 

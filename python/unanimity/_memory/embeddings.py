@@ -51,12 +51,16 @@ class Embeddings:
         check_embedding(embedding, isinstance(self._vectors, VectorDatabase))
         return captured_embedding(embedding)
 
-    async def check_comparable(self, embedding: Any) -> None:
-        """Reject an embedding whose model or length differs from that of the stored ones."""
-        if embedding is None or embedding is NO_EMBEDDING:
-            return
-        assert self._vectors is not None and self.model is not None, "checked by the caller"
-        await self.model.check()
+    async def check_comparable(self, *embeddings: Any) -> None:
+        """Reject embeddings whose model or length differs from that of the stored ones."""
+        given = [it for it in embeddings if it is not None and it is not NO_EMBEDDING]
+        if given and self.model is not None:
+            await self.model.check()
+        for embedding in given:
+            await self._check_length(embedding)
+
+    async def _check_length(self, embedding: Any) -> None:
+        assert self._vectors is not None, "checked by the caller"
         if isinstance(embedding, Mapping) or len(embedding) == self._length:
             return
         # Reread the length, since another process may have replaced all embeddings.
@@ -117,10 +121,13 @@ class Embeddings:
         if self.model is not None:
             await self.model.refresh()
 
-    def is_current(self, stamp: Mapping[str, Any]) -> bool:
-        """Whether the current model made the embedding with this stamp."""
-        can_embed = self.embedder is not None
-        return self.model is not None and self.model.has_made(stamp, can_embed=can_embed)
+    def is_current(self, stamp: Mapping[str, Any], *, is_of_text: bool = True) -> bool:
+        """Whether the current model made the embedding with this stamp.
+
+        In doubt, an embedding is not trusted if it can be computed again from the text.
+        """
+        is_cautious = is_of_text and self.embedder is not None
+        return self.model is not None and self.model.has_made(stamp, is_cautious=is_cautious)
 
     async def for_transition(
         self, id: str, before: State, after: State, embedding: Any, stamp: Mapping[str, Any]
@@ -128,12 +135,12 @@ class Embeddings:
         """Return the saved `Edit.embedding` of a change, or a new one if the model has changed."""
         if after is None or self._vectors is None:
             return None
-        if self.is_current(stamp):
-            return embedding
         is_same_text = before is not None and before["text"] == after["text"]
+        if self.is_current(stamp, is_of_text=not is_same_text):
+            return embedding
         if is_unindexed(after) or after["text"] is None:
             return None if is_same_text and embedding is None else NO_EMBEDDING
-        if is_same_text and not (before and is_unindexed(before)):
+        if is_same_text and embedding is None:
             return None
         if self.embedder is None:
             raise InvalidRequest(

@@ -168,8 +168,8 @@ def _since_after(id: str, since: datetime | None, latest: Sequence[Mapping[str, 
     if time < last:
         raise InvalidRequest(
             f"since={time} is before the current version of the fact {id!r}, which has been true "
-            f"since {last}. To replace that version, pass a later time or none; to import older "
-            "versions, store them oldest first",
+            f"since {last}. Pass a later time, or none. To record earlier times, forget the fact, "
+            "and store its versions oldest first, each with its time",
             code="memory.older_version",
         )
     return time

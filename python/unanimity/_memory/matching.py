@@ -10,6 +10,7 @@ import json
 import operator
 import warnings
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from difflib import get_close_matches
 from typing import Any
 
@@ -81,7 +82,7 @@ def _is_match(value: Any, wanted: Any) -> bool:
 
 def _holds(value: Any, comparison: str, other: Any) -> bool:
     if comparison in ORDERS:
-        return _kind(value) == _kind(other) != "" and ORDERS[comparison](value, other)
+        return _kind(value) == _kind(other) != "" and ORDERS[comparison](*_comparable(value, other))
     others = other if comparison in ("$in", "$nin") else [other]
     is_there = any(is_equal(value, one) for one in others)
     return is_there == (comparison in ("$eq", "$in"))
@@ -102,7 +103,14 @@ def is_equal(one: Any, other: Any) -> bool:
         return one.keys() == other.keys() and all(is_equal(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and all(map(is_equal, one, other))
-    return bool(one == other)
+    return bool(operator.eq(*_comparable(one, other)))
+
+
+def _comparable(one: Any, other: Any) -> tuple[Any, Any]:
+    """PostgreSQL returns a large float as the int with the same decimal digits."""
+    if {type(one), type(other)} != {int, float}:
+        return one, other
+    return Decimal(repr(one)), Decimal(repr(other))
 
 
 def is_unchanged(old: Any, new: Any) -> bool:

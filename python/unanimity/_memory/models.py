@@ -15,23 +15,24 @@ from typing import Any
 
 from .._base.arguments import checked_text
 from .._base.ids import mint
-from .._exceptions import InvalidRequest
+from .._base.log import logger
+from .._exceptions import InvalidRequest, TransactionAborted
 from .._facts.marks import OWN_PREFIX
 from .._tables import Operation, Table
 from ..staged import StagedStore
 from ..stores import PostgresStore
 from .vectors import VectorDatabase, Vectors
 
-__all__ = ["Model", "name_of_model"]
+__all__ = ["Model"]
+
+_logger = logger("unanimity.memory")
 
 Create = Callable[[Callable[[], Awaitable[bool]], list[Operation]], Awaitable[None]]
 """`MemoryStores.create` for the rows store."""
 
 
-def name_of_model(name: object, embed: object) -> str | None:
-    """Return the name that the caller has passed, or the one that a LangChain model has."""
-    if name is not None:
-        return checked_text(name, "embedding_model")
+def _name_in(embed: object) -> str | None:
+    """Return the name of a LangChain model. Different deployments may have the same one."""
     names = (getattr(embed, attribute, None) for attribute in ("model", "model_name"))
     return next((name for name in names if isinstance(name, str) and name), None)
 
@@ -40,10 +41,19 @@ class Model:
     """The model of one table or collection of embeddings."""
 
     def __init__(
-        self, name: str | None, vectors: Vectors, location: str, rows: Table, create: Create
+        self,
+        name: str | None,
+        embed: object,
+        vectors: Vectors,
+        location: str,
+        rows: Table,
+        create: Create,
     ) -> None:
         """`location` is the store's name and its keys, by which earlier releases knew a model."""
-        self._name, self._vectors, self._location = name, vectors, location
+        # Only a name from the caller proves that two models are the same.
+        self._given_name = None if name is None else checked_text(name, "embedding_model")
+        self._name, self._vectors, self._location = name or _name_in(embed), vectors, location
+        self._has_table = False
         self._rows, self._create = rows, create
         self._table = rows.quoted(rows.companion("models"))
         self._place = ""
@@ -56,17 +66,23 @@ class Model:
         self._recorded_name, self._generation = await self._read()
         if self._name is not None and self._recorded_name is None:
             await self._record(self._generation)
-        elif self._is_mismatch and await self._vectors.is_empty():
+        await self._claim_if_empty()
+
+    async def _claim_if_empty(self) -> None:
+        if self._is_mismatch and await self._vectors.is_empty():
             await self._record(mint())
 
     @property
     def _is_mismatch(self) -> bool:
-        return self._name not in (None, self._recorded_name)
+        return None not in (self._name, self._recorded_name) and self._name != self._recorded_name
 
     async def check(self) -> None:
         """Raise if the stored embeddings are those of another model."""
-        if self._is_mismatch:
-            await self.refresh()
+        if self._name is None:
+            return
+        # Another process may have claimed the store while it was empty.
+        self._recorded_name, self._generation = await self._read()
+        await self._claim_if_empty()
         if self._is_mismatch:
             raise InvalidRequest(
                 f"the stored embeddings were made by the model {self._recorded_name!r}, but this "
@@ -84,8 +100,9 @@ class Model:
 
     async def _read(self) -> tuple[str | None, str]:
         select = f"SELECT name, generation FROM {self._table} WHERE place = ?"
-        exists = await self._rows.has_column(self._rows.companion("models"), "generation")
-        rows = await self._rows.fetch(select, self._place) if exists else []
+        name = self._rows.companion("models")
+        self._has_table = self._has_table or await self._rows.has_column(name, "generation")
+        rows = await self._rows.fetch(select, self._place) if self._has_table else []
         return (rows[0]["name"], rows[0]["generation"]) if rows else (None, "")
 
     async def _record(self, generation: str) -> None:
@@ -110,7 +127,11 @@ class Model:
             return await self._read() != old
 
         listed = [{**it, "listed_as": f"{OWN_PREFIX}models"} for it in operations]
-        await self._create(has_changed, listed)
+        try:
+            await self._create(has_changed, listed[1:] if self._has_table else listed)
+        except TransactionAborted as error:
+            # The program may lack the privilege, and can do without the record.
+            _logger.warning("cannot record the embedding model in %s: %s", self._table, error)
         self._recorded_name, self._generation = await self._read()
 
     async def _find_place(self) -> str:
@@ -135,16 +156,16 @@ class Model:
     @property
     def stamp(self) -> dict[str, Any]:
         """The fields to save with an embedding."""
-        name, kind = self._recorded_name, type(self._vectors).__name__
+        name, kind = self._given_name, type(self._vectors).__name__
         model = {"name": name, "kind": kind, "place": self._place, "generation": self._generation}
         return {"location": self._location, "model": model}
 
-    def has_made(self, saved: Mapping[str, Any], *, can_embed: bool) -> bool:
+    def has_made(self, saved: Mapping[str, Any], *, is_cautious: bool) -> bool:
         """Whether the embedding with this stamp can be stored as it is."""
         other, own = saved.get("model"), self.stamp["model"]
         if other is None:
             # In earlier releases, the location of a vector database omitted the collection.
-            is_vague = can_embed and isinstance(self._vectors, VectorDatabase)
+            is_vague = is_cautious and isinstance(self._vectors, VectorDatabase)
             return saved.get("location") == self._location and not (is_vague or self._generation)
         names = ("name", "kind") if other["name"] and own["name"] else ("place", "generation")
         return all(other[name] == own[name] for name in names)

@@ -5,12 +5,12 @@ Invariant: a ranking is a prefix of every longer ranking for the same query, so 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
 from .._base.log import logger
-from .vectors import LIMIT_GROWTH, Vectors
+from .vectors import LIMIT_GROWTH, RESULTS_MAX, Hit, Vectors
 
 __all__ = ["FUSED_RANKS", "FUSED_SCORE_MAX", "Nearest", "Rank", "by_similarity", "fused"]
 
@@ -25,8 +25,10 @@ FUSED_RANKS = 50
 """The number of top ranks of each ranking whose scores add up."""
 # Stores compute with 32-bit floats, so smaller differences depend on the store.
 _NOISE = 1e-6
-# Chroma Cloud returns no more than this.
-_RERANKED = 300
+_TIES_MAX = 10_000
+# The number of candidates to examine per requested result, before falling back to reading all
+# matching facts.
+_OVERFETCH_FACTOR = 20
 
 
 class Rank(NamedTuple):
@@ -63,8 +65,7 @@ class Nearest:
     def __init__(self, vectors: Vectors) -> None:
         """Search `vectors`."""
         self._vectors = vectors
-        # Whether the store's own order has ever differed from that of the cosine.
-        self._must_rerank = self._has_warned = False
+        self._has_warned = False
 
     async def find(
         self,
@@ -74,25 +75,43 @@ class Nearest:
         fields: Mapping[str, Any] | None = None,
     ) -> dict[str, Rank]:
         """Return the most similar facts. For the arguments, see `Vectors.nearest`."""
+        vectors = self._vectors
         # The extra one shows whether the store has cut through a group of equal embeddings.
         wanted = limit + 1
-        while True:
-            wanted = max(wanted, _RERANKED) if self._must_rerank else wanted
-            found = dict(await self._vectors.nearest(embedding, wanted, among, fields))
-            measured = await self._vectors.similarities(embedding, found)
-            if measured is None:
-                return {id: Rank(found[id]) for id in list(found)[:limit]}
-            cosines, is_in_order = measured
-            self._must_rerank |= not is_in_order
-            is_complete = len(found) < wanted
-            if not is_complete and self._must_rerank and wanted < _RERANKED:
-                continue
-            if is_complete or sum(map(len, _ties(cosines)[:-1])) >= limit:
-                if not (is_complete or is_in_order):
-                    self._warn()
-                best = list(by_similarity(cosines).items())[:limit]
-                return {id: Rank(found[id], similarity) for id, similarity in best}
-            wanted *= LIMIT_GROWTH
+        while not await vectors.has_other_order(embedding):
+            found = await vectors.search(embedding, wanted, among, fields)
+            hits = await vectors.measured(embedding, found)
+            is_last = len(found) < wanted or wanted > limit + _TIES_MAX
+            if (is_last or _settles(hits, limit)) and not await vectors.has_other_order(embedding):
+                return _ranks(hits, limit)
+            larger = wanted * LIMIT_GROWTH
+            wanted = min(larger, RESULTS_MAX) if wanted < RESULTS_MAX else larger
+        # The window is fixed, so that it is the same for every page.
+        found = await vectors.search(embedding, max(limit, RESULTS_MAX), among, fields)
+        if len(found) >= RESULTS_MAX:
+            self._warn()
+        ranks = _ranks(await vectors.measured(embedding, found[:RESULTS_MAX]), limit)
+        rest = await vectors.measured(embedding, found[RESULTS_MAX:])
+        return ranks | {hit.id: Rank(hit.score, hit.cosine) for hit in rest}
+
+    async def find_filtered(
+        self,
+        embedding: Any,
+        limit: int,
+        matching: Callable[[list[str]], Awaitable[Collection[str]]],
+    ) -> dict[str, Rank] | None:
+        """Filter the nearest facts. Returns None if that does not determine the result.
+
+        Most filters match many facts, and then this is much faster than reading all matches.
+        """
+        vectors = self._vectors
+        if await vectors.has_other_order(embedding):
+            return None
+        found = await vectors.search(embedding, limit * _OVERFETCH_FACTOR, None)
+        ids = await matching([hit.id for hit in found])
+        hits = await vectors.measured(embedding, [it for it in found if it.id in ids][: limit + 3])
+        is_known = _settles(hits, limit) and not await vectors.has_other_order(embedding)
+        return _ranks(hits, limit) if is_known else None
 
     def _warn(self) -> None:
         if not self._has_warned:
@@ -101,8 +120,26 @@ class Nearest:
                 "the embeddings are not normalized, and their store does not search by cosine "
                 "distance, so a search ranks only the %d nearest facts by the store's metric; "
                 "normalize the embeddings, or configure the store for cosine distance",
-                _RERANKED,
+                RESULTS_MAX,
             )
+
+
+def _cosines(hits: list[Hit]) -> dict[str, float]:
+    return {hit.id: hit.cosine for hit in hits if hit.cosine is not None}
+
+
+def _settles(hits: list[Hit], limit: int) -> bool:
+    """Whether no later hit of the store can be among the first `limit`."""
+    if not (cosines := _cosines(hits)):
+        return len(hits) >= limit
+    return sum(map(len, _ties(cosines)[:-1])) >= limit
+
+
+def _ranks(hits: list[Hit], limit: int) -> dict[str, Rank]:
+    """Sparse vectors and multivectors have no cosines, and keep their order."""
+    scores = {hit.id: hit.score for hit in hits}
+    order: Mapping[str, float | None] = by_similarity(_cosines(hits)) or dict.fromkeys(scores)
+    return {id: Rank(scores[id], order[id]) for id in list(order)[:limit]}
 
 
 def fused(rankings: Iterable[Iterable[str]], weights: Sequence[float]) -> dict[str, float]:

@@ -7,18 +7,17 @@ if it has a row and has not expired.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._exceptions import InvalidRequest
+from .._exceptions import InvalidRequest, LockTimeout
 from .expansion import Expansion
 from .matching import has_values
 from .ranking import FUSED_RANKS, Nearest, Rank, fused
-from .stores import PAUSE_SECONDS, Facts, MemoryStores
+from .stores import Facts, MemoryStores
 from .tokens import terms_of_query
 from .unindexed import unindexed_among
 from .vectors import LIMIT_GROWTH, searchable
@@ -29,10 +28,9 @@ __all__ = ["Found", "Query", "Search"]
 _logger = logger("unanimity.memory")
 
 _Ranks = dict[str, Rank]
-# The number of candidates to examine per requested result, before falling back to reading all
-# matching facts.
-_OVERFETCH_FACTOR = 20
 _OVERALL_RANKS = 2 * FUSED_RANKS
+# The limits of the check whether facts really lack an embedding.
+_CHECKED_MAX, _CHECK_SECONDS = 100, 0.02
 
 
 @dataclass(frozen=True)
@@ -74,8 +72,8 @@ class Search:
     def __init__(self, stores: MemoryStores) -> None:
         """Search these stores."""
         self.stores = stores
-        # The facts without an embedding that a search has already reported.
-        self.reported_missing: set[str] = set()
+        self.without_embedding: set[str] = set()
+        """The facts that need no further warning."""
 
     @cached_property
     def words(self) -> Words:
@@ -99,9 +97,40 @@ class Search:
         await stores.embeddings.check_comparable(query.embedding)
         if terms:
             await self.words.prepare()
-        return await stores.whole.search(
-            lambda: _Attempt(self, query, terms).run(), _ids_of, query.subject
-        )
+
+        async def attempt() -> tuple[list[Found], set[str]]:
+            one = _Attempt(self, query, terms)
+            return await one.run(), one.missed
+
+        found, missed = await stores.whole.search(attempt, lambda it: _ids_of(it[0]), query.subject)
+        if missed:
+            await self._warn_if_not_embedded(missed)
+        return found
+
+    async def _warn_if_not_embedded(self, missed: set[str]) -> None:
+        """A fact may also be missed by an approximate index, or because it is being stored."""
+        stores = self.stores
+        self.without_embedding |= await unindexed_among(stores.rows, missed)
+        ids = sorted(missed - self.without_embedding)[:_CHECKED_MAX]
+
+        async def read() -> set[str]:
+            assert stores.vectors is not None, "checked by the caller"
+            return (await stores.rows.read(ids)).keys() - (await stores.vectors.read(ids)).keys()
+
+        try:
+            missing = await stores.whole.read(read, lambda _: ids, _CHECK_SECONDS) if ids else None
+        except LockTimeout:
+            return
+        if missing:
+            if len(missing) == _CHECKED_MAX:
+                missing = missed - self.without_embedding
+            self.without_embedding |= missing
+            _logger.warning(
+                "%d matching facts, such as %r, have no embedding from this model and cannot be "
+                "found; run compare(repair=True, embed=...) to create the missing embeddings",
+                len(missing),
+                min(missing),
+            )
 
     async def related(self, entity: str, query: Query) -> list[Found]:
         """Find the first facts that name an entity."""
@@ -155,6 +184,8 @@ class _Attempt:
         self._is_filtered = bool(query.where or query.accepts or query.subject is not None)
         self._is_ranked = bool(terms) or query.embedding is not None
         self._matching_ids: Collection[str] | None = None
+        self.missed: set[str] = set()
+        """The matching facts that a search by embedding has not found, although it had room."""
 
     async def run(self) -> list[Found]:
         query = self._query
@@ -239,36 +270,25 @@ class _Attempt:
         return {id: Rank(scores[id], nearest.get(id, Rank()).similarity) for id in best}
 
     async def _by_embedding(self, limit: int) -> _Ranks:
-        """Find the nearest facts, and log a warning if matching facts have no embedding."""
-        ranks = await self._nearest(limit)
-        if len(ranks) < limit and await self._without_embedding(ranks, limit):
-            # Stores commit one after the other, so the embedding may appear in a moment.
-            await asyncio.sleep(PAUSE_SECONDS)
-            self._matching_ids = None
-            ranks = await self._nearest(limit)
-            if missing := await self._without_embedding(ranks, limit):
-                self._search.reported_missing |= missing
-                _logger.warning(
-                    "%d matching facts, such as %r, have no embedding from this model and "
-                    "cannot be found; run compare(repair=True, embed=...) to create the missing "
-                    "embeddings",
-                    len(missing),
-                    min(missing),
-                )
-        return ranks
-
-    async def _nearest(self, limit: int) -> _Ranks:
+        """Find the nearest facts, and note the matching ones that were not found."""
         query = self._query
+
+        async def matching(ids: list[str]) -> Facts:
+            rows = await self._accepted(await self._stores.rows.read_valid(ids))
+            self._rows |= rows
+            return rows
+
         if self._is_filtered and query.subject is None:
-            # Most filters match many facts, and then this is much faster than reading all matches.
-            ranks = await self._search.nearest.find(
-                query.embedding, limit * _OVERFETCH_FACTOR, None
-            )
-            rows = await self._accepted(await self._stores.rows.read_valid(list(ranks)))
-            if len(rows) >= limit:
-                self._rows |= rows
-                return {id: ranks[id] for id in [id for id in ranks if id in rows][:limit]}
-        return await self._rank(limit, await self._matching())
+            ranks = await self._search.nearest.find_filtered(query.embedding, limit, matching)
+            if ranks is not None:
+                return ranks
+        ranks = await self._rank(limit, ids := await self._matching())
+        if len(ranks) < limit:
+            known = self._search.without_embedding
+            if ids is None:
+                ids = await self._stores.rows.find_ids({}, None, limit + len(known))
+            self.missed = set(ids) - ranks.keys() - known
+        return ranks
 
     async def _matching(self) -> Collection[str] | None:
         """Return the ids of the matching facts, or None if there is no filter."""
@@ -304,16 +324,6 @@ class _Attempt:
                 self._rows |= rows
                 return {id: ranks[id] for id in [id for id in ranks if id in rows][:limit]}
             wanted *= LIMIT_GROWTH
-
-    async def _without_embedding(self, found: Collection[str], limit: int) -> set[str]:
-        """Return the matching facts that the search missed, except those already reported."""
-        query, reported = self._query, self._search.reported_missing
-        ids = await self._matching()
-        if ids is None:
-            ids = await self._stores.rows.find_ids(query.where, None, limit + len(reported))
-        missing = set(ids) - set(found) - reported
-        reported |= await unindexed_among(self._stores.rows, missing)
-        return missing - reported
 
 
 async def _found(stores: MemoryStores, rows: Facts, ranks: _Ranks, hops: int = 0) -> list[Found]:

@@ -23,7 +23,7 @@ from .embeddings import Embeddings
 from .expiry import Expiry
 from .history import History
 from .locks import FactLocks
-from .models import Model, name_of_model
+from .models import Model
 from .rows import COLUMNS, Rows
 from .vectors import (
     PostgresVectors,
@@ -107,9 +107,9 @@ class MemoryStores:
         model = None
         if vectors is not None:
             self.vectors = _vectors_of(vectors, chosen["vectors"], is_in_rows=is_one_table)
-            name = name_of_model(embedding_model, embed)
             location = f"{self.names['vectors']} {chosen['vectors']}"
-            model = Model(name, self.vectors, location, table, partial(self.create, "rows"))
+            create = partial(self.create, "rows")
+            model = Model(embedding_model, embed, self.vectors, location, table, create)
         elif embed is not None or embedding_model is not None:
             given = "embedding_model" if embed is None else "embed"
             raise InvalidRequest(

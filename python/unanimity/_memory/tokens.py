@@ -23,10 +23,12 @@ _UNSPACED = (
 # Accents on Latin and Greek letters, the optional vowel signs of Hebrew and Arabic, and characters
 # that only affect the rendering. In other scripts, a mark is part of the spelling.
 _IGNORED = (
-    "(?<=[a-z\u00e6\u00f8\u03b1-\u03c9])[\u0300-\u036f]+|(?<=\u0435)\u0308"
+    "(?<=[a-z\u00e6\u03b1-\u03c9])[\u0300-\u036f]+|(?<=\u0435)\u0308"
     "|[\u0591-\u05bd\u05bf\u05c1\u05c2\u05c7\u0640\u064b-\u0652\u0670"
-    "\u00ad\u200c\u200d\u2060\ufe00-\ufe0f]"
+    "\u00ad\u200c\u200d\u2060\ufe00-\ufe0f\U000e0100-\U000e01ef]"
 )
+# Letters with a stroke do not decompose. Nor does the dotless i, whose capital is I.
+_PLAIN_LETTERS = str.maketrans("\u0142\u00f8\u0111\u0127\u0167\u0131", "lodhti")
 _CONNECTORS = frozenset(".,:@/_-")
 _ASCII_WORD = re.compile("[a-z0-9]+")
 
@@ -88,8 +90,7 @@ def _parts(text: str) -> Iterator[tuple[list[str], list[str], bool]]:
 def _folded(text: str, patterns: _Patterns) -> str:
     # Symbols go first, because some decompose into letters, such as the trademark sign.
     decomposed = unicodedata.normalize("NFKD", text.translate(patterns.symbols))
-    # Without a dot, Turkish words would depend on their case.
-    folded = decomposed.casefold().replace("\u0131", "i")
+    folded = decomposed.casefold().translate(_PLAIN_LETTERS)
     return unicodedata.normalize("NFC", patterns.ignored.sub("", folded))
 
 
@@ -104,6 +105,8 @@ def _patterns() -> _Patterns:
         elif category == "So" and "RADICAL" not in unicodedata.name(character):
             # Text that is extracted from a PDF often has radicals in place of Han characters.
             symbols[ord(character)] = " "
+        elif unicodedata.decomposition(character).startswith("<fraction>"):
+            symbols[ord(character)] = f" {character}"
     unspaced = rf"(?=\w)[{_UNSPACED}][{marks}]*"
     letter = rf"[^\W_{_UNSPACED}]"
     word = f"((?:{unspaced})+)|{letter}(?:{letter}|[{marks}])*"

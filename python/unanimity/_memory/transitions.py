@@ -60,8 +60,8 @@ async def apply_transitions(
                 conflicts.add(id)
             plan.relink(id, links)
         if not conflicts:
-            for edit in plan.edits.values():
-                await joined.stores.embeddings.check_comparable(_vector_of(joined, edit.embedding))
+            embeddings = [_vector_of(joined, edit.embedding) for edit in plan.edits.values()]
+            await joined.stores.embeddings.check_comparable(*embeddings)
             await joined.add(plan.edits)
         return conflicts
 

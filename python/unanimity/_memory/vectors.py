@@ -16,7 +16,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from math import hypot
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._base.batches import batches
 from .._base.log import logger
@@ -46,10 +46,22 @@ _INDEXED_MAX = 2000
 _AMONG_MAX = 10_000
 # The factor by which the limit grows when a search returns too few facts.
 LIMIT_GROWTH = 4
+RESULTS_MAX = 300
+"""The number of results that every vector database can return. This is Chroma Cloud's limit."""
+_INTEGER_BITS = 64
 # Stores may keep embeddings as 16-bit floats.
 _TOLERANCE = 2e-3
 # Field names that have no special meaning in any vector database.
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_]+")
+
+
+class Hit(NamedTuple):
+    """One result of a store's search."""
+
+    id: str
+    score: float
+    cosine: float | None = None
+    """None unless the store has searched by cosine similarity."""
 
 
 class Vectors(ABC):
@@ -104,26 +116,25 @@ class Vectors(ABC):
         """Return the number of dimensions, or None if it is unknown."""
 
     @abstractmethod
-    async def nearest(
+    async def search(
         self,
         embedding: Any,
         limit: int,
         among: Collection[str] | None,
         fields: Mapping[str, Any] | None = None,
-    ) -> list[tuple[str, float]]:
-        """Return the nearest ids with their scores. `among` restricts the candidates.
+    ) -> list[Hit]:
+        """Return the nearest ids. `among` restricts the candidates.
 
         Every candidate point that the memory wrote has these `fields`.
         """
 
-    async def similarities(
-        self, embedding: Any, scores: dict[str, float]
-    ) -> tuple[dict[str, float], bool] | None:
-        """Return the cosines of a result of `nearest`, and whether that searches in their order.
+    async def measured(self, embedding: Any, hits: list[Hit]) -> list[Hit]:
+        """Add the cosines that `search` has left out. Omits points that were deleted since."""
+        return hits
 
-        Returns None for sparse vectors and multivectors.
-        """
-        return scores, True
+    async def has_other_order(self, embedding: Any) -> bool:
+        """Whether the order of `search` is known to differ from that of the cosine."""
+        return False
 
     async def is_empty(self) -> bool:
         """Whether there are no embeddings."""
@@ -139,6 +150,9 @@ class VectorDatabase(Vectors):
         self._pattern = KeyPattern(pattern, "the keys of vectors")
         # A custom store may not support the `among` argument.
         self._takes_keys = "among" in inspect.signature(store.nearest).parameters
+        # For each vector name: 1 or -1 if a score is a cosine similarity or distance.
+        self._scales: dict[str | None, int | None] = {}
+        self._is_sampled = self._has_other_order = False
 
     async def write(
         self,
@@ -153,6 +167,10 @@ class VectorDatabase(Vectors):
         the fields whose metadata has changed.
         """
         key, fields = self._pattern.key_of(id), searchable(fact["metadata"], fact["subject"])
+        if embedding is not None and not self._has_other_order:
+            # For a vector of another length, the next search has to sample again.
+            dense = dense_query(embedding)
+            self._is_sampled &= dense is not None and _is_normalized(dense[1])
         if old is None:
             return [{"type": "put", "key": key, "value": {"vector": embedding, "payload": fields}}]
         point = await self.store.get(key)
@@ -215,13 +233,13 @@ class VectorDatabase(Vectors):
         vector = {} if point is None else point["vector"]
         return None if isinstance(vector, Mapping) else len(vector)
 
-    async def nearest(
+    async def search(
         self,
         embedding: Any,
         limit: int,
         among: Collection[str] | None,
         fields: Mapping[str, Any] | None = None,
-    ) -> list[tuple[str, float]]:
+    ) -> list[Hit]:
         """Use the store's search.
 
         Points that other programs wrote lack the facts' fields, so matching is decided by id.
@@ -244,62 +262,96 @@ class VectorDatabase(Vectors):
             if self._takes_keys:
                 return await self._search_among(embedding, limit, among)
 
-    async def similarities(
-        self, embedding: Any, scores: dict[str, float]
-    ) -> tuple[dict[str, float], bool] | None:
-        """Read the vectors, because a score may be in any metric."""
-        name, query = (
-            next(iter(embedding.items())) if isinstance(embedding, Mapping) else ("", embedding)
-        )
-        if isinstance(query, Mapping) or hasattr(query[0], "__len__"):
-            return None
-        query = [float(number) for number in query]
-        cosines, is_normalized = {}, True
-        for id, point in (await self.read(list(scores))).items():
-            vector = point["vector"]
-            if (vector := vector.get(name) if isinstance(vector, Mapping) else vector) is not None:
-                cosines[id] = similarity(query, vector)
-                is_normalized &= abs(hypot(*vector) - 1) < _TOLERANCE
-        is_cosine = any(
-            all(abs(sign * scores[id] + shift - it) < _TOLERANCE for id, it in cosines.items())
-            for sign, shift in ((1, 0), (-1, 1))
-        )
-        # For vectors of one length, all usual metrics give the same order.
-        return cosines, is_cosine or is_normalized
+    async def measured(self, embedding: Any, hits: list[Hit]) -> list[Hit]:
+        """Read the vectors, because the score of another metric does not determine the cosine."""
+        dense = dense_query(embedding)
+        if dense is None or all(hit.cosine is not None for hit in hits):
+            return hits
+        (name, query), points = dense, await self.read([hit.id for hit in hits])
+
+        def measure() -> tuple[list[Hit], bool]:
+            found, is_normalized = [], True
+            for hit in (hit for hit in hits if hit.id in points):
+                vector = points[hit.id]["vector"]
+                vector = vector.get(name or "") if isinstance(vector, Mapping) else vector
+                if vector is not None:
+                    found.append(hit._replace(cosine=similarity(query, vector)))
+                    is_normalized &= _is_normalized(vector)
+            # For vectors of one length, all usual metrics give the same order.
+            return found, is_normalized or _scores_are_cosines(found)
+
+        found, is_in_order = await in_thread(measure)
+        self._has_other_order |= not is_in_order
+        return list(found)
+
+    async def has_other_order(self, embedding: Any) -> bool:
+        """Unless the store searches by cosine, look at the lengths of a sample of its vectors."""
+        if not (self._is_sampled or self._has_other_order) and dense_query(embedding) is not None:
+            first = await self._search(embedding, 1)
+            if first and first[0].cosine is None:
+                await self.measured(embedding, await self._search(embedding, RESULTS_MAX))
+            self._is_sampled = bool(first)
+        return self._has_other_order
 
     async def is_empty(self) -> bool:
         """Look for a point, because an empty collection may still have a length."""
         return await _any_value(self.store, self._pattern) is None
 
-    async def _search_among(
-        self, embedding: Any, limit: int, among: Collection[str]
-    ) -> list[tuple[str, float]]:
+    async def _search_among(self, embedding: Any, limit: int, among: Collection[str]) -> list[Hit]:
         keys = [self._pattern.key_of(id) for id in among]
         return await self._search(embedding, limit, among=keys)
 
-    async def _search(self, embedding: Any, limit: int, **more: Any) -> list[tuple[str, float]]:
-        if isinstance(embedding, Mapping):
-            [(more["using"], embedding)] = embedding.items()
+    async def _search(self, embedding: Any, limit: int, **more: Any) -> list[Hit]:
         wanted = limit
         while True:
-            found = await self.store.nearest(embedding, limit=wanted, **more)
-            named = ((self._pattern.id_of(match.key), match.score) for match in found)
+            found = await self._matches(embedding, wanted, more)
             # The collection may also hold the points of other programs.
-            own = [(id, score) for id, score in named if id is not None]
+            own = [Hit(id, *rest) for key, *rest in found if (id := self._pattern.id_of(key))]
             if len(own) >= limit or len(found) < wanted:
                 return own[:limit]
             wanted *= LIMIT_GROWTH
 
+    async def _matches(self, embedding: Any, limit: int, more: dict[str, Any]) -> list[Any]:
+        """Return keys, scores and cosines. The package's own stores can help with the last."""
+        dense, by_cosine = dense_query(embedding), getattr(self.store, "_by_cosine", None)
+        if dense is not None and dense[0] is None and by_cosine and "where" not in more:
+            matches: list[Any] | None = await in_thread(
+                by_cosine, dense[1], limit, more.get("among")
+            )
+            if matches is not None:
+                return matches
+        if isinstance(embedding, Mapping):
+            [(using, embedding)] = embedding.items()
+            more = {**more, "using": using}
+        found = await self.store.nearest(embedding, limit=limit, **more)
+        scale = None
+        if found and dense is not None and hasattr(self.store, "_cosine_scale"):
+            if dense[0] not in self._scales:
+                self._scales[dense[0]] = await in_thread(self.store._cosine_scale, dense[0])
+            scale = self._scales[dense[0]]
+        if scale is None:
+            return [(match.key, match.score, None) for match in found]
+        return [(it.key, it.score, it.score if scale > 0 else 1 - it.score) for it in found]
+
 
 class ScannedVectors(Vectors):
     """Embeddings in a store without a built-in search. Each search scans all of them."""
+
+    async def search(
+        self,
+        embedding: Any,
+        limit: int,
+        among: Collection[str] | None,
+        fields: Mapping[str, Any] | None = None,
+    ) -> list[Hit]:
+        """The scores are cosines."""
+        return [Hit(id, it, it) for id, it in await self.nearest(embedding, limit, among)]
 
     async def nearest(
         self,
         embedding: Any,
         limit: int,
         among: Collection[str] | None,
-        fields: Mapping[str, Any] | None = None,
     ) -> list[tuple[str, float]]:
         """Return the ids with the highest cosine similarity, nearest first."""
         numpy = load_numpy()
@@ -366,14 +418,13 @@ class VectorTable(ScannedVectors):
         embedding: Any,
         limit: int,
         among: Collection[str] | None,
-        fields: Mapping[str, Any] | None = None,
     ) -> list[tuple[str, float]]:
         """Search the cache if possible, and otherwise scan the table."""
         if self.loaded is not None:
             found = await self.loaded.nearest(embedding, limit, among)
             if found is not None:
                 return found
-        return await super().nearest(embedding, limit, among, fields)
+        return await super().nearest(embedding, limit, among)
 
     async def create(self) -> list[Operation]:
         """Return the operations that create the table."""
@@ -543,7 +594,6 @@ class PostgresVectors(VectorTable):
         embedding: Any,
         limit: int,
         among: Collection[str] | None,
-        fields: Mapping[str, Any] | None = None,
     ) -> list[tuple[str, float]]:
         """Search by cosine similarity on the server, if it has pgvector."""
         if not await self._has_vectors():
@@ -669,12 +719,35 @@ def searchable(where: Mapping[str, Any], subject: str | None) -> dict[str, Any]:
         name: value
         for name, value in where.items()
         if is_scalar(value) and _PLAIN_NAME.fullmatch(name) and name != "subject"
+        if not (isinstance(value, int) and value.bit_length() >= _INTEGER_BITS)
     }
     return values if subject is None else {**values, "subject": subject}
 
 
-def _among(ids: Collection[str], found: list[tuple[str, float]]) -> list[tuple[str, float]]:
-    return [(id, score) for id, score in found if id in ids]
+def dense_query(embedding: Any) -> tuple[str | None, list[float]] | None:
+    """Return an embedding's name and numbers, or None for a sparse vector or a multivector."""
+    name, vector = None, embedding
+    if isinstance(embedding, Mapping):
+        name, vector = next(iter(embedding.items()), (None, ()))
+    if isinstance(vector, Mapping) or not len(vector) or hasattr(vector[0], "__len__"):
+        return None
+    return name, [float(number) for number in vector]
+
+
+def _is_normalized(vector: Any) -> bool:
+    return abs(hypot(*vector) - 1) < _TOLERANCE
+
+
+def _scores_are_cosines(hits: list[Hit]) -> bool:
+    """Whether a store that does not state its metric has returned cosines, or their distances."""
+    return any(
+        all(abs(sign * hit.score + shift - (hit.cosine or 0)) < _TOLERANCE for hit in hits)
+        for sign, shift in ((1, 0), (-1, 1))
+    )
+
+
+def _among(ids: Collection[str], found: list[Hit]) -> list[Hit]:
+    return [hit for hit in found if hit.id in ids]
 
 
 def _merged(old: Any, new: Any) -> Any:

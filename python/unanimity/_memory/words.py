@@ -17,15 +17,15 @@ from time import monotonic
 from typing import Any
 
 from .._base.log import logger
-from .._coordination.internals import TransactionInternals
-from .._exceptions import LockError, TransactionError
+from .._coordination.internals import Internals, TransactionInternals
+from .._exceptions import LockError, UnanimityError
 from .._facts.marks import ERASURE_KEY, NOTED_IDS, OWN_PREFIX
 from .._runtime.bridge import in_thread
 from .stores import MemoryStores
 from .tokens import Terms, terms_of_text
 from .word_tables import Entries, PostgresWordTables, SqliteWordTables
 
-__all__ = ["Words"]
+__all__ = ["INDEXES_WORDS", "Words"]
 
 _logger = logger("unanimity.memory")
 
@@ -36,8 +36,10 @@ _SCALE = 1_000_000
 _COUNT_MAX = 100_000
 _PENDING_MAX, _PENDING_CHARACTERS_MAX = 32, 20_000
 _TEXTS_PER_BATCH = 500
-# A search can do without indexing, so it does not wait long for that.
 _INDEXING_SECONDS, _LOCK_SECONDS, _PAUSE_AFTER_FAILURE_SECONDS = 10, 1.0, 30.0
+_WAIT_SECONDS = 0.1
+INDEXES_WORDS = "unanimity_indexes_words"
+"""The metadata key of a transaction that notes facts without changing them."""
 
 
 class Words:
@@ -55,44 +57,54 @@ class Words:
         )
         self._lock = asyncio.Lock()
         self._exists, self._paused_until = False, 0.0
+        self._indexing: asyncio.Task[None] | None = None
 
     # ---- indexing -------------------------------------------------------------------------------
 
     async def prepare(self) -> None:
         """Create the index if necessary, and add the pending texts if there are many."""
+        is_new = False
         if not self._exists:
             async with self._lock:
-                if not await self._tables.exist():
-                    await self._stores.create(
-                        "rows", self._tables.exist, await self._tables.create()
-                    )
+                if is_new := not await self._tables.exist():
+                    operations = await self._tables.create()
+                    await self._stores.create("rows", self._tables.exist, operations)
                 self._exists = True
-        if monotonic() < self._paused_until or not await self._is_behind():
+        if monotonic() < self._paused_until:
             return
-        async with self._lock:
-            try:
-                after: int | None = 0
-                while after is not None and monotonic() >= self._paused_until:
-                    after = await self._index_batch(after)
-            except LockError:
-                # An erasure is in progress. The next search tries again.
-                return
-            except TransactionError as error:
-                self._paused_until = monotonic() + _PAUSE_AFTER_FAILURE_SECONDS
-                _logger.warning("cannot update the keyword index, so searches slow down: %s", error)
-
-    async def _is_behind(self) -> bool:
-        rows = await self._table.fetch(
-            f"SELECT length({self._text}) AS size {self._pending} LIMIT {_PENDING_MAX}"
+        sizes = await self._table.fetch(
+            f"SELECT length({self._text}) AS size {self._pending} LIMIT {_TEXTS_PER_BATCH}"
         )
-        size = sum(row["size"] or 0 for row in rows)
-        return len(rows) == _PENDING_MAX or size > _PENDING_CHARACTERS_MAX
+        size = sum(row["size"] or 0 for row in sizes)
+        if len(sizes) < _PENDING_MAX and size <= _PENDING_CHARACTERS_MAX:
+            return
+        # A search can read a few pending texts, rather than wait for another writer's lock.
+        timeout = None if is_new or len(sizes) == _TEXTS_PER_BATCH else _WAIT_SECONDS
+        if self._indexing is None or self._indexing.done():
+            self._indexing = asyncio.ensure_future(self._index())
+        elif timeout is not None:
+            return
+        await asyncio.wait([self._indexing], timeout=timeout)
+
+    async def _index(self) -> None:
+        after: int | None = 0
+        try:
+            while after is not None:
+                after = await self._index_batch(after)
+        except LockError:
+            # An erasure is in progress. The next search tries again.
+            return
+        except UnanimityError as error:
+            self._paused_until = monotonic() + _PAUSE_AFTER_FAILURE_SECONDS
+            if not Internals(self._stores.service).is_closed:
+                _logger.warning("cannot update the keyword index, so searches slow down: %s", error)
 
     async def _index_batch(self, after: int) -> int | None:
         """Index the next pending texts. Returns the last one's number, unless all are done."""
         store, column = self._stores.names["rows"], self._stores.rows.columns.get("subject")
         subject = "NULL" if column is None else f"CAST(source.{column} AS TEXT)"
-        async with self._stores.service.transaction(timeout_seconds=_INDEXING_SECONDS) as tx:
+        begin, metadata = self._stores.service.transaction, {INDEXES_WORDS: True}
+        async with begin(timeout_seconds=_INDEXING_SECONDS, metadata=metadata) as tx:
             # The journal gets the terms, so `erase` must wait for this record, and then find it.
             await tx.lock(store, ERASURE_KEY, shared=True, timeout_seconds=_LOCK_SECONDS)
             rows = await self._table.fetch(

@@ -225,13 +225,18 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
 
     async def _search(self, op: SearchOp, waiting: _BufferedItems) -> list[SearchItem]:
         check_filter(op.filter or {})
-        scored = await self._stores.whole.search(partial(self._find, op, waiting), list)
+        embeddings, embedding = self._stores.embeddings, None
+        # The search may be repeated, and may then hold locks, so the model is called before it.
+        if op.query and embeddings.embedder is not None:
+            embedding = embeddings.checked(await embeddings.embedder.of_query(op.query))
+            await embeddings.check_comparable(embedding)
+        scored = await self._stores.whole.search(partial(self._find, op, embedding, waiting), list)
         facts = {id: fact for id, (fact, _) in scored.items()}
         await self._renew(facts, op.refresh_ttl)
         return [SearchItem(**_item(fact), score=score) for fact, score in scored.values()]
 
     async def _find(
-        self, op: SearchOp, waiting: _BufferedItems
+        self, op: SearchOp, embedding: Any, waiting: _BufferedItems
     ) -> dict[str, tuple[_Fact, float | None]]:
         """Read the facts that match a search, with their scores."""
         wanted = op.filter or {}
@@ -245,9 +250,9 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         }
         end = op.offset + op.limit
         scores: dict[str, float | None] = {}
-        if op.query and self._stores.embeddings.embedder is not None and found:
+        if embedding is not None:
             searched = [id for id, fact in found.items() if not is_unindexed(fact)]
-            scores |= await self._nearest(op.query, end, searched, waiting)
+            scores |= await self._nearest(embedding, end, searched, waiting)
             # Items without an embedding come last.
             scores |= {id: None for id in found if id not in scores}
         else:
@@ -258,13 +263,9 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         return {id: (found[id], scores[id]) for id in chosen}
 
     async def _nearest(
-        self, query: str, limit: int, ids: Sequence[str], waiting: _BufferedItems
+        self, embedding: Any, limit: int, ids: Sequence[str], waiting: _BufferedItems
     ) -> dict[str, float]:
         """Return the scores of the items most similar to the query, best first."""
-        embeddings = self._stores.embeddings
-        assert embeddings.embedder is not None, "checked by the caller"
-        embedding = embeddings.checked(await embeddings.embedder.of_query(query))
-        await embeddings.check_comparable(embedding)
         buffered = {
             id: item.embedding
             for id in ids
@@ -277,10 +278,14 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         }
         if limit and (stored := {id for id in ids if id not in buffered}):
             found = await self._either.core.search.nearest.find(embedding, limit, stored)
-            if any(rank.similarity is None for rank in found.values()):
-                # Sparse vectors and multivectors have only the store's score.
-                return {id: rank.score or 0.0 for id, rank in found.items()}
-            scores |= {id: rank.similarity or 0.0 for id, rank in found.items()}
+            # Sparse vectors and multivectors have only the store's score.
+            ranked = {
+                id: (rank.score if rank.similarity is None else rank.similarity) or 0.0
+                for id, rank in found.items()
+            }
+            if not scores:
+                return ranked
+            scores |= ranked
         return dict(list(by_similarity(scores).items())[:limit])
 
     async def _list_namespaces(

@@ -30,7 +30,7 @@ __all__ = ["PreparedItem", "WriteBuffer", "Writer"]
 
 @dataclass(frozen=True)
 class PreparedItem:
-    """A validated and embedded item, in the form that `put_prepared` accepts."""
+    """A validated and embedded item, in the form that `Editor.put` accepts."""
 
     fact: dict[str, Any]
     embedding: Any

@@ -81,6 +81,24 @@ async def test_a_search_waits_for_a_replacement_of_its_subjects_facts(tmp_path, 
         assert [it.text for it in await memory.recall("tea", limit=1)] == ["tea"]
 
 
+async def test_a_fact_that_is_being_stored_is_not_reported_as_lacking_an_embedding(
+    tmp_path, caplog
+):
+    rows, vectors = SqliteStore(tmp_path / "rows.db"), Stalling(tmp_path / "staging.db")
+    async with Memory(rows, vectors, journal="memory:", embed=word_counts) as memory:
+        await memory.put("1", "tea")
+        vectors.may_write.clear()
+        storing = asyncio.ensure_future(memory.put("2", "tea"))
+        try:
+            while len(await rows.fetch("SELECT id FROM memory")) < 2:
+                await asyncio.sleep(0)
+            assert [it.id for it in await memory.recall("tea")] == ["1"]
+        finally:
+            vectors.may_write.set()
+        await storing
+    assert "have no embedding" not in caplog.text
+
+
 async def test_a_slow_search_finishes_although_replacements_never_stop(tmp_path):
     class Slow(Stalling):
         async def nearest(self, vector, limit=10, where=None):

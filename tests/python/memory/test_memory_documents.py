@@ -159,3 +159,11 @@ def test_wrong_chunks_are_refused(tmp_path: Path) -> None:
             await Memory(rows, vectors, journal="memory:").put_document("a", ["text"])
 
     asyncio.run(main())
+
+
+async def test_a_data_frame_is_not_taken_for_the_names_of_its_columns(tmp_path):
+    frame = pytest.importorskip("pandas").DataFrame({"text": ["Ann drinks tea"]})
+    async with Memory(SqliteStore(tmp_path / "rows.db"), journal="memory:") as memory:
+        with pytest.raises(InvalidRequest, match="got DataFrame"):
+            await memory.put_document("d", frame)
+        assert (await memory.put_document("d", frame["text"])).added == 1

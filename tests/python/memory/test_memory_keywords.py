@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from contextlib import closing
+from datetime import datetime, timezone
 
 import pytest
 
@@ -98,6 +99,9 @@ async def indexed_terms(memory):
         ("カタカナ", "\uff76\uff80\uff76\uff85です", "かたかな"),
         ("서울", "서울에서 산다", "울산"),
         ("กาแฟ", "ฉันชอบกาแฟมาก", "ชา"),
+        ("lodz tromso da", "Łódź, Tromsø, Đà", "odz troms"),
+        ("5", "5½ cups", "51"),
+        ("葛城", "葛\U000e0100城", "城"),
         ("acme", "Acme\u2122 tools", "acmetm"),
         ("file", "\ufb01le", "fi le"),
     ],
@@ -171,12 +175,17 @@ async def test_a_text_that_changes_while_it_is_being_indexed_keeps_no_old_terms(
 
 async def test_erase_removes_indexed_terms_from_the_tables_and_the_journal(notes):
     async with notes.memory() as memory:
+
+        async def notes_ann():
+            records = records_of(memory.service, since=datetime(2000, 1, 1, tzinfo=timezone.utc))
+            return any(["'ann'" in repr(record["metadata"]) async for record in records])
+
         await found(memory, "tea")
+        assert await notes_ann()
         receipt = await memory.erase("ann")
         assert receipt.is_complete, receipt.left
         assert _digest("tea") not in await indexed_terms(memory)
-        records = [record async for record in records_of(memory.service)]
-        assert not [it for it in records if "ann" in repr(it["metadata"])]
+        assert not await notes_ann()
         assert await found(memory, "100") == ["100"]
 
 
@@ -195,3 +204,16 @@ async def test_a_text_of_more_than_a_megabyte_is_found(notes):
         await found(memory, "tea")
         await memory.put("long", f"{'x' * 1_100_000} {'tea ' * 300} ZX-81")
         assert await found(memory, "zx-81") == ["long"]
+
+
+async def test_a_search_does_not_wait_for_the_open_transaction_of_a_writer(tmp_path):
+    notes = Notes("sqlite", tmp_path, None)
+    async with notes.memory() as memory:
+        await found(memory, "tea")
+        notes.run("UPDATE notes SET body = 'coffee'")
+        with closing(sqlite3.connect(tmp_path / "notes.db")) as writer, writer:
+            writer.execute("BEGIN IMMEDIATE")
+            assert len(await found(memory, "coffee")) == 10
+        # The attempt to index has not timed out.
+        await memory._search.words._indexing
+        assert await indexed_terms(memory) == {_digest("coffee")}

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import sqlite3
 from contextlib import closing
+from datetime import datetime, timezone
 from pathlib import Path
 
 import pytest
 
+import waiting
 from suite_rules import with_client
-from unanimity import InvalidRequest, SqliteStore
+from unanimity import InvalidRequest, PostgresStore, SqliteStore
 from unanimity.memory import Memory
 from unanimity.stores import ChromaStore, LanceStore, QdrantStore
 
@@ -155,16 +157,83 @@ async def test_a_model_with_another_name_cannot_use_the_stored_embeddings():
         assert [(it.text, it.similarity) for it in await memory.recall("tea")] == [("tea", 1)]
 
 
-async def test_a_change_without_a_stamp_is_not_trusted_with_a_vector_database():
-    async with open_memory(qdrant("qdrant", "one"), Model(1)) as memory:
-        await memory.put("1", "tea")
-        await memory.forget("1")
+def remove_stamp():
+    """Make the change that has saved an embedding look like one of an earlier release."""
     with closing(sqlite3.connect("facts.db")) as connection, connection:
         select = "SELECT saved FROM unanimity_memory_changes WHERE has_embedding"
         saved = json.loads(*connection.execute(select).fetchone())
         del saved["model"]
         update = "UPDATE unanimity_memory_changes SET saved = ? WHERE has_embedding"
         connection.execute(update, [json.dumps(saved)])
+
+
+async def test_a_change_without_a_stamp_is_not_trusted_with_a_vector_database():
+    async with open_memory(qdrant("qdrant", "one"), Model(1)) as memory:
+        await memory.put("1", "tea")
+        await memory.forget("1")
+    remove_stamp()
     async with open_memory(qdrant("qdrant", "two"), Model(2)) as memory:
         await memory.revert((await memory.changes())[0])
         assert [it.similarity for it in await memory.recall("tea")] == [1]
+
+
+async def test_a_role_that_can_only_read_can_search(postgres, caplog):
+    database = postgres.create_database()
+    dsn, role = postgres.dsn(database), f"reader_{database}"
+    options = {"embed": Model(1), "journal": "memory:"}
+    async with Memory(PostgresStore(dsn), SqliteStore("vectors.db"), **options) as memory:
+        await memory.put("1", "tea")
+        await memory.recall(words="tea")
+        await memory.put_document("many", ["dog"] * 40)
+    grant = f"GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}"
+    postgres.query(database, f"CREATE ROLE {role} LOGIN; {grant}")
+    # Every store needs these tables.
+    postgres.query(database, f"GRANT ALL ON unanimity_prepared, unanimity_barrier TO {role}")
+    rows = PostgresStore(f"postgresql://{role}@127.0.0.1:{postgres.port}/{database}")
+    async with Memory(rows, SqliteStore("vectors.db"), embedding_model="one", **options) as memory:
+        assert (await memory.recall("tea", words=True))[0].id == "1"
+        assert len(await memory.recall(words="dog", limit=99)) == 40
+        await waiting.until(lambda: "cannot update the keyword index" in caplog.text)
+    assert "unanimity_memory_models" in caplog.text
+
+
+async def test_two_running_memories_cannot_mix_their_models():
+    async with (
+        open_memory(SqliteStore("vectors.db"), Model(1), embedding_model="one") as one,
+        open_memory(SqliteStore("vectors.db"), Model(2), embedding_model="two") as two,
+    ):
+        await two.put("2", "dog")
+        with pytest.raises(InvalidRequest, match="model 'two', but this memory uses 'one'"):
+            await one.put("1", "tea")
+
+
+async def test_drafts_survive_a_switch_to_another_table_and_a_model_that_reports_the_same_name():
+    old, new = Model(1), Model(2)
+    old.model = new.model = "the default of every deployment"
+    async with open_memory(SqliteStore("vectors.db"), old) as memory:
+        work = await prepare(memory)
+    keys = {"vectors": "memory_vectors_2.id"}
+    async with open_memory(SqliteStore("vectors.db"), new, keys=keys) as memory:
+        await memory.compare(repair=True)
+        await finish(memory, *work)
+        await assert_found_by_their_texts(memory)
+
+
+async def test_the_revert_of_an_embedding_without_a_stamp_restores_it():
+    async with open_memory(qdrant("qdrant", "one"), Model(1)) as memory:
+        await memory.put("1", "tea", *Model(1)(["dog"]))
+        await memory.revise("1", embedding=Model(1)(["sea"])[0])
+    remove_stamp()
+    async with open_memory(qdrant("qdrant", "one"), Model(1)) as memory:
+        await memory.revert((await memory.changes())[0])
+        assert [it.similarity for it in await memory.recall("dog")] == [1]
+
+
+async def test_indexing_keywords_is_not_a_change_that_needs_a_new_embedding():
+    async with open_memory(SqliteStore("vectors.db"), Model(1), journal="memory:") as memory:
+        await memory.put_document("many", ["dog"] * 40)
+    model = Model(1)
+    async with open_memory(SqliteStore("vectors.db"), model, journal="memory:") as memory:
+        await memory.recall(words="dog")
+        await memory.compare(repair=True, changed_since=datetime.now(timezone.utc))
+    assert model.texts == []

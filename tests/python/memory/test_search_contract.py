@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import count
+from math import cos, sin
 from random import Random
 
 import pytest
@@ -146,6 +148,35 @@ async def test_recall_agrees_with_the_model(memory, random):
         await asyncio.gather(memory.forget(gone), *map(put, changed))
 
 
+async def test_one_long_or_zero_vector_among_normalized_ones_keeps_its_rank(memory):
+    vectors = {"a": [0.8, 0.6], "b": [0.6, 0.8], "c": [0.28, 0.96]}
+    for id, vector in vectors.items():
+        await memory.put(id, id, vector, {"big": 2**64 - 1, "huge": 1e23})
+    assert ids(await pages(partial(memory.recall, [1, 0], where={"huge": 1e23}), 1)) == [*"abc"]
+    await memory.put("z", "z", [10, 0])
+    assert ids(await pages(partial(memory.recall, [1, 0]), 1)) == [*"zabc"]
+    await memory.put("0", "0", [0, 0])
+    assert ids(await pages(partial(memory.recall, [1, 0]), 2)) == [*"zabc0"]
+
+
+@pytest.mark.long("clients")
+@pytest.mark.parametrize("kind", ["lance-l2", "lance-dot", "qdrant-Euclid"])
+async def test_pages_line_up_beyond_the_facts_that_are_ranked_again(kind, tmp_path, random):
+    rows, vectors = SqliteStore(tmp_path / "rows.db"), make_store(kind, "vectors", tmp_path, None)
+    angles = {f"{number}": 0.1 + number * 0.005 for number in range(400)}
+    async with Memory(rows, vectors, journal="memory:") as memory:
+        async with memory.service.transaction() as tx:
+            for id, angle in angles.items():
+                length = random.uniform(0.1, 9)
+                vector = [length * cos(angle), length * sin(angle)]
+                await memory.remember(id, id, vector, {"kind": "a"}, tx=tx)
+        for where in ({}, {"kind": "a"}):
+            found = ids(await pages(partial(memory.recall, [1, 0], where=where), 70))
+            assert sorted(found) == sorted(angles)
+            assert ids(await memory.recall([1, 0], where=where, limit=5)) == found[:5]
+            assert found == list(angles) or kind.startswith("qdrant")
+
+
 async def test_langchain_agrees_with_the_model(memory, random):
     model, store = new_model(random, [None]), LangChainStore(memory)
     await store.aadd_documents(
@@ -243,7 +274,7 @@ async def test_subjects_with_equal_names_keep_their_data(memory):
     assert sum(isinstance(it, InvalidRequest) for it in outcomes) == 1
 
 
-async def test_searches_see_one_version_of_a_document_while_writers_replace_it(memory):
+async def test_searches_see_one_version_of_a_document_while_writers_replace_it(memory, caplog):
     def chunks(source, version):
         return [f"{source} version{version} part{number}" for number in range(3)]
 
@@ -277,3 +308,4 @@ async def test_searches_see_one_version_of_a_document_while_writers_replace_it(m
         check(lambda: memory.recall(words="part0 part1 part2", subject="bob"), ["bob"]),
         check(lambda: store.asimilarity_search("ann", 9, words=True), ["ann", "bob"]),
     )
+    assert "have no embedding" not in caplog.text
