@@ -188,10 +188,18 @@ impl Coordinator {
         });
     }
 
-    /// Overwrites everything that the journal's files still have of removed and dropped records.
-    pub fn purge(&self, reply: Reply<Result<u64, EngineError>>) {
-        let (none, reply) = (Removable::WithIds([].into()), reply.from_answer(|count| Ok(count?)));
-        self.core.ports.journal.retain_some(Duration::ZERO, none, u64::MAX, reply);
+    /// Overwrites the removed and dropped records in the journal's files. SQLite leaves copies of
+    /// rows that it has moved between pages, which only go away if `rewrites` is set.
+    pub fn purge(&self, rewrites: bool, reply: Reply<Result<u64, EngineError>>) {
+        let journal = Arc::clone(&self.core.ports.journal);
+        let purge = async move {
+            if rewrites {
+                answer_of(|reply| journal.shrink(reply)).await?;
+            }
+            let none = Removable::WithIds([].into());
+            Ok(answer_of(|reply| journal.retain_some(Duration::ZERO, none, 1, reply)).await?)
+        };
+        self.core.ports.runtime.spawn_boxed(async move { reply.send(purge.await) });
     }
 }
 

@@ -518,8 +518,9 @@ impl Coordinator {
     }
 
     /// Overwrites what the journal's files still have of removed and dropped records.
-    fn purge(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        self.engine(py)?.purge(reply_to_future(&self.bridge, future, |py, _: u64| Ok(py.None())));
+    fn purge(&self, py: Python<'_>, rewrites: bool, future: Py<PyAny>) -> PyResult<()> {
+        let reply = reply_to_future(&self.bridge, future, |py, _: u64| Ok(py.None()));
+        self.engine(py)?.purge(rewrites, reply);
         Ok(())
     }
 

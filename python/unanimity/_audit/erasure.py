@@ -22,6 +22,7 @@ from .._base import erasures
 from .._base.batches import batches
 from .._base.contexts import contextmanager
 from .._base.formatting import count_of
+from .._base.paths import exists
 from .._coordination.internals import Internals
 from .._engine import changes_in
 from .._events.buses import InProcessEventBus, JournalEventBus
@@ -57,6 +58,8 @@ _IDS_PER_BATCH = 200
 _ROUNDS_MAX = 10
 _PURGES_MAX = 5
 _PAUSE_SECONDS = 0.1
+# The time to rewrite a larger journal would depend on other people's data, so the caller must ask.
+_REWRITE_BYTES_MAX = 8 << 20
 # The number of events that `parked()` returns without a limit.
 _PARKED_EVENTS_DEFAULT = 1000
 
@@ -314,6 +317,7 @@ class Eraser:
         await leftovers.check()
         reported = len(receipt.left)
         await self._clean_traces(receipt, written - leftovers.locations)
+        rewrites = self._plan_rewrite()
         if journal.has_work:
             await note.write(self._service, self._table, with_ids=True)
         dispatchers = Dispatchers(self._service, self._person, self._timeout_seconds)
@@ -327,21 +331,41 @@ class Eraser:
         # Ids may be personal data too, so they stay only if something must be found by them again.
         needs_ids = len(receipt.left) > reported and bool(note.journal_ids)
         self._report_bus(receipt)
+        if leftovers.of_kind("space"):
+            receipt.left.append(
+                f"fragments of removed records in unused parts of {_journal_file(self._service)}; "
+                "erase again with 'space' in confirmed=, which rewrites the entire file"
+            )
+            receipt.locations.append("space")
         leftovers.report(receipt.left, receipt.locations)
         journal.report_uncertain(receipt)
         obsolete = [*note.stored]
         if needs_ids or leftovers.locations:
             await note.write(self._service, self._table, with_ids=needs_ids)
-        await self._purge(obsolete, receipt)
+        await self._purge(obsolete, rewrites, receipt)
 
-    async def _purge(self, notes: list[str], receipt: Erasure) -> None:
+    def _plan_rewrite(self) -> bool:
+        """Whether to rewrite the journal's file. If it is needed but too costly, it is listed."""
+        person, file = self._person, _journal_file(self._service)
+        is_needed = self._journal.has_work or bool(self._leftovers.of_kind("space"))
+        self._leftovers.keep_only("space", ())
+        if file is None or person.is_checked("space"):
+            return False
+        if person.is_confirmed("space") or _size_of(file) <= _REWRITE_BYTES_MAX:
+            return True
+        self._leftovers.keep_only("space", [""] * is_needed)
+        return False
+
+    async def _purge(self, notes: list[str], rewrites: bool, receipt: Erasure) -> None:
         """Remove obsolete notes, and the last copies of all removed and dropped records."""
         internals = Internals(self._service)
         for attempt in range(1, _PURGES_MAX + 1):
             try:
                 await self._journal.remove_coordinations(notes)
                 if not internals.is_journal_in_cluster:
-                    await internals.call_engine(lambda engine, future: engine.purge(future))
+                    await internals.call_engine(
+                        lambda engine, future: engine.purge(rewrites, future)
+                    )
             except UnanimityError as error:
                 if "journal" in receipt.locations:
                     return
@@ -473,12 +497,22 @@ def _fields_of(table: TableKeys, column: str) -> list[str]:
     return [stem, f"{stem}_id", "subject"]
 
 
-def _replaced_journals(service: ServiceCore) -> list[str]:
-    """Return the directories in which `unanimity restore` has kept replaced journals."""
+def _journal_file(service: ServiceCore) -> Path | None:
     journal = Internals(service).journal
     if Internals(service).is_journal_in_cluster or "://" in journal or journal == "memory:":
+        return None
+    return Path(journal).resolve()
+
+
+def _size_of(file: Path) -> int:
+    # A connection string of PostgreSQL need not be a URL.
+    return file.stat().st_size if exists(file) else 0
+
+
+def _replaced_journals(service: ServiceCore) -> list[str]:
+    """Return the directories in which `unanimity restore` has kept replaced journals."""
+    if (path := _journal_file(service)) is None:
         return []
-    path = Path(journal).resolve()
     return sorted(map(str, path.parent.glob(f"{escape(path.name)}-replaced-*")))
 
 

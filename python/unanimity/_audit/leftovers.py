@@ -36,7 +36,8 @@ class Location(NamedTuple):
 
     kind: str
     """In a store: "table", "key", "id" (under `keys`), "row" (of the first table), "unknown",
-    "projection" or "deleted" (a key that may have older versions). Else "stream", "run" or "bus".
+    "projection" or "deleted" (a key that may have older versions). Elsewhere: "stream", "run",
+    "bus" or "space" (in the journal's file).
     """
     store: str
     name: str

@@ -68,7 +68,7 @@ def assert_listed(person: Person, receipt, found, stored) -> None:
     assert bool(listed or not left) or not receipt.is_complete, about
     readable = set().union(*left.values())
     for file, markers in markers_of([person], stored).items():
-        is_bus = "bus" in file or file == "postgres"
+        is_bus = "bus" in file
         is_listed = is_bus and ("bus" in receipt.locations or ids)
         assert markers <= readable or is_listed, (file, markers, about)
 

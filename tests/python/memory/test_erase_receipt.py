@@ -20,6 +20,7 @@ from unanimity import (
     SqliteStore,
     durable,
 )
+from unanimity._audit import erasure
 from unanimity._console import page_cache
 from unanimity._console.console import Console
 from unanimity._control.source import Source
@@ -299,3 +300,12 @@ async def test_a_subject_is_found_in_mysql(mariadb):
         assert (receipt.stores[0].deleted, receipt.locations) == (1, ["store/rows/address"])
         await execute(service, ("UPDATE address SET owner = NULL, street = NULL",))
         assert (await service.erase(USER, KEYS)).is_complete
+
+
+async def test_a_large_journal_is_listed_until_it_is_rewritten(service, monkeypatch):
+    monkeypatch.setattr(erasure, "_REWRITE_BYTES_MAX", 0)
+    await add_ann(service)
+    for _ in range(2):
+        assert (await service.erase("ann", KEYS)).locations == ["space"]
+    assert (await service.erase("ann", KEYS, confirmed=["space"])).is_complete
+    assert (await service.erase("ann", KEYS)).is_complete

@@ -258,10 +258,13 @@ class World:
         if self._postgres is not None:
             server, database = self._postgres
             select = (
-                "SELECT query_to_xml(format('TABLE %I.%I', schemaname, tablename), true, true, '') "
+                "SELECT schemaname || '.' || tablename, "
+                "translate(query_to_xml(format('TABLE %I.%I', schemaname, tablename), "
+                "true, true, '')::text, chr(10), ' ') "
                 "FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema')"
             )
-            found["postgres"] = set(re.findall(MARKER, str(server.query(database, select))))
+            for table, *content in server.query(database, select):
+                found[f"postgres {table}"] = set(re.findall(MARKER, str(content)))
         return found
 
     async def follow_advice(self, person: Person, receipt: Any) -> None:
@@ -381,7 +384,9 @@ async def run(world: World, person: Person) -> None:
     places = ["step", "large value", "stream", "caught error", "error", "message", "generation"]
     where, id = person.random.choice([*places, "children", "arguments", "label"]), person.new_id()
     is_error = "error" in where
-    _UNRECORDED[id] = f"no account for {person.subject}" if is_error else person.value()
+    _UNRECORDED[id] = (
+        f"no account for {person.subject}: {person.marker()}" if is_error else person.value()
+    )
     who = person.value() if where in ("children", "arguments") else None
     labels = {"user": str(person.subject)} if where == "label" else {}
     workflow = visit.options(labels=labels | {"note": person.marker()})
