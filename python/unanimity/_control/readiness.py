@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from .._base.log import logger
 from .._coordination.internals import Internals
+from .._runtime.threads import Threads
 
 if TYPE_CHECKING:
     from .. import _engine
@@ -72,7 +73,12 @@ class Readiness:
             done, _ = await asyncio.wait([self._starting], timeout=_START_SECONDS)
             error = next((it.exception() for it in done if not it.cancelled()), None)
         if error is None:
-            problems = await asyncio.to_thread(problems_of, service)
+            # The application may be using all threads of the default executor.
+            threads = Threads(1, "unanimity-ready")
+            try:
+                problems = await asyncio.wrap_future(threads.submit(problems_of, service))
+            finally:
+                threads.shutdown(wait=False)
         else:
             problems = [f"the service could not start: {error}"]
         if problems and problems != self._problems:

@@ -122,7 +122,7 @@ def find_open_work(
         it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
     ]
     if only is None and owners and roster.served is not None:
-        stuck += _overdue_schedules(reader, after_seconds)
+        stuck += _overdue_schedules(reader, roster, after_seconds)
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -145,13 +145,16 @@ def _unserved(
                 [only._run] if only._run and is_open and only._run["workflow"] == name else []
             )
         why = no_process_has(name)
-        step = f"start a service that has {name} in workflows=[...], or cancel or abort the runs"
+        step = (
+            f"start a service that has {name} in workflows=[...]; cancelling or aborting ends "
+            "only the runs that have nothing to compensate"
+        )
         for row in filter(needs_process, islice(rows, most)):
             since = utc_time(row["started_at"])
             yield Stuck("waiting", row["id"], None, row["state"], since, why, step, why, None, step)
 
 
-def _overdue_schedules(reader: Reader, after_seconds: float) -> Iterator[Stuck]:
+def _overdue_schedules(reader: Reader, roster: Roster, after_seconds: float) -> Iterator[Stuck]:
     """Yield the schedules that have not started the run for a time that is long past."""
     limit = datetime.now(timezone.utc) - timedelta(
         seconds=max(after_seconds, _SCHEDULE_LAG_SECONDS)
@@ -160,11 +163,15 @@ def _overdue_schedules(reader: Reader, after_seconds: float) -> Iterator[Stuck]:
         found = schedule_of(reader.read_run(row["id"]))
         if found is None or found.is_running or found.next_time is None or found.next_time > limit:
             continue
-        why = (
-            f"the schedule '{found.id}' is due, but {no_process_has(found.workflow)} with "
-            "parameters that fit its arguments"
-        )
-        step = "start such a process, or define the schedule again, or delete it"
+        if roster.lacks(found.workflow):
+            why = f"the schedule '{found.id}' is due, but {no_process_has(found.workflow)}"
+            step = "start such a process, or define the schedule again, or delete it"
+        else:
+            why = f"the schedule '{found.id}' is due, but has not started its run"
+            step = (
+                "check that the workers respond, and run `unanimity check-workflows` to see "
+                f"whether its arguments still fit {found.workflow}()"
+            )
         yield Stuck(
             "waiting", row["id"], None, "overdue", found.next_time, why, step, why, None, step
         )

@@ -59,6 +59,8 @@ class WorkflowHost(Protocol):
     """Runs the workflows of a service."""
 
     settings: dict[str, float]
+    was_cut_short: bool
+    """Whether steps were still running when the drain time ended."""
 
     @property
     def stores(self) -> Mapping[str, Any]:

@@ -14,7 +14,6 @@ from contextvars import copy_context
 from dataclasses import replace
 from datetime import datetime, timezone
 from inspect import isawaitable
-from math import inf
 from threading import get_ident
 from time import time
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -104,6 +103,7 @@ _Decider = tuple[str, Callable[[str, str, str, str], Awaitable[Any]]]
 _Made = TypeVar("_Made")
 # The batch size for redriving parked steps. Each is a journal write, and a batch shares one fsync.
 _REDRIVE_BATCH_SIZE = 256
+_DRAIN_SECONDS_MAX = 365 * 86_400
 
 
 class _Default(str):
@@ -277,7 +277,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
     ) -> asyncio.Future[None]:
         """Begin to close the engine, and wait for the steps. The future completes once it has."""
         loop, workflows = asyncio.get_running_loop(), self._workflows
-        seconds = timeout if timeout is not None and 0 <= timeout < inf else self._drain_seconds
+        seconds = self._drain_seconds if timeout is None or not timeout >= 0 else timeout
+        seconds = min(seconds, _DRAIN_SECONDS_MAX)
         closed: asyncio.Future[None] = loop.create_future()
         if workflows is not None:
             workflows.stop()

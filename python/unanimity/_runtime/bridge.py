@@ -28,7 +28,7 @@ from .._base.weak import live_members
 from .django_connections import call_like_request, uses_django
 from .exits import is_for_program
 from .portions import PORTION_SECONDS
-from .steps import CURRENT, Attempt, RunningStep, may_cancel, waiting_for_thread
+from .steps import CURRENT, RunningStep, may_cancel, waiting_for_thread
 from .system import watch
 from .threads import Threads
 
@@ -110,13 +110,14 @@ async def in_step_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     if uses_django():
         function, arguments = call_like_request, (function, *arguments)
     if isinstance(step, RunningStep) and step.attempt is not None and not step.is_over:
-        function, arguments = _call_in_attempt, (step.attempt, function, *arguments)
+        function, arguments = _call_in_attempt, (step, function, *arguments)
         pool = step.queue or pool
     return await _own_runners().in_thread(function, arguments, {}, copy_context(), pool)
 
 
-def _call_in_attempt(attempt: Attempt, function: Callable[..., Any], *arguments: Any) -> Any:
-    if not attempt.thread_starts():
+def _call_in_attempt(step: RunningStep, function: Callable[..., Any], *arguments: Any) -> Any:
+    attempt = step.attempt
+    if attempt is None or not (step.may_use_thread() and attempt.thread_starts()):
         raise InterruptedError("the step was cancelled before it got a thread")
     try:
         return function(*arguments)

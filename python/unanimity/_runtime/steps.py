@@ -46,7 +46,7 @@ class RunningStep:
 
     __slots__ = (
         *("_has_cancelled", "_is_cancelled", "_is_unwanted", "_task", "_threads"),
-        *("attempt", "is_over", "queue"),
+        *("_start", "attempt", "is_over", "queue"),
     )
 
     def __init__(self, attempt: Attempt | None = None) -> None:
@@ -60,6 +60,37 @@ class RunningStep:
         self._is_cancelled = self._has_cancelled = False
         # The number of synchronous functions that the step is waiting for.
         self._threads = 0
+        # Has one item until the step gets its first thread or is withdrawn. `pop` is atomic.
+        self._start = None if attempt is None else [True]
+
+    def withdraw(self) -> None:
+        """Cancel a synchronous step if it is still waiting for its first thread."""
+        if self._take_start() and self._task is not None and self._claim():
+            self._has_cancelled = True
+            self._task.cancel()
+
+    def _take_start(self) -> bool:
+        try:
+            return self._start is not None and self._start.pop()
+        except IndexError:
+            return False
+
+    def may_use_thread(self) -> bool:
+        """Called in a thread before it works for the step. Returns False if it was withdrawn."""
+        if self._start is None:
+            return True
+        if not self._take_start():
+            return False
+        self._start = None
+        return True
+
+    def cancel_after_executor(self) -> None:
+        """Like `cancel`, but also wait for a function that the step has given to an executor."""
+        future = _executor_future_of(self._task)
+        if future is None or self.is_over:
+            self.cancel()
+        else:
+            future.add_done_callback(lambda _: self.cancel_after_executor())
 
     def cancel(self) -> None:
         """Cancel the step as soon as it is not waiting for a synchronous function."""
@@ -100,6 +131,20 @@ class RunningStep:
             uncancel()
         self.is_over = True
         return self._has_cancelled
+
+
+def _executor_future_of(waiter: object) -> asyncio.Future[Any] | None:
+    """Find a future of `to_thread` or `run_in_executor` that a task is waiting for.
+
+    Cancelling it would not stop its thread. Asyncio has no public way to tell.
+    """
+    if not isinstance(waiter, asyncio.Future) or waiter.done():
+        return None
+    callbacks = (callback for callback, _ in getattr(waiter, "_callbacks", None) or ())
+    if any("_chain_future" in getattr(it, "__qualname__", "") for it in callbacks):
+        return waiter
+    inner = [getattr(waiter, "_fut_waiter", None), *getattr(waiter, "_children", ())]
+    return next(filter(None, map(_executor_future_of, inner)), None)
 
 
 # The engine reads this variable from the context of each request.

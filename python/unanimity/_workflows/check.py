@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import WORKFLOW_KEY, waiting_words
 from .._engine import OPTIONS_KEY, SCHEDULE_WORKFLOW, schedule_arguments
+from .._exceptions import InvalidRequest
 from .causes import is_mistake
 from .description import describe_with
 from .dispatchers import schedule_of
@@ -96,7 +97,10 @@ async def _problem_of(
     arguments, first = record.operations[0]["arguments"], None
     options = record.metadata.get(OPTIONS_KEY)
     if options is not None and is_remote(options):
-        options = completed_options(workflow, options, arguments, is_child=bool(row["parent"]))
+        try:
+            options = completed_options(workflow, options, arguments, is_child=bool(row["parent"]))
+        except InvalidRequest as error:
+            return str(error)
     has_begun = history.generation or history.events() or history.calls()
     if not has_begun and (problem := _problem_of_arguments(workflow, arguments)) is not None:
         return problem

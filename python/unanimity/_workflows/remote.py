@@ -13,13 +13,13 @@ from typing import Any
 from .._base.log import logger
 from .._base.workflow_names import DISPATCHERS
 from .._engine import REMOTE_ARGUMENTS
-from .._exceptions import ConfigError, InvalidUse
+from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .definitions import WorkflowFunction
 from .queues import Queue
 from .run_options import RunOptions
 from .values import Shape, is_same, plain
 
-__all__ = ["RemoteWorkflow", "completed_options", "is_remote", "remote_workflow"]
+__all__ = ["RemoteWorkflow", "completed_options", "is_remote", "is_same_call", "remote_workflow"]
 
 _logger = logger("unanimity.workflows")
 
@@ -68,6 +68,21 @@ def remote_workflow(name: object, queue: object) -> RemoteWorkflow:
     return RemoteWorkflow(name, None if queue is None else Queue(queue))
 
 
+def is_same_call(
+    definition: WorkflowFunction[..., Any] | None, recorded: dict[str, Any], called: dict[str, Any]
+) -> bool:
+    """Whether a remote start repeats a recorded one. Only a definition knows defaults."""
+    if definition is None:
+        count = sum(len(called[key]) for key in REMOTE_ARGUMENTS)
+        is_complete = REMOTE_ARGUMENTS[0] in recorded or count == len(recorded)
+        return is_complete and _RemoteShape(_elsewhere).accepts(recorded, called)
+    try:
+        args, kwargs = definition.shape.arguments(called)
+        return definition.shape.accepts(recorded, definition.shape.bind(tuple(args), kwargs, ""))
+    except (InvalidRequest, TypeError):
+        return False
+
+
 def is_remote(options: str | None) -> bool:
     """Whether a run with these recorded options was started without its definition."""
     return options is not None and '"is_remote"' in options and "is_remote" in json.loads(options)
@@ -79,15 +94,18 @@ def completed_options(
     arguments: dict[str, Any],
     *,
     is_child: bool,
-    warns: bool = False,
+    is_final: bool = False,
 ) -> str:
-    """Return the options that a remote start would have had with the definition, as JSON."""
+    """Return the options that a remote start would have had with the definition, as JSON.
+
+    With `is_final` they are about to be recorded, so that errors must wait until the run begins.
+    """
     given, own, name = json.loads(options), workflow.run_options, workflow.name
-    named = given.get("queue", {}).get("name")
-    if warns and own.queue is not None and named not in (None, own.queue.name):
+    queue = given.get("queue", {}).get("name")
+    if is_final and own.queue is not None and queue not in (None, own.queue.name):
         _logger.warning(
             "%s() was started for the queue '%s', but declares the queue '%s', which applies",
-            *(name, named, own.queue.name),
+            *(name, queue, own.queue.name),
         )
     own = replace(own, priority=given.get("priority", 0), held=tuple(given.get("held", ())))
     if is_child or "start_at" in given:
@@ -95,11 +113,19 @@ def completed_options(
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None)
     try:
         args, kwargs = workflow.shape.arguments(arguments)
-        found = json.loads(
-            own.recorded(name, workflow.shape.bind(tuple(args), kwargs, name)) or "{}"
-        )
+        named = workflow.shape.bind(tuple(args), kwargs, name)
     except Exception:
-        # The run is parked for this error when it begins.
-        found = {} if own.queue is None else {"queue": own.queue._for_engine()}
+        # The run will be parked until other code takes it, and must have its key then.
+        named = workflow.shape.loosely_named(arguments)
+    try:
+        found = json.loads(own.recorded(name, named) or "{}")
+    except (KeyError, InvalidRequest) as problem:
+        if not is_final:
+            raise InvalidRequest(
+                f"the remote start of {name}() has no valid key: {problem}"
+            ) from None
+        # All such runs share one key, under which they must not supersede each other.
+        own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
+        found = json.loads(own.recorded(name, {own.key or "": None}) or "{}")
     del given["is_remote"]
     return json.dumps({**given, **found})

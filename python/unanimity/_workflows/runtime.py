@@ -38,7 +38,7 @@ from .handle import WorkflowRun
 from .inbox import Inbox, operation_to_send, operation_to_start
 from .legacy_messages import is_older_release_running, send_to_older_release
 from .mistakes import Mistakes
-from .remote import RemoteWorkflow
+from .remote import RemoteWorkflow, is_same_call
 from .step_queues import step_queues_of
 from .store import WorkflowStore
 from .values import is_same, plain
@@ -107,7 +107,7 @@ class Workflows:
         """The runs that the engine drives in this process."""
         self.mistakes = Mistakes(lambda: service._journal_location() is None, self._parent_of)
         self.settings = dict(SETTINGS)
-        self.is_closing = self.has_skipped_time = False
+        self.is_closing = self.has_skipped_time = self.was_cut_short = False
         self._background: set[asyncio.Task[None]] = set()
         self._loop_watch: asyncio.Task[None] | None = None
 
@@ -209,7 +209,11 @@ class Workflows:
         if first.get("type") != workflow.name:
             return False
         recorded = first["arguments"]
-        return is_same(recorded, arguments) or workflow.shape.accepts(recorded, arguments)
+        if is_same(recorded, arguments):
+            return True
+        if REMOTE_ARGUMENTS[0] in arguments:
+            return is_same_call(self.definition_of(workflow.name), recorded, arguments)
+        return workflow.shape.accepts(recorded, arguments)
 
     async def start(
         self,
@@ -401,9 +405,8 @@ class Workflows:
             return f"the workflow '{name}' is not registered with this service"
         if await self.service._describe(run_id) is None:
             return None
-        is_named = REMOTE_ARGUMENTS[0] not in operation["arguments"]
-        workflow = self.definition_of(name) if is_named else None
-        if await self._has_run(workflow or RemoteWorkflow(name), operation["arguments"], run_id):
+        workflow = self.definition_of(name) or RemoteWorkflow(name)
+        if await self._has_run(workflow, operation["arguments"], run_id):
             return None
         return (
             f"the id '{run_id}' was used before with another workflow or other arguments; repeat "
@@ -476,6 +479,7 @@ class Workflows:
     async def drain(self, until: Iterable[asyncio.Future[None]], seconds: float) -> None:
         """Wait for one of the futures, for at most this long. Then cancel the remaining steps."""
         await asyncio.wait(until, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        self.was_cut_short = self.has_running_steps
         for worker in self._workers():
             worker.cancel_calls()
         end = monotonic() + _CLEANUP_SECONDS

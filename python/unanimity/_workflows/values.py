@@ -157,11 +157,19 @@ class Shape:
                 args.append(read(value, name))
         return args, kwargs
 
+    def _remote_call(self, recorded: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        args, kwargs = (recorded[key] for key in REMOTE_ARGUMENTS)
+        has_time = REMOTE_TIME in recorded and self._signature.parameters
+        return ([recorded[REMOTE_TIME], *args] if has_time else args), kwargs
+
+    def loosely_named(self, recorded: dict[str, Any]) -> dict[str, Any]:
+        """Name the records of a remote start's arguments, even if some are missing or unknown."""
+        args, kwargs = self._remote_call(recorded)
+        return {**dict(zip(self._signature.parameters, args, strict=False)), **kwargs}
+
     def _named_remotely(self, recorded: dict[str, Any]) -> dict[str, Any]:
         """Assign the arguments of a remote start to the parameters."""
-        args, kwargs = (recorded[key] for key in REMOTE_ARGUMENTS)
-        if REMOTE_TIME in recorded and self._signature.parameters:
-            args = [recorded[REMOTE_TIME], *args]
+        args, kwargs = self._remote_call(recorded)
         try:
             return dict(self._signature.bind(*args, **kwargs).arguments)
         except TypeError as problem:

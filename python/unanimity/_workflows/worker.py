@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from .._base.log import logger
 from .._exceptions import InvalidRequest, UnanimityError
@@ -17,7 +17,7 @@ from .._runtime.django_connections import await_like_request, uses_django
 from .._runtime.steps import CURRENT, RunningStep
 from .causes import MISTAKES, is_interruption
 from .children import work_on_child
-from .definitions import known_step
+from .definitions import StepFunction, known_step
 from .driver import Driver
 from .isolation import Isolation
 from .keys import CURRENT_KEY, CURRENT_TASK, key_of
@@ -91,7 +91,7 @@ class Worker:
         assert options is not None, "a remote start has options"
         arguments = activation.input()[0]
         activation.resolved(
-            completed_options(self.workflow, options, arguments, is_child=is_child, warns=True)
+            completed_options(self.workflow, options, arguments, is_child=is_child, is_final=True)
         )
 
     async def _convert(self, activation: Activation) -> None:
@@ -125,14 +125,23 @@ class Worker:
         """Drop all functions, and interrupt the transactions, which may be waiting for a store."""
         for driver in list(self._drivers.values()):
             driver.evict()
-        self.cancel_calls(except_kind="step")
+        for step, kind in self._tasks():
+            if kind != "step":
+                step.cancel()
+            elif self._is_synchronous(cast("Task", step.attempt)):
+                step.withdraw()
 
-    def cancel_calls(self, except_kind: str | None = None) -> None:
+    def _is_synchronous(self, task: Task) -> bool:
+        target = self.target_of(task)
+        return isinstance(target, StepFunction) and not (target.is_async or task.is_compensation)
+
+    def cancel_calls(self) -> None:
         """Cancel the tasks of calls. One that is waiting for a thread continues until that ends."""
-        for tasks in list(self._running.values()):
-            for step, kind in list(tasks.values()):
-                if kind != except_kind:
-                    step.cancel()
+        for step, _ in self._tasks():
+            step.cancel_after_executor()
+
+    def _tasks(self) -> list[tuple[RunningStep, str]]:
+        return [task for tasks in self._running.values() for task in tasks.values()]
 
     # ---- calls ---------------------------------------------------------------------------------
 

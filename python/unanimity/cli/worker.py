@@ -129,7 +129,11 @@ class _Supervisor:
         if self.is_stopping:
             # A child that was still loading has no handler for SIGTERM.
             self._has_failed |= code not in (None, 0, -signal.SIGTERM)
-        elif code == CANNOT_START and not self._has_run and self._sources is None:
+        elif code is not None and not self._has_run and self._sources is None:
+            if code != CANNOT_START:
+                _logger.error(
+                    "worker process %d ended with status %d before it started", child.number, code
+                )
             self.stop()
             self._has_failed = True
         elif code:

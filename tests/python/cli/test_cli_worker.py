@@ -112,6 +112,12 @@ def test_a_worker_that_cannot_start_says_why(site, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_a_worker_whose_module_exits_is_not_restarted(site, tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text("raise SystemExit('DATABASE_URL is not set')")
+    assert site.worker(tmp_path).process.wait(PATIENCE) == 1
+
+
+@pytest.mark.long
 def test_a_frozen_process_loses_its_queue(site, web, tmp_path: Path) -> None:
     first = site.worker(tmp_path).until_ready()
     web.start_workflow(INGEST, "gate")

@@ -123,6 +123,42 @@ async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(proc
     assert await (await web.start_workflow(ingest, "b", Pages(1))).result() == Pages(2)
 
 
+async def test_a_remote_start_keeps_its_key_if_older_code_sees_it_first(tmp_path):
+    queue = durable.Queue("keyed", max_per_key=1)
+
+    @durable.workflow(name="keyed", queue=queue, key="tenant")
+    async def older(tenant: str): ...
+
+    @durable.workflow(name="keyed", queue=queue, key="tenant")
+    async def newer(tenant: str, language: str):
+        await durable.receive("go")
+
+    async def has_states(service, *states):
+        return sorted([it.state async for it in service.list_workflows()]) == list(states)
+
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[older]) as service:
+        for _ in range(2):
+            await service.start_workflow(durable.remote("keyed"), "a", language="de")
+        await until(partial(has_states, service, "parked", "queued"))
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[newer]) as service:
+        await until(partial(has_states, service, "queued", "waiting"))
+
+
+@pytest.mark.parametrize("has_definition", [True, False])
+async def test_a_remote_start_with_a_used_id_must_be_the_same_call(tmp_path, has_definition):
+    @durable.workflow
+    async def pay(user: str, amount: int = 1): ...
+
+    def service_with(*workflows):
+        return CoordinationService({}, journal=tmp_path / "j.db", workflows=workflows)
+
+    async with service_with(pay) as first, service_with(*[pay][:has_definition]) as second:
+        await first.start_workflow(pay, "a", 500, id="x")
+        await second.start_workflow(durable.remote("pay"), "a", amount=500, id="x")
+        with pytest.raises(InvalidRequest):
+            await second.start_workflow(durable.remote("pay"), "a", id="x")
+
+
 async def test_a_journal_in_memory_rejects_a_workflow_that_nobody_could_execute():
     async with memory_service(workflows=[parent]) as service:
         for workflow in (ingest, durable.remote("ingest")):
@@ -311,6 +347,51 @@ async def test_closing_cancels_async_steps_and_keeps_the_run_of_a_thread(process
     gate.set()
     await new.get_workflow("thread").result()
     assert log.count("export") == 1
+
+
+async def test_closing_keeps_the_run_of_an_async_step_that_awaits_a_thread(tmp_path):
+    gate = threading.Event()
+
+    @durable.step
+    async def export():
+        log.append("export")
+        await asyncio.gather(asyncio.to_thread(gate.wait, PATIENCE))
+
+    @durable.workflow
+    async def job():
+        await export()
+
+    service = CoordinationService({}, journal=tmp_path / "j.db", workflows=[job])
+    await service.start_workflow(job, id="job")
+    await until(lambda: log)
+    await service.close(0)
+    is_kept = service._workflows.has_running_steps
+    gate.set()
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[job]) as other:
+        await other.get_workflow("job").result()
+    assert is_kept
+
+
+async def test_closing_begins_no_step_that_was_waiting_for_a_thread(tmp_path):
+    gate = threading.Event()
+
+    @durable.step
+    def block():
+        log.append("begins")
+        gate.wait(PATIENCE)
+
+    @durable.workflow
+    async def job():
+        await asyncio.gather(*(block() for _ in range(20)))
+
+    service = CoordinationService({}, journal=tmp_path / "j.db", workflows=[job])
+    await service.start_workflow(job)
+    await until(lambda: len(log) == 16 and service._workflows.runs.attempts_running() == 20)
+    closing = asyncio.ensure_future(service.close(PATIENCE))
+    await until(lambda: service._workflows.is_closing)
+    gate.set()
+    await closing
+    assert len(log) == 16
 
 
 async def test_runs_that_continue_take_turns_with_other_keys():
