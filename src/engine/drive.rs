@@ -152,7 +152,7 @@ impl EngineState {
             }
             Message::ListOutages(reply) => reply.send(Ok(self.outages.list())),
             Message::ChooseConflict { conflicts, mark, reply } => {
-                reply.send(Ok(self.choose_conflict(core, conflicts, mark)));
+                reply.send(Ok(self.choose_conflict(conflicts, mark)));
             }
             Message::MaintenanceTick => self.maintain(core),
             Message::OwnersRead(epochs) => self.owners_read(core, epochs),

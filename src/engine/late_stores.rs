@@ -14,31 +14,27 @@ use crate::model::ids::StoreName;
 
 use super::core::Core;
 use super::error::EngineError;
-use super::store_identities::StoreIdentities;
 use super::{Coordinator, Ports, outbox};
 
 /// How often the service tries to connect to an unreachable store.
 const TRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the engine has learned by attaching its stores.
-pub(super) struct LateStores {
-    /// The stores that have not been reached yet, each with its error.
-    errors: Mutex<BTreeMap<StoreName, String>>,
-    pub(super) identities: StoreIdentities,
-}
+/// The stores that have not been reached yet, each with its error.
+#[derive(Default)]
+pub(super) struct LateStores(Mutex<BTreeMap<StoreName, String>>);
 
 impl LateStores {
     fn has(&self, store: &StoreName) -> bool {
-        lock(&self.errors).contains_key(store)
+        lock(&self.0).contains_key(store)
     }
 }
 
 /// Attaches all stores. This call blocks.
 pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
-    let (mut late, identities) = (BTreeMap::new(), StoreIdentities::new(ports));
-    for (index, (name, store, _)) in ports.stores.iter().enumerate() {
+    let mut late = BTreeMap::new();
+    for (name, store, _) in &ports.stores {
         match store.attach(ports.journal.cluster(), name) {
-            Ok(()) => identities.read(ports, index),
+            Ok(()) => {}
             Err(error) if error.is_away && ports.options.starts_without_stores => {
                 tracing::error!(
                     store = %name,
@@ -50,7 +46,7 @@ pub(super) fn attach_all(ports: &Ports) -> Result<LateStores, EngineError> {
             Err(error) => return Err(EngineError::Store { store: name.to_string(), error }),
         }
     }
-    Ok(LateStores { errors: Mutex::new(late), identities })
+    Ok(LateStores(Mutex::new(late)))
 }
 
 /// Opens the outboxes of the attached stores and keeps trying to attach the others.
@@ -79,7 +75,7 @@ async fn attach_later(core: Weak<Core>, index: usize) {
 fn attach(core: &Arc<Core>, index: usize) -> bool {
     let (name, store, _) = &core.ports.stores[index];
     if let Err(error) = store.attach(core.ports.journal.cluster(), name) {
-        let previous = lock(&core.late_stores.errors).insert(name.clone(), error.message.clone());
+        let previous = lock(&core.late_stores.0).insert(name.clone(), error.message.clone());
         if previous.as_ref() != Some(&error.message) {
             tracing::error!(store = %name, %error, "this store cannot be used yet");
         }
@@ -91,8 +87,7 @@ fn attach(core: &Arc<Core>, index: usize) -> bool {
         store.close();
         return true;
     }
-    core.late_stores.identities.read(&core.ports, index);
-    lock(&core.late_stores.errors).remove(name);
+    lock(&core.late_stores.0).remove(name);
     tracing::info!(store = %name, "this store is now available");
     outbox::open(core, &**store);
     core.sweep();
@@ -102,7 +97,7 @@ fn attach(core: &Arc<Core>, index: usize) -> bool {
 impl Coordinator {
     /// The stores that have been unreachable since startup, each with its error.
     pub fn late_stores(&self) -> Vec<(StoreName, String)> {
-        let late = lock(&self.core.late_stores.errors);
+        let late = lock(&self.core.late_stores.0);
         late.iter().map(|(store, reason)| (store.clone(), reason.clone())).collect()
     }
 }

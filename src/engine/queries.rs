@@ -195,7 +195,8 @@ impl Entry {
     fn found(&self, core: &Core) -> Found {
         let view = self.machine.view();
         let now = core.clock.now();
-        let outcome = if self.is_recorded() { self.confirmed_outcome() } else { view.outcome };
+        let mut outcome = if self.is_recorded() { self.confirmed_outcome() } else { view.outcome };
+        outcome.message = outcome.message.or_else(|| core.first_store_mismatch(self));
         let stored = StoredCoordination {
             request: Arc::clone(self.machine.request()),
             owner: core.ports.journal.instance().clone(),

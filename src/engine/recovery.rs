@@ -95,6 +95,7 @@ impl EngineState {
         entry.locks.is_resumed = true;
         entry.locks.is_reacquiring = !entry.machine.locks().is_empty();
         entry.store_identities.clone_from(stores);
+        entry.is_foreign = core.is_of_other_stores(&entry);
         // A last resource or a cluster decides before the record is written.
         let is_decided_here = request.last_resource().is_none() && core.ports.consensus.is_none();
         let decision = open.records.iter().find(|(_, it)| matches!(it, Record::Decision { .. }));

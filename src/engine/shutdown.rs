@@ -69,7 +69,8 @@ impl EngineState {
                 && entry.pending_record.is_none();
             // A choreographed saga continues in other processes.
             let continues_elsewhere = !request.needs_stores_here();
-            let needs_help = entry.machine.is_parked() || entry.machine.is_held();
+            let needs_help =
+                entry.machine.is_parked() || entry.machine.is_held() || entry.is_foreign;
             !needs_help && !continues_elsewhere && !is_delivering_events
         });
         self.is_idle = !is_busy && !self.senders.is_waiting();

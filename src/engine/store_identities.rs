@@ -6,43 +6,26 @@
 //! makes no change in them, and hands the coordination over. An abort needs no such check, because
 //! the correct store receives the abort once it is attached.
 
-use std::sync::OnceLock;
-
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
 
-use super::Ports;
 use super::core::Core;
 use super::table::Entry;
 
-/// The identity of each of the service's stores, once it has been attached.
-pub(super) struct StoreIdentities(Vec<OnceLock<Timestamp>>);
-
-impl StoreIdentities {
-    pub(super) fn new(ports: &Ports) -> Self {
-        Self(ports.stores.iter().map(|_| OnceLock::new()).collect())
-    }
-
-    /// Reads the identity of a store that has been attached.
-    pub(super) fn read(&self, ports: &Ports, index: usize) {
-        if let Some(created_at) = ports.stores[index].1.created_at() {
-            self.0[index].get_or_init(|| created_at);
-        }
-    }
-}
-
 impl Core {
     fn identity_of(&self, store: &StoreName) -> Option<Timestamp> {
-        self.late_stores.identities.0[self.ports.index_of(store)?].get().copied()
+        self.ports.store(store)?.created_at()
     }
 
     /// The identities for the begin record of a request.
     pub(super) fn identities_of(&self, request: &CoordinationRequest) -> Vec<Option<Timestamp>> {
-        let all = || request.stores.iter().map(|store| self.identity_of(store));
+        let mut all: Vec<_> = request.stores.iter().map(|store| self.identity_of(store)).collect();
         // Other services execute the steps of a choreographed saga.
-        let has_any = request.needs_stores_here() && all().any(|it| it.is_some());
-        if has_any { all().collect() } else { Vec::new() }
+        if !request.needs_stores_here() || all.iter().all(Option::is_none) {
+            all.clear();
+        }
+        all
     }
 
     /// Explains why a store cannot be the one that an earlier process's coordination used, or
@@ -85,7 +68,7 @@ impl Core {
 
     /// Why a resumed coordination cannot be finished with this service's stores, if it cannot.
     pub(super) fn first_store_mismatch(&self, entry: &Entry) -> Option<String> {
-        let mut stores = entry.machine.request().stores.iter();
-        stores.find_map(|store| self.own_mismatch(entry, store).filter(|_| entry.locks.is_resumed))
+        let mut stores = entry.machine.request().stores.iter().filter(|_| entry.locks.is_resumed);
+        stores.find_map(|store| self.own_mismatch(entry, store))
     }
 }

@@ -67,6 +67,7 @@ pub(super) struct PendingRecord {
 }
 
 /// A coordination that this process drives, or a request that may become one.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct Entry {
     pub(super) machine: Coordination,
     pub(super) standing: Standing,
@@ -96,6 +97,8 @@ pub(super) struct Entry {
     pub(super) events_through: Option<u64>,
     /// For a resumed coordination: the identities of the stores that it began with.
     pub(super) store_identities: Vec<Option<Timestamp>>,
+    /// Whether it was resumed, and this service has none of the stores that it began with.
+    pub(super) is_foreign: bool,
     /// The latest known time at which no store had committed it, once it is being decided.
     pub(super) decided_at: Option<Timestamp>,
     pub(super) locks: HeldLocks,
@@ -133,6 +136,7 @@ impl Entry {
             enlisted: None,
             events_through: None,
             store_identities: Vec::new(),
+            is_foreign: false,
             decided_at: None,
             locks: HeldLocks::default(),
             queued_keys: None,

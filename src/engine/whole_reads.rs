@@ -95,17 +95,12 @@ impl EngineState {
     }
 
     /// Chooses the conflict to report to the reader, preferring one that is still listed.
-    pub(super) fn choose_conflict(
-        &self,
-        core: &Core,
-        conflicts: Vec<Conflict>,
-        mark: u64,
-    ) -> Option<Conflict> {
+    pub(super) fn choose_conflict(&self, conflicts: Vec<Conflict>, mark: u64) -> Option<Conflict> {
         let mut over = None;
         for conflict in conflicts {
             let entry =
                 conflict.id.as_ref().and_then(|id| self.table.get(self.table.recorded(id)?));
-            if entry.is_some_and(|entry| core.is_of_other_stores(entry)) {
+            if entry.is_some_and(|entry| entry.is_foreign) {
                 continue;
             }
             let own = conflict.id.as_ref().map_or(OwnDelivery::Unknown, |id| self.delivery_of(id));

@@ -38,6 +38,7 @@ pub mod removal;
 pub mod replicated;
 mod row;
 mod rules;
+mod run_list;
 pub mod runs;
 pub mod search;
 mod sleep;

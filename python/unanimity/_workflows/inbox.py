@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
@@ -61,24 +62,24 @@ class Inbox(IStorageStore):
         operations = [] if record is None else record.operations
         own = [it for it in operations if it["store"] == self.store_name]
         workflows, at = self._workflows, None
+        rivals: Counter[tuple[str, str]] = Counter()
         # Runs start first, because a message may be for one of them.
-        for index, operation in enumerate(sorted(own, key=lambda it: it["type"] != "start")):
-            if not _has_rivals(operation):
+        for operation in sorted(own, key=lambda it: it["type"] != "start"):
+            options = json.loads(operation.get("options", "{}"))
+            if "succession" not in options:
                 await workflows.do_with_commit(operation)
                 continue
-            # The transaction that was decided last wins, however late its run is recorded.
+            # With debounce or replace, the transaction that was decided last wins, however late its
+            # run is recorded. Within a transaction, the last start of a key wins.
             at = at or await workflows.call(workflows.runs.commit_time, transaction_id)
-            await workflows.do_with_commit(operation, at + index)
+            key = (operation["workflow"], options.get("key", ""))
+            await workflows.do_with_commit(operation, at + rivals[key])
+            rivals[key] += 1
         return CommitResult(self.store_name, "SUCCESS")
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Do nothing, because prepare has no effects."""
         return AbortResult(self.store_name, "SUCCESS")
-
-
-def _has_rivals(operation: dict[str, Any]) -> bool:
-    """Whether the operation starts a run with debounce or replace."""
-    return "succession" in json.loads(operation.get("options", "{}"))
 
 
 def checked_id(run_id: str) -> str:

@@ -11,8 +11,8 @@
 
 use std::time::{Duration, Instant};
 
-use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{Server, describe, design_tables, drive};
 use crate::db::DbError;
@@ -463,7 +463,7 @@ pub async fn migrate(client: &Client, label: &str) -> Result<(), DbError> {
 pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Result<(), DbError> {
     let (table, known) = (schema.version_table, schema.steps.len());
     if check(client, label, schema).await?.is_some_and(|found| found >= known) {
-        return Ok(());
+        return warn_if_in_later_schema(client, label, table).await;
     }
     // Use a session-level lock, so that the transaction starts after the previous holder's changes
     // are committed.
@@ -487,6 +487,29 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
     let version = format!("UPDATE {table} SET version = greatest(version, {known}); COMMIT");
     run(client, label, &version).await?;
     run(client, label, &format!("SELECT pg_advisory_unlock({key})")).await
+}
+
+/// Tables in a later schema of the search path may belong to another application.
+async fn warn_if_in_later_schema(client: &Client, label: &str, table: &str) -> Result<(), DbError> {
+    let sql = format!(
+        "SELECT relnamespace::regnamespace::text, current_schema()::text FROM pg_class \
+         WHERE oid = to_regclass('{table}') \
+         AND relnamespace <> (SELECT oid FROM pg_namespace WHERE nspname = current_schema())"
+    );
+    let found = client.simple_query(&sql).await;
+    for message in found.map_err(|error| open_error(label, &describe(&error)))? {
+        if let SimpleQueryMessage::Row(row) = message {
+            let (used, first) = (row.get(0).unwrap_or_default(), row.get(1).unwrap_or_default());
+            tracing::warn!(
+                server = label,
+                table,
+                "using the existing tables in the schema {used}, although the search_path starts \
+                 with {first}; if they belong to another application, set search_path to {first} \
+                 alone, and otherwise to {used}"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a new database whose encoding cannot represent all of Unicode. A single unsupported name

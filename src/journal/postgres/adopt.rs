@@ -93,7 +93,7 @@ pub(super) async fn adopt(
             undriven.expire();
         }
         // Another attempt would fail in the same way.
-        Err(StorageError::Corrupt(_)) => {}
+        Err(StorageError::Corrupt(_)) => *undriven = Undriven::default(),
         Err(_) => {
             for id in ids.iter().chain(&due).filter_map(|id| CoordinationId::new(id).ok()) {
                 undriven.add_adoption(id);

@@ -74,8 +74,11 @@ impl From<ServerError> for StorageError {
             };
         }
         match code.as_str() {
-            // A shutdown can interrupt a statement after its commit.
-            "" | "57P01" | "57P02" => Self::NoResponse(message),
+            "" => Self::NoResponse(message),
+            // A shutdown, a crash or a pooler can end the session after the commit.
+            _ if ["08", "57P", "58", "XX"].iter().any(|class| code.starts_with(class)) => {
+                Self::NoResponse(message)
+            }
             "UJ001" | "23505" => Self::Conflict,
             "40001" | "40P01" => Self::Aborted,
             "25006" => Self::Unavailable(format!(

@@ -4,7 +4,6 @@
 //! of `coordination_transactions`, so they are written exactly if that row's version matches.
 
 use std::collections::HashSet;
-use std::fmt::Write as _;
 
 use tokio_postgres::types::ToSql;
 
@@ -13,10 +12,11 @@ use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::validation::{RowChange, View};
 use super::values::Timestamptz;
 use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
+use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts, row};
 use crate::model::ids::{CoordinationId, StoreName};
-use crate::model::run::{RunLog, RunState};
+use crate::model::run::RunLog;
 use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
 
@@ -287,7 +287,7 @@ pub(super) async fn read_inboxes(
     logs.collect()
 }
 
-/// Lists runs, newest first. Each state gets a separate SELECT, which stops at the limit.
+/// Lists runs, newest first.
 pub(super) async fn list(
     connection: &Connection,
     filter: &RunFilter,
@@ -299,52 +299,19 @@ pub(super) async fn list(
         return Ok(filter.select(found.into_iter().map(|it| it.stored).collect()));
     }
     let limit = i64::try_from(filter.limit).unwrap_or(i64::MAX);
-    let workflow = filter.workflow.as_ref().map(StoreName::as_str);
-    let before = filter.before.as_ref().map(|(at, id)| (Timestamptz(*at), id.as_str()));
-    let (mut parameters, mut conditions): (Vec<Parameter<'_>>, _) = (vec![&limit], String::new());
-    // A label is usually the most selective condition.
-    let (tables, first) = match filter.labels.first() {
-        Some(_) => ("workflow_labels l JOIN workflow_runs r ON r.run_id = l.run_id", "l"),
-        None => ("workflow_runs r", "r"),
+    let (selects, arguments) = run_list::selects(filter, '$');
+    let boxed = |argument| match argument {
+        Argument::Text(text) => Box::new(text) as Box<dyn ToSql + Sync>,
+        Argument::Time(at) => Box::new(Timestamptz(at)),
     };
-    for (index, (name, value)) in filter.labels.iter().enumerate() {
-        parameters.extend([name as Parameter<'_>, value]);
-        let (name, value) = (parameters.len() - 1, parameters.len());
-        let _ = match index {
-            0 => write!(conditions, " AND l.name = ${name} AND l.value = ${value}"),
-            _ => write!(
-                conditions,
-                " AND EXISTS (SELECT FROM workflow_labels o \
-                 WHERE o.run_id = r.run_id AND o.name = ${name} AND o.value = ${value})"
-            ),
-        };
-    }
-    if let Some(workflow) = &workflow {
-        parameters.push(workflow);
-        let _ = write!(conditions, " AND r.workflow = ${}", parameters.len());
-    }
-    if let Some((at, id)) = &before {
-        parameters.extend([at as Parameter<'_>, id]);
-        let (at, id) = (parameters.len() - 1, parameters.len());
-        let _ = write!(conditions, " AND ({first}.created_at, {first}.run_id) < (${at}, ${id})");
-    }
-    let of_state = |state: &RunState| format!("r.state = '{}'", state.as_str());
-    let states: Vec<String> = match (&filter.states[..], workflow) {
-        ([], Some(_)) if filter.labels.is_empty() => RunState::ALL.iter().map(of_state).collect(),
-        ([], _) => vec!["true".to_owned()],
-        _ => RunState::ALL.iter().filter(|it| filter.states.contains(it)).map(of_state).collect(),
-    };
-    let order = "ORDER BY 1 DESC, 2 DESC LIMIT $1";
-    let select = |state: &String| {
-        format!(
-            "(SELECT {first}.created_at, {first}.run_id FROM {tables} \
-             WHERE {state}{conditions} {order})"
-        )
-    };
-    let selects = states.iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");
+    let values: Vec<_> = arguments.into_iter().map(boxed).collect();
+    let parameters: Vec<Parameter<'_>> = values.iter().map(|it| &**it).collect();
+    let order = format!("ORDER BY at DESC, id DESC LIMIT {limit}");
+    let selects: Vec<_> = selects.iter().map(|select| format!("({select} {order})")).collect();
+    let selects = selects.join(" UNION ALL ");
     let sql = format!(
         "SELECT {COLUMNS} FROM (SELECT * FROM ({selects}) AS candidates {order}) AS page \
-         JOIN coordination_transactions t ON t.coordination_id = page.run_id"
+         JOIN coordination_transactions t ON t.coordination_id = page.id"
     );
     let rows = connection.query(&sql, &parameters).await?;
     let found = rows.iter().map(|row| Ok(StoredRow::read(row)?.stored));

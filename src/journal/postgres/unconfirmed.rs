@@ -33,7 +33,7 @@ pub(super) async fn find_written(
     for (sql, are_messages) in [(RECORDS, false), (MESSAGES, true)] {
         let is_wanted = |(_, pending): &(usize, &&Pending)| {
             let is_message = matches!(pending.append.record, Record::Message { .. });
-            pending.is_unconfirmed && is_message == are_messages
+            pending.is_retry && is_message == are_messages
         };
         let wanted = || batch.iter().enumerate().filter(is_wanted);
         let (ids, times): (Vec<&str>, Vec<Timestamptz>) =

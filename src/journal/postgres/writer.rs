@@ -426,7 +426,7 @@ impl<'a> Writer<'a> {
         for pending in self.batch.extract_if(.., |it| it.is_awaited() && it.append.is_request()) {
             answers.push(failure_of(&pending, error));
             let Append { id, at, record, .. } = pending.append;
-            if pending.is_unconfirmed && matches!(record, Record::Begin { .. }) {
+            if pending.is_retry && matches!(record, Record::Begin { .. }) {
                 self.undriven.add_begin(id, at);
             }
         }

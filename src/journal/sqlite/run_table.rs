@@ -4,7 +4,6 @@
 //! row of `coordination_transactions`, so the counts in that row never exceed the stored records.
 
 use std::collections::HashSet;
-use std::fmt::Write as _;
 
 use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, TransactionBehavior, params, params_from_iter};
@@ -12,11 +11,12 @@ use rusqlite::{Connection, TransactionBehavior, params, params_from_iter};
 use super::error::{Result, StorageError};
 use super::table;
 use crate::db::sqlite::migration::{RUNS_STEP, SCHEMA_WITH_RUNS};
+use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
-use crate::model::run::{Kept, RunState};
+use crate::model::run::Kept;
 use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
 
@@ -173,46 +173,16 @@ pub(super) fn list(connection: &Connection, filter: &RunFilter) -> Result<Vec<St
     Ok(filter.select(table::find_all(connection, &ids)?))
 }
 
-/// Builds a query that reads only as much of an index as it returns. Each state gets a separate
-/// SELECT, and SQLite merges their results.
-pub(super) fn list_query(filter: &RunFilter) -> (String, Vec<SqlValue>) {
-    let states: Vec<Option<RunState>> = match (&filter.states[..], &filter.workflow) {
-        ([], Some(_)) if filter.labels.is_empty() => RunState::ALL.map(Some).into(),
-        ([], _) => vec![None],
-        _ => RunState::ALL.into_iter().filter(|it| filter.states.contains(it)).map(Some).collect(),
-    };
-    let (mut selects, mut parameters) = (Vec::new(), Vec::new());
-    // A label is usually the most selective condition.
-    let (tables, first) = match filter.labels.first() {
-        Some(_) => ("workflow_labels l CROSS JOIN workflow_runs r USING (run_id)", "l"),
-        None => ("workflow_runs r", "r"),
-    };
-    for state in states {
-        let mut select =
-            format!("SELECT {first}.run_id AS id, {first}.created_at AS at FROM {tables} WHERE 1");
-        let mut require = |condition: &str, values: &[&str]| {
-            let _ = write!(select, " AND {condition}");
-            parameters.extend(values.iter().map(|value| SqlValue::Text((*value).to_owned())));
-        };
-        for (index, (name, value)) in filter.labels.iter().enumerate() {
-            let other = "EXISTS (SELECT 1 FROM workflow_labels o \
-                         WHERE o.run_id = r.run_id AND o.name = ? AND o.value = ?)";
-            require(if index == 0 { "l.name = ? AND l.value = ?" } else { other }, &[name, value]);
-        }
-        if let Some(workflow) = &filter.workflow {
-            require("r.workflow = ?", &[workflow.as_str()]);
-        }
-        if let Some(state) = state {
-            require("r.state = ?", &[state.as_str()]);
-        }
-        if let Some((at, id)) = &filter.before {
-            let condition = format!("({first}.created_at, {first}.run_id) < (?, ?)");
-            require(&condition, &[&at.to_rfc3339(), id.as_str()]);
-        }
-        selects.push(select);
-    }
-    parameters.push(SqlValue::Integer(i64::try_from(filter.limit).unwrap_or(i64::MAX)));
-    (format!("{} ORDER BY at DESC, id DESC LIMIT ?", selects.join(" UNION ALL ")), parameters)
+fn list_query(filter: &RunFilter) -> (String, Vec<SqlValue>) {
+    let (selects, arguments) = run_list::selects(filter, '?');
+    let selects = selects.join(" UNION ALL ");
+    let values = arguments.into_iter().map(|argument| match argument {
+        Argument::Text(text) => SqlValue::Text(text.to_owned()),
+        Argument::Time(at) => SqlValue::Text(at.to_rfc3339()),
+    });
+    let limit = SqlValue::Integer(i64::try_from(filter.limit).unwrap_or(i64::MAX));
+    let sql = format!("SELECT id FROM ({selects} ORDER BY at DESC, id DESC LIMIT ?)");
+    (sql, values.chain([limit]).collect())
 }
 
 /// The runs that have a record with one of the strings.

@@ -37,6 +37,7 @@ pub(super) struct StagingArea {
     /// The store's folder, relative to the metadata folder.
     folder: String,
     store: StoreName,
+    created_at: Option<Timestamp>,
 }
 
 /// The work that remains after files have been moved into place.
@@ -61,19 +62,27 @@ impl StagingArea {
         if is_new {
             // Staged content may be meant for a file that only its owner can read.
             private::protect_folder(&own, &root)?;
-            disk::overwrite(&own.join(CREATED), now().0.to_string().as_bytes())?;
+            // Of several processes that open a new folder, only one may record the time.
+            match fs::File::create_new(own.join(CREATED)) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                created => {
+                    drop(created?);
+                    disk::overwrite(&own.join(CREATED), now().0.to_string().as_bytes())?;
+                }
+            }
         }
+        let created = fs::read_to_string(own.join(CREATED)).ok();
+        let created_at = created.and_then(|text| text.parse().ok()).map(Timestamp);
         for component in folder.split('/').chain([STAGED]) {
             own.push(component);
             make_folder(&own)?;
         }
-        Ok(Self { root, folder, store: store.clone() })
+        Ok(Self { root, folder, store: store.clone(), created_at })
     }
 
     /// When the first store was opened under this root, if that was recorded.
     pub(super) fn created_at(&self) -> Option<Timestamp> {
-        let text = fs::read_to_string(self.root.join(METADATA_FOLDER).join(CREATED)).ok()?;
-        text.parse().ok().map(Timestamp)
+        self.created_at
     }
 
     /// Acquires the root lock, waiting if necessary.

@@ -74,7 +74,12 @@ pub(super) async fn set_up(client: &Client) -> Result<Option<Timestamp>, String>
     }
     if is_there.as_deref() != Some("t") {
         let note = if is_new.as_deref() == Some("t") {
-            format!("COMMENT ON TABLE unanimity_prepared IS {};", literal(&creation_note()))
+            // Another process may have created the tables since, and has read its own note.
+            format!(
+                "DO $$ BEGIN IF obj_description('unanimity_prepared'::regclass, 'pg_class') \
+                 IS NULL THEN COMMENT ON TABLE unanimity_prepared IS {}; END IF; END $$;",
+                literal(&creation_note())
+            )
         } else {
             String::new()
         };

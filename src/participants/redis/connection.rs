@@ -24,6 +24,7 @@ use super::sentinel::ServerAddress;
 use super::settings::Settings;
 use super::sync::Syncer;
 use super::{handshake, rights};
+use crate::model::time::Timestamp;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that has responded within this time is assumed to be alive.
@@ -105,6 +106,8 @@ pub(super) struct SharedConnection {
     pub(super) label: String,
     state: Mutex<State>,
     settings: std::sync::Mutex<Option<Arc<Settings>>>,
+    /// The identity of the data, which changes when the server is emptied.
+    pub(super) created_at: std::sync::Mutex<Option<Timestamp>>,
     pub(super) syncer: Syncer,
     pub(super) waits_for_disk: bool,
     is_closed: AtomicBool,
@@ -121,6 +124,7 @@ impl SharedConnection {
             address,
             state: Mutex::default(),
             settings: std::sync::Mutex::default(),
+            created_at: std::sync::Mutex::default(),
             syncer: Syncer::default(),
             waits_for_disk,
             is_closed: AtomicBool::new(false),

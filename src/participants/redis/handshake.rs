@@ -15,6 +15,8 @@ use super::script::Script;
 use super::settings::{self, ConfigValues, Settings};
 use super::sync;
 use crate::base::clock::now;
+use crate::base::sync::lock;
+use crate::model::time::Timestamp;
 
 /// The version of the data format that the scripts use.
 const VERSION: &str = "1";
@@ -52,12 +54,18 @@ pub(super) async fn settings(
         return Err(reason);
     }
     check_version(connection).await?;
+    note_creation(shared, &ask(connection, redis::cmd("GET").arg(CREATED_KEY)).await?);
     let values = ConfigValues {
         append_fsync: config(connection, "appendfsync").await,
         no_fsync_on_rewrite: config(connection, "no-appendfsync-on-rewrite").await,
     };
     let waits = wait(connection, &fields, &values, shared).await;
     Ok(settings::evaluate(&fields, &values, waits))
+}
+
+/// Updates the store's identity from the value of [`CREATED_KEY`].
+pub(super) fn note_creation(shared: &SharedConnection, value: &Value) {
+    *lock(&shared.created_at) = text(value).parse().ok().map(Timestamp);
 }
 
 async fn config(connection: &mut MultiplexedConnection, name: &str) -> Option<String> {

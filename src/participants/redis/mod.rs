@@ -77,8 +77,6 @@ struct Inner {
     prefix: String,
     connection: Arc<SharedConnection>,
     scope: Mutex<Option<Arc<Scope>>>,
-    /// When our first key was written, if that was recorded.
-    created_at: Mutex<Option<Timestamp>>,
     denials: Denials,
 }
 
@@ -103,7 +101,6 @@ impl RedisStore {
             prefix: prefix.to_owned(),
             connection: Arc::new(connection),
             scope: Mutex::new(None),
-            created_at: Mutex::default(),
             denials: Denials::default(),
         };
         Ok(Self { inner: Arc::new(inner), handle })
@@ -150,14 +147,14 @@ impl Inner {
         if let Some(reason) = refusal {
             return Err(self.error("use", &format!("{}: {reason}", self.connection.label)));
         }
-        let created = self.connection.ask(redis::cmd("GET").arg(CREATED_KEY), by).await;
-        let created = created.map_err(|error| self.error("use", &error.message()))?;
-        *lock(&self.created_at) = match created {
-            redis::Value::BulkString(bytes) => {
-                String::from_utf8(bytes).ok().and_then(|text| text.parse().ok()).map(Timestamp)
-            }
-            _ => None,
-        };
+        Ok(())
+    }
+
+    /// Reads the identity again, because FLUSHDB changes it without closing the connection.
+    async fn read_identity(&self) -> Result<(), String> {
+        let get = redis::cmd("GET").arg(CREATED_KEY).to_owned();
+        let created = self.connection.ask(&get, deadline(ATTACH_TIMEOUT)).await;
+        handshake::note_creation(&self.connection, &created.map_err(CallError::message)?);
         Ok(())
     }
 
@@ -209,7 +206,7 @@ impl Participant for RedisStore {
     }
 
     fn created_at(&self) -> Option<Timestamp> {
-        *lock(&self.inner.created_at)
+        *lock(&self.inner.connection.created_at)
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
@@ -235,7 +232,10 @@ impl Participant for RedisStore {
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
         let inner = self.inner.clone();
         self.handle.spawn_boxed(async move {
-            let ids = inner.list().await;
+            let ids = match inner.list().await {
+                Ok(ids) => inner.read_identity().await.map(|()| ids),
+                failed => failed,
+            };
             reply.send(
                 ids.map_err(|reason| inner.error("list the prepared transactions in", &reason)),
             );

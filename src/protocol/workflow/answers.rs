@@ -221,6 +221,7 @@ impl Workflow {
             for call in self.open.of(Group::Working).collect::<Vec<_>>() {
                 let activity = self.open.get(call).map(|open| &open.activity);
                 if matches!(activity, Some(Activity::Working { purpose: Purpose::Attempt, .. })) {
+                    self.open.update(call, |open| open.is_in_doubt = true);
                     self.note_failure(time, call, Failure::Shutdown, String::new(), None);
                 }
             }

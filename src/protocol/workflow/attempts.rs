@@ -41,7 +41,7 @@ pub struct Attempts {
     pub parked_at: Option<Timestamp>,
     /// The reasons that operators gave for retries.
     pub redrives: Vec<String>,
-    /// Whether a failed attempt may have succeeded.
+    /// Whether a failed or interrupted attempt may have succeeded.
     pub(super) is_in_doubt: bool,
     /// The failures that used up a retry.
     failures: u32,
@@ -75,6 +75,11 @@ impl Attempts {
         self.errors.last().map(|(_, _, message)| message.as_str())
     }
 
+    /// Whether every attempt has ended with an outage or a request to retry, and had no effect.
+    pub(super) fn were_all_refused(&self) -> bool {
+        self.failures == 0 && self.bugs.is_empty() && !self.is_in_doubt && !self.is_running()
+    }
+
     /// Whether the history has an attempt that has started and not ended.
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
@@ -84,11 +89,13 @@ impl Attempts {
         match entry {
             Entry::AttemptStarted { code, .. } => {
                 if let Some(crashed) = self.running.replace(code.clone()) {
+                    self.is_in_doubt = true;
                     self.count_crash(if crashed.is_empty() { code } else { &crashed });
                 }
                 (self.count, self.due) = (self.count.saturating_add(1), None);
             }
-            Entry::AttemptFailed { failure: Failure::Shutdown, attempt, .. } => {
+            Entry::AttemptFailed { failure: Failure::Shutdown, attempt, is_in_doubt, .. } => {
+                self.is_in_doubt |= is_in_doubt;
                 (self.count, self.running) = (self.count.max(*attempt), None);
             }
             Entry::AttemptFailed { at, attempt, failure, message, due, is_in_doubt, .. } => {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::attempts::{COMPENSATION_DELAYS, ISOLATED_FROM};
 use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
 use super::open::{Activity, Group, OpenCall};
-use super::{Effects, NEVER_BEGAN, Workflow};
+use super::{Effects, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Scheduled, Stored, Target};
 use crate::model::queue::{Holder, Stage};
 use crate::model::run::call_id;
@@ -135,36 +135,6 @@ impl Workflow {
         }
     }
 
-    /// Drops the pivots of a cancelled function, unless one of them has been called.
-    fn withdraw_pivots(&mut self, now: Timestamp) {
-        if !self.open.withdraws_pivots || self.new_calls.iter().any(|it| it.policy.target.is_pivot)
-        {
-            return;
-        }
-        self.open.withdraws_pivots = false;
-        let (mut pivots, mut is_called) = (Vec::new(), false);
-        for call in self.open.numbers() {
-            let open = self.open.get(call).filter(|open| !open.is_compensation);
-            if let Some(open) = open.filter(|_| self.target_of(call).is_some_and(|it| it.is_pivot))
-            {
-                is_called |= open.attempt > 0;
-                pivots.push(call);
-            }
-        }
-        for call in pivots.into_iter().filter(|_| !is_called) {
-            let message = format!("{NEVER_BEGAN}its run was cancelled before the first attempt");
-            self.complete(self.run_time(now), call, Completion::Stopped { message });
-        }
-    }
-
-    /// Whether a call is a pivot without attempts, in a run whose function has a cancellation to
-    /// receive. The function then withdraws the pivot.
-    fn precedes_cancellation(&self, call: CallNumber) -> bool {
-        self.open.get(call).is_some_and(|open| open.attempt == 0 && !open.is_compensation)
-            && self.target_of(call).is_some_and(|target| target.is_pivot)
-            && self.history.undelivered_cancellation().is_some()
-    }
-
     fn schedule(&mut self, now: Timestamp, new: NewCall) {
         let NewCall { path, policy, arguments, undoing } = new;
         let call = self.history.next_call;
@@ -235,9 +205,10 @@ impl Workflow {
             }
             _ if is_stopped && open.is_stopping => {}
             _ if is_stopped => self.start_task(call, stop, effects),
-            Activity::Ready | Activity::Isolated
-                if self.may_work() && self.has_code() && !self.precedes_cancellation(call) =>
-            {
+            Activity::Ready | Activity::Isolated if self.may_be_withdrawn(call) => {
+                self.hold_back_pivot(call);
+            }
+            Activity::Ready | Activity::Isolated if self.may_work() && self.has_code() => {
                 self.attempt(now, call, effects);
             }
             Activity::Ready | Activity::Isolated => self.open.block(call),

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::NEVER_BEGAN;
 use super::attempts::Attempts;
 use super::streams::Streams;
 use super::tickets::Tickets;
@@ -49,6 +50,7 @@ impl Call {
         match &self.completed {
             Some((_, Completion::Returned(_))) => true,
             None | Some((_, Completion::Raised { had_no_effect: true, .. })) => false,
+            Some((_, Completion::Stopped { message })) if message.starts_with(NEVER_BEGAN) => false,
             // A transaction is atomic.
             Some(_) => self.scheduled.target.kind == CallKind::Step && self.attempts.count > 0,
         }

@@ -35,6 +35,7 @@ mod generations;
 mod history;
 mod inbox;
 mod open;
+mod pivots;
 mod roles;
 mod slots;
 mod status;

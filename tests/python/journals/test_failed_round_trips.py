@@ -114,12 +114,14 @@ async def waiting_order(id: str) -> str:
     await asyncio.Future()
 
 
-async def test_a_message_whose_confirmation_is_lost_counts_as_delivered(faults):
+@pytest.mark.parametrize("is_pooler", [False, True])
+async def test_a_message_whose_confirmation_is_lost_counts_as_delivered(faults, is_pooler):
     @durable.workflow
     async def listener():
         return await durable.receive("word")
 
     server, proxy = faults
+    proxy.is_pooler = is_pooler
     database = server.create_database()
     async with (
         proxy,
@@ -131,6 +133,8 @@ async def test_a_message_whose_confirmation_is_lost_counts_as_delivered(faults):
             with failing():
                 assert await web.send(id, "word", id) is True
             assert await run.result(timeout=60) == id
+    messages = "SELECT run_id FROM workflow_records WHERE kind = 'message'"
+    assert server.query(database, messages + " GROUP BY 1 HAVING count(*) > 1") == []
 
 
 @pytest.mark.parametrize("kind", EXPECTED)

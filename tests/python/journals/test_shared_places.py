@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 import psycopg
 import pytest
+from redis import Redis
 
 from postgres_cluster import PostgresCluster
 from unanimity import (
@@ -15,7 +16,9 @@ from unanimity import (
     PostgresEventBus,
     PostgresLockManager,
     PostgresStore,
+    RedisStore,
     SqliteStore,
+    UnanimityError,
     durable,
 )
 from waiting import until
@@ -141,3 +144,53 @@ async def test_a_message_waits_for_a_restart_of_the_journal():
             await asyncio.to_thread(server.start)
             assert await sending
             assert await run.result(timeout=30) == 90
+
+
+async def test_services_that_create_a_store_together_record_one_identity(postgres):
+    database = postgres.create_database()
+    dsn = postgres.dsn(database)
+    services = [CoordinationService({"rows": PostgresStore(dsn)}, journal=dsn) for _ in range(3)]
+    with psycopg.connect(dsn) as other:
+        # Every service finds no tables, and then waits for its turn to create them.
+        other.execute("SELECT pg_advisory_xact_lock(hashtext('unanimity_prepared'))")
+        started = asyncio.gather(*(service.start() for service in services))
+        waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+        await until(lambda: postgres.query(database, waiting) == [["3"]])
+    await started
+    for service in services:
+        async with service, service.transaction() as tx:
+            tx.add("rows", "execute", statement="SELECT 1")
+    identities = (
+        "SELECT DISTINCT lock_tokens[cardinality(lock_tokens)] FROM coordination_transactions"
+    )
+    assert len(postgres.query(database, identities)) == 1
+
+
+async def test_a_store_that_was_emptied_gets_a_new_identity(postgres, redis):
+    database, url = postgres.create_database(), redis.fresh_url()
+    service = CoordinationService({"cache": RedisStore(url)}, journal=postgres.dsn(database))
+    latest = "SELECT lock_tokens[cardinality(lock_tokens)] FROM coordination_transactions"
+
+    async def records_the_identity():
+        async with service.transaction() as tx:
+            tx.add("cache", "put", key="tea", value="x")
+        ((token,),) = postgres.query(database, f"{latest} ORDER BY position DESC LIMIT 1")
+        return -1 - int(token) == int(client.get("unanimity:created"))
+
+    with Redis.from_url(url) as client:
+        async with service:
+            assert await records_the_identity()
+            client.flushdb()
+            client.client_kill_filter(_type="normal", skipme=True)
+            with contextlib.suppress(UnanimityError):
+                await service.stores["cache"].get("tea")
+            await until(lambda: client.get("unanimity:created"))
+            await until(records_the_identity)
+
+
+async def test_tables_in_a_later_schema_of_the_search_path_cause_a_warning(schemas, caplog):
+    public, north = schemas[1]
+    for dsn in (public, north + ",public"):
+        async with CoordinationService({}, journal=dsn):
+            pass
+    assert "in the schema public, although the search_path starts with north" in caplog.text

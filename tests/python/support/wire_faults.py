@@ -15,13 +15,15 @@ from postgres_cluster import PostgresCluster
 
 # Sync and Query end a request, and ReadyForQuery ends its response.
 _END_OF_REQUEST, _END_OF_RESPONSE = (b"S", b"Q"), (b"Z",)
+_POOLER_ERROR = b"SFATAL\0C08P01\0Mserver conn crashed?\0\0"
 
 
 class WireFaults:
     """Forwards connections to a server, on the running event loop, inside `async with`.
 
     With `each_message` false, only the first message of each request and response can fail. With
-    `restarts`, a failure also kills and restarts the server.
+    `restarts`, a failure also kills and restarts the server. With `is_pooler`, the client receives
+    an error instead of the lost response.
     """
 
     def __init__(self, server: PostgresCluster, *, each_message: bool, restarts: bool) -> None:
@@ -29,7 +31,7 @@ class WireFaults:
         self._left: int | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._restart: asyncio.Future[None] | None = None
-        self.failures = 0
+        self.failures, self.is_pooler = 0, False
 
     async def __aenter__(self) -> WireFaults:
         self._listener = await asyncio.start_server(self._serve, "127.0.0.1", 0)
@@ -104,6 +106,9 @@ class WireFaults:
                 head = await reader.readexactly(5)
                 body = await reader.readexactly(int.from_bytes(head[1:], "big") - 4)
                 if (is_first or self._each_message) and self._fails():
+                    if ends is _END_OF_RESPONSE and self.is_pooler:
+                        length = len(_POOLER_ERROR) + 4
+                        writer.write(b"E" + length.to_bytes(4, "big") + _POOLER_ERROR)
                     return
                 is_first = head[:1] in ends
                 writer.write(head + body)

@@ -238,3 +238,73 @@ async def test_a_loop_of_generations_that_never_waits_can_be_cancelled(on_journa
         assert await run.cancel("enough")
         with pytest.raises(durable.WorkflowCancelled, match="enough"):
             await run.result(timeout=30)
+
+
+async def test_a_cancelled_run_does_not_retry_a_pivot_that_was_only_refused():
+    @durable.step(pivot=True)
+    async def pay():
+        log.append("refused")
+        raise durable.RetryAfter(3600)
+
+    @durable.workflow
+    async def purchase():
+        await reserve("lamp")
+        await pay()
+
+    async with memory_service(workflows=[purchase]) as service:
+        run = await service.start_workflow(purchase)
+        await until(lambda: "refused" in log)
+        assert await run.cancel("too slow")
+        with pytest.raises(durable.WorkflowCancelled, match="too slow"):
+            await run.result(timeout=30)
+    assert log == ["lamp", "refused", "undo lamp"]
+
+
+@pytest.mark.parametrize("succeeds", [False, True])
+async def test_a_queued_pivot_of_a_cancelled_run_depends_on_the_one_that_was_called(succeeds):
+    @durable.step(queue=provider, pivot=True, max_retries=1)
+    async def pay(card):
+        log.append(card)
+        await until(lambda: "cancelled" in log)
+        if card == "first" and not (succeeds and log.count(card) == 2):
+            raise ValueError("try again")
+
+    @durable.workflow
+    async def purchase():
+        await asyncio.gather(pay("first"), pay("second"))
+
+    async with memory_service(workflows=[purchase]) as service:
+        run = await service.start_workflow(purchase)
+        await until(lambda: log)
+        assert await run.cancel("the customer left")
+        log.append("cancelled")
+        assert (await service.wait_for(run.id, 30)).success == succeeds
+    assert log == ["first", "cancelled", "first", *["second"] * succeeds]
+
+
+async def test_a_pivot_that_a_shutdown_has_interrupted_is_in_doubt(tmp_path):
+    @durable.step(pivot=True, max_retries=1)
+    async def pay():
+        log.append("pay")
+        if log.count("pay") == 1:
+            await asyncio.Future()
+        raise ConnectionRefusedError
+
+    @durable.workflow
+    async def purchase():
+        await reserve("lamp")
+        await pay()
+
+    journal = str(tmp_path / "journal.db")
+    async with CoordinationService({}, journal=journal, workflows=[purchase]) as service:
+        await service.start_workflow(purchase, id="order")
+        await until(lambda: "pay" in log)
+        await service.close(timeout=0.1)
+    async with CoordinationService({}, journal=journal, workflows=[purchase]) as service:
+        run = service.get_workflow("order")
+
+        async def has_stopped():
+            return await state_of(run) in ("parked", "failed")
+
+        await until(has_stopped)
+    assert "undo lamp" not in log

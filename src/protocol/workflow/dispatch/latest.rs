@@ -53,11 +53,11 @@ impl LatestRuns {
         true
     }
 
-    /// The finished run that supersedes a claim. `sent_at` is the time of the claim's report. A run
-    /// with an even later time was started by a process whose clock is ahead.
-    pub(super) fn successor_of(&self, claim: &Claim, sent_at: Timestamp) -> Option<CoordinationId> {
+    /// The finished run that supersedes a claim. A run from the future does not, because a
+    /// clock has been set back.
+    pub(super) fn successor_of(&self, claim: &Claim, now: Timestamp) -> Option<CoordinationId> {
         let (at, run) = self.by_key.get(&claim.key)?;
-        (claim.at < *at && *at <= sent_at).then(|| run.clone())
+        (claim.at < *at && *at <= now).then(|| run.clone())
     }
 
     pub(super) fn len(&self) -> usize {

@@ -119,7 +119,7 @@ impl Queue {
         }
     }
 
-    fn reported(&mut self, time: Timestamp, report: &Report, sent_at: Timestamp) {
+    fn reported(&mut self, time: Timestamp, report: &Report) {
         match &report.declared_by {
             Some(instance) => self.declare(instance, report.limits),
             None if self.declarations.is_empty() => {
@@ -129,7 +129,7 @@ impl Queue {
         }
         match &report.claim {
             Some(claim) if !self.lanes.members().contains_key(&report.ticket) => {
-                self.admit(&report.ticket, claim.clone(), sent_at);
+                self.admit(&report.ticket, claim.clone(), time);
             }
             _ => self.advance(time, &report.ticket, report.stage),
         }
@@ -149,18 +149,19 @@ impl Queue {
         }
         let Member { claim, successor, .. } = &member;
         if stage == Stage::Released && claim.succession.is_some() && successor.is_none() {
-            self.note(LatestRuns::entry(id.0.clone(), claim.key.clone(), claim.at));
+            // The clock of the process that started the run may be ahead.
+            self.note(LatestRuns::entry(id.0.clone(), claim.key.clone(), claim.at.min(time)));
         }
         let member = Member { stage, is_rated: false, ..member };
         self.note(QueueEntry::Member(id.clone(), (stage != Stage::Released).then_some(member)));
     }
 
-    fn admit(&mut self, id: &TicketId, claim: Claim, sent_at: Timestamp) {
+    fn admit(&mut self, id: &TicketId, claim: Claim, time: Timestamp) {
         let (stage, arrival, succession) = (Stage::Requested, self.arrivals, claim.succession);
         let mut new =
             Member { claim, stage, arrival, is_rated: false, first_at: None, successor: None };
         if let Some(succession) = succession {
-            new.successor = self.latest.successor_of(&new.claim, sent_at);
+            new.successor = self.latest.successor_of(&new.claim, time);
             for other in self.lanes.rivals(&new.claim.key) {
                 let mut rival = self.lanes.members()[&other].clone();
                 let is_waiting = rival.stage == Stage::Requested;
@@ -269,7 +270,7 @@ impl Rules for Queue {
 
     fn receive(&mut self, time: Timestamp, message: &Message) {
         match &message.body {
-            MessageBody::Report(report) => self.reported(time, report, message.sent_at),
+            MessageBody::Report(report) => self.reported(time, report),
             // The ids of erased runs must not remain.
             MessageBody::Compact => self.latest = LatestRuns::default(),
             MessageBody::Declare(instance, declared) => self.declare(instance, declared.limits),

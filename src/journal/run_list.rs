@@ -1,0 +1,57 @@
+//! The query that lists workflow runs, for both SQL journals.
+//!
+//! Invariant: it reads only as much of an index as it returns. Each state therefore gets a separate
+//! SELECT, and the adapter merges their results.
+
+use super::runs::RunFilter;
+use crate::model::run::RunState;
+use crate::model::time::Timestamp;
+
+/// The value of a placeholder.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Argument<'a> {
+    Text(&'a str),
+    Time(Timestamp),
+}
+
+/// Builds the SELECTs of the columns `at` and `id`, and their arguments. `mark` starts a numbered
+/// placeholder.
+pub(super) fn selects(filter: &RunFilter, mark: char) -> (Vec<String>, Vec<Argument<'_>>) {
+    // A label is usually the most selective condition, and SQLite keeps the order of a CROSS JOIN.
+    let (tables, first) = match filter.labels.first() {
+        Some(_) => ("workflow_labels l CROSS JOIN workflow_runs r WHERE r.run_id = l.run_id", "l"),
+        None => ("workflow_runs r WHERE true", "r"),
+    };
+    let mut parts =
+        vec![format!("SELECT {first}.created_at AS at, {first}.run_id AS id FROM {tables}")];
+    let mut arguments = Vec::new();
+    let mut bind = |argument| {
+        arguments.push(argument);
+        format!("{mark}{}", arguments.len())
+    };
+    for (index, (name, value)) in filter.labels.iter().enumerate() {
+        let (name, value) = (bind(Argument::Text(name)), bind(Argument::Text(value)));
+        parts.push(match index {
+            0 => format!("l.name = {name} AND l.value = {value}"),
+            _ => format!(
+                "EXISTS (SELECT 1 FROM workflow_labels o \
+                 WHERE o.run_id = r.run_id AND o.name = {name} AND o.value = {value})"
+            ),
+        });
+    }
+    if let Some(workflow) = &filter.workflow {
+        parts.push(format!("r.workflow = {}", bind(Argument::Text(workflow.as_str()))));
+    }
+    if let Some((at, id)) = &filter.before {
+        let (at, id) = (bind(Argument::Time(*at)), bind(Argument::Text(id.as_str())));
+        parts.push(format!("({first}.created_at, {first}.run_id) < ({at}, {id})"));
+    }
+    let select = parts.join(" AND ");
+    // The index of a workflow's runs is ordered by state.
+    if filter.states.is_empty() && (filter.workflow.is_none() || !filter.labels.is_empty()) {
+        return (vec![select], arguments);
+    }
+    let states = RunState::ALL.into_iter();
+    let states = states.filter(|it| filter.states.is_empty() || filter.states.contains(it));
+    (states.map(|it| format!("{select} AND r.state = '{}'", it.as_str())).collect(), arguments)
+}
