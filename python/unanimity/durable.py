@@ -339,7 +339,12 @@ def map(
         [1, 2, 3]
     """
     return _in_run(
-        "map", fan_out.map_calls, function, Arguments(tuple(items), {}), window, return_exceptions
+        "map",
+        fan_out.map_calls,
+        function,
+        fan_out.items_for(function, items),
+        window,
+        return_exceptions,
     )
 
 

@@ -50,6 +50,11 @@ _NOT_SENT = _FAILED_CONNECTS | {
     *("ConnectError", "ConnectionRefusedError", "ClientConnectorError", "NewConnectionError"),
     *("EndpointConnectionError", "NoServersError", "PoolTimeout"),
 }
+_NOT_SENT_PHRASES = ("Connect call failed", "Connection refused", "Can't connect to")
+# In any package: the request was sent, and the response is missing.
+_LOST_RESPONSES = ("ConnectionError", "IncompleteReadError", "TransactionInDoubt")
+# A gateway has lost the response of the server behind it.
+_GATEWAY_STATUSES = (502, 504)
 _FORKS = {"httpx2": "httpx", "httpcore": "httpx", "httpcore2": "httpx"}
 # By package and class: the connection could not be opened, or was dropped. A class that has other
 # meanings too, such as a malformed response, counts only if its message has one of the phrases.
@@ -71,9 +76,14 @@ _CONNECTION_ERRORS: dict[tuple[str, str], tuple[str, ...]] = {
     ("nats", "NoServersError"): (),
     ("qdrant_client", "ResourceExhaustedResponse"): (),
     ("redis", "BusyLoadingError"): (),
-    ("redis", "ConnectionError"): ("closed by server", "connecting to", "while reading", "writing"),
+    ("redis", "ConnectionError"): (
+        *("closed by server", "connecting to", "while reading", "writing"),
+        "max number of clients",
+    ),
+    ("redis", "TimeoutError"): ("Timeout connecting",),
     ("ssl", "SSLEOFError"): (),
     ("urllib3", "NewConnectionError"): (),
+    ("urllib3", "ProtocolError"): ("ended prematurely",),
     ("urllib3", "ResponseError"): tuple(f"too many {status} " for status in _BUSY_STATUSES),
 }
 # These packages wrap an error without `raise ... from`.
@@ -108,16 +118,23 @@ def may_have_succeeded(error: BaseException) -> bool:
     """Whether a request may have been executed, although its response never arrived."""
     for member in members_of(error):
         chain = list(_chain(member, _CAUSES_MAX))
-        names = {name for link in chain for _, name in _classes(link)}
-        is_lost = any("Timeout" in it for it in names) or any(map(_is_cut, chain))
-        if is_lost and names.isdisjoint(_NOT_SENT):
+        if any(map(_is_response_lost, chain)) and not any(map(_was_not_sent, chain)):
             return True
     return False
 
 
-def _is_cut(error: BaseException) -> bool:
-    is_reset = isinstance(error, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError))
-    return is_reset or _is_dropped(error)
+def _is_response_lost(error: BaseException) -> bool:
+    names = [name for _, name in _classes(error)]
+    if any("Timeout" in it or it in _LOST_RESPONSES for it in names):
+        return True
+    return _is_dropped(error) or _is_lost_session(error) or _status(error) in _GATEWAY_STATUSES
+
+
+def _was_not_sent(error: BaseException) -> bool:
+    classes = _classes(error)
+    if any(name in _NOT_SENT for _, name in classes) or ("sqlalchemy", "TimeoutError") in classes:
+        return True
+    return any(phrase in _text(error) for phrase in _NOT_SENT_PHRASES)
 
 
 def _is_outage(error: BaseException, links_max: int) -> bool:
@@ -145,7 +162,9 @@ def _chain(error: BaseException, links_max: int) -> Iterator[BaseException]:
         )
         wrapped = error.__cause__
         if wrapped is None and stands_in:
-            wrapped = error.__context__
+            # urllib3 also passes an error to another one that it never raises.
+            given = (it for it in error.args if isinstance(it, BaseException))
+            wrapped = error.__context__ or next(given, None)
         if wrapped is None:
             return
         error = wrapped
@@ -202,12 +221,16 @@ def _is_busy(error: BaseException) -> bool:
         status = (response.get("ResponseMetadata") or {}).get("HTTPStatusCode")
         code = (response.get("Error") or {}).get("Code")
         return status in _BUSY_STATUSES or code in _AWS_THROTTLING
+    return _status(error) in _BUSY_STATUSES
+
+
+def _status(error: BaseException) -> int | None:
     # httpx and requests put the status on the response, and other clients on the error.
     statuses = (
-        _attribute(response, "status_code"),
+        _attribute(_attribute(error, "response"), "status_code"),
         *(_attribute(error, name) for name in ("status_code", "status", "code")),
     )
-    return next((it for it in statuses if isinstance(it, int)), None) in _BUSY_STATUSES
+    return next((it for it in statuses if isinstance(it, int)), None)
 
 
 def _is_lost_session(error: BaseException) -> bool:

@@ -30,9 +30,9 @@ class RaftClient:
 
     Requests go to the first reachable entry of `nodes`. Each entry is "host:port" or
     "id=host:port"; with `tls`, the node's certificate must name the host in the first case and the
-    id in the second. `secret`, `tls` and `insecure` have the same meaning as for a node, except
-    that the client can use any certificate signed by the CA. `timeout_seconds` limits each request;
-    note that a newly added node can take a while to catch up.
+    id in the second. `secret`, `secret_file`, `tls` and `insecure` have the same meaning as for a
+    node, except that the client can use any certificate signed by the CA. `timeout_seconds` limits
+    each request; note that a newly added node can take a while to catch up.
     """
 
     def __init__(
@@ -40,6 +40,7 @@ class RaftClient:
         nodes: Sequence[str],
         *,
         secret: str | bytes | None = None,
+        secret_file: str | os.PathLike[str] | None = None,
         tls: Mapping[str, str | os.PathLike[str]] | None = None,
         cluster: str | None = None,
         insecure: bool = False,
@@ -50,12 +51,15 @@ class RaftClient:
             raise ConfigError("nodes is empty; specify the host:port of at least one node")
         self._nodes = list(nodes)
         _engine.node_addresses(self._nodes)
-        if tls is not None and secret is not None:
+        if tls is not None and (secret is not None or secret_file is not None):
             raise ConfigError(
                 "tls and secret are mutually exclusive",
                 hint=("pass only one of them; tls also encrypts the traffic"),
             )
-        security = (checked_tls(tls), checked_secret(secret), None, bool(insecure))
+        if secret is not None and secret_file is not None:
+            raise ConfigError("secret and secret_file are mutually exclusive")
+        file = None if secret_file is None else os.fspath(secret_file)
+        security = (checked_tls(tls), checked_secret(secret), file, bool(insecure))
         self._native = _engine.RaftClient(cluster, security)
         self._timeout = timeout_seconds
 

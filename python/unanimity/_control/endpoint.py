@@ -271,6 +271,9 @@ def tokens_of(config: CoordinationConfig, key: str = "control.token") -> Secrets
         if count < _TOKEN_CHARACTERS_MIN:
             hint = f"use at least {_TOKEN_CHARACTERS_MIN} characters"
             raise ConfigError(f"{key} is too short: it has {count} characters", hint=hint)
+        if b"\n" in token.strip():
+            hint = "put the token on the first line, and any older one on a line 'previous: TOKEN'"
+            raise ConfigError(f"{key} has several lines, which no client can send", hint=hint)
 
     return Secrets(setting.value.encode(), setting.through, check)
 

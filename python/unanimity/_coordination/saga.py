@@ -316,17 +316,21 @@ class Saga(Drawn):
     ) -> CoordinationRequest:
         """Build the request, validating as much as is possible without the stores."""
         self.check()
-        return self._request(timeout_seconds, consistency_level, metadata)
+        return self._request(self.operations, timeout_seconds, consistency_level, metadata)
 
     def _request(
-        self, timeout_seconds: int, consistency_level: str, metadata: dict[str, Any] | None
+        self,
+        operations: list[dict[str, Any]],
+        timeout_seconds: int,
+        consistency_level: str,
+        metadata: dict[str, Any] | None,
     ) -> CoordinationRequest:
         stores = {operation["store"]: None for operation in self._operations}
         return CoordinationRequest(
             self.coordination_id,
             _SAGA,
             list(stores),
-            self.operations,
+            operations,
             timeout_seconds,
             consistency_level,
             {} if metadata is None else snapshot(metadata),
@@ -357,7 +361,9 @@ class Saga(Drawn):
         self.check(service.stores)
         # `request` would validate the saga again, so it is called only if a subclass overrides it.
         if type(self).request is Saga.request:
-            request = self._request(timeout_seconds, consistency_level, metadata)
+            # The caller cannot reach these operations, so they need no further snapshot.
+            own = [{**it, "store": str(it["store"])} for it in self._operations]
+            request = self._request(own, timeout_seconds, consistency_level, metadata)
         else:
             request = self.request(
                 timeout_seconds=timeout_seconds,

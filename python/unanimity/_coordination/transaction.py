@@ -23,6 +23,7 @@ from .._runtime.noted_calls import noted_by
 from .._stores.names import name_in, offered_by
 from .._stores.operations import OffersOperations, add_to
 from .._types import CoordinationRequest, CoordinationResult, LockType, TransactionState
+from .._values.operation_id import OperationId
 from .service_locks import KeyLocks
 
 if TYPE_CHECKING:
@@ -91,30 +92,35 @@ class Transaction:
         """
         return offered_by(self._service.stores, store, self._add)
 
-    def add(self, store: str, type: str, **fields: Any) -> str:
+    def add(self, store: Any, type: str, **fields: Any) -> str:
         """Add an operation for a store, and return its operation id. Nothing changes yet.
 
         `on` provides the same operations as typed methods, which editors can complete and check.
         """
-        operation_id = self._add(store, type, fields)
+        name = store if isinstance(store, str) else name_in(self._service.stores, store)
+        operation_id = self._add(name, type, fields)
         self._service._field_check.check(self._request, only_last=True)
         return operation_id
 
-    def _add(self, store: str, type: str, fields: dict[str, Any]) -> str:
+    def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:
         if self._has_ended:
             self._check_not_finished()
         return add_to(self._request, store, type, fields)
 
-    def start_workflow(self, workflow: Workflow, /, *args: Any, id: str, **kwargs: Any) -> None:
+    def start_workflow(
+        self, workflow: Workflow, /, *args: Any, id: str, **kwargs: Any
+    ) -> OperationId:
         """Start a workflow run if and only if the transaction commits."""
-        self._add(*self._service._runs().operation_to_start(workflow, args, kwargs, id))
+        return self._add(*self._service._runs().operation_to_start(workflow, args, kwargs, id))
 
-    def send(self, run_id: str, topic: str, value: Any = None, *, id: str | None = None) -> None:
+    def send(
+        self, run_id: str, topic: str, value: Any = None, *, id: str | None = None
+    ) -> OperationId:
         """Send a message to a workflow run if and only if the transaction commits."""
         self._check_not_finished()
         number = len(self._request.operations)
         message_id = f"{self.coordination_id}:{number}" if id is None else id
-        self._add(*self._service._runs().operation_to_send(run_id, topic, value, message_id))
+        return self._add(*self._service._runs().operation_to_send(run_id, topic, value, message_id))
 
     @noted_by(_note_call)
     async def lock(

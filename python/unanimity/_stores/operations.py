@@ -182,7 +182,7 @@ class SqlOperations(Operations):
     ) -> str:
         """Add a statement that runs once for each row, like `execute` with `many=True`."""
         # A generator may yield the same list again and again.
-        values = [copy_value(row, copy_object) for row in rows]
+        values = [copy_value(_as_row(row), copy_object) for row in rows]
         return self.execute(
             statement,
             values,
@@ -191,6 +191,15 @@ class SqlOperations(Operations):
             key=key,
             operation_id=operation_id,
         )
+
+
+def _as_row(row: Any) -> Any:
+    """Convert the rows of numpy, pandas and database drivers."""
+    if isinstance(row, (list, tuple, str, bytes, bytearray, memoryview)):
+        return row
+    if hasattr(row, "tolist"):
+        return row.tolist()
+    return tuple(row) if isinstance(row, Sequence) else row
 
 
 class _KeyOperations(Operations):
@@ -371,7 +380,9 @@ def _with(fields: dict[str, Any], **more: Any) -> dict[str, Any]:
     return fields
 
 
-def add_to(request: CoordinationRequest, store: str, type: str, fields: dict[str, Any]) -> str:
+def add_to(
+    request: CoordinationRequest, store: str, type: str, fields: dict[str, Any]
+) -> OperationId:
     """Add an operation to a request with the current state of its values, and return its id."""
     # The engine generates the same id for an operation without one.
     operations, stores = request.operations, request.participating_stores

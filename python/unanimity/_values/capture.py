@@ -8,13 +8,13 @@ encoded the value. An unsupported part is shared, and is rejected then.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import is_dataclass
 from enum import Enum
 from functools import partial
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, TypeVar, cast
 
 from .._engine import copy_value
@@ -29,6 +29,7 @@ __all__ = ["Arguments", "copy_object", "copy_with_class", "snapshot"]
 
 _Value = TypeVar("_Value")
 _Copy = Callable[[Any], Any]
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque, bytearray)
 
 
 def snapshot(value: _Value) -> _Value:
@@ -43,43 +44,79 @@ def snapshot(value: _Value) -> _Value:
 class Arguments:
     """The arguments for a function of the program that is called later."""
 
-    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Note their current state."""
+    def __init__(self, args: Iterable[Any], kwargs: dict[str, Any]) -> None:
+        """Note their state. A generator may yield the same buffer again and again."""
         self._args = [(it, copy_value(it, copy_with_class)) for it in args]
         self._kwargs = {name: (it, copy_value(it, copy_with_class)) for name, it in kwargs.items()}
+        self._given: tuple[list[Any], dict[str, Any]] | None = None
 
     def __len__(self) -> int:
         return len(self._args)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield the positional arguments, each as `as_given` would return it at that moment."""
+        """Yield each positional argument, or its copy if it has changed by then."""
         return (_as_given(*pair) for pair in self._args)
 
     def as_given(self) -> tuple[list[Any], dict[str, Any]]:
-        """Return the caller's own objects, except for those that have changed since."""
-        kwargs = {name: _as_given(*pair) for name, pair in self._kwargs.items()}
-        return list(self), kwargs
+        """Return the caller's own objects, except for those that changed before the first call."""
+        if self._given is None:
+            self._given = list(self), {name: _as_given(*it) for name, it in self._kwargs.items()}
+        return self._given
 
 
 def _as_given(original: Any, copy: Any) -> Any:
     with suppress(Exception):
-        if copy is original or is_same(original, copy):
+        if _is_unchanged(original, copy, {}):
             return original
-    return copy_value(copy, copy_with_class)
+    return copy
+
+
+def _is_unchanged(value: Any, copy: Any, compared: dict[tuple[int, int], Any]) -> bool:
+    """Compare a value with its copy, without `==`, which may ignore fields."""
+    if value is copy or (id(value), id(copy)) in compared:
+        return True
+    compared[id(value), id(copy)] = value, copy
+    if type(value) is not type(copy):
+        return False
+    if isinstance(value, (set, frozenset, bytearray)):
+        return bool(value == copy)
+    if isinstance(value, memoryview) or _is_array(type(value)):
+        return bool(value.shape == copy.shape and value.tobytes() == copy.tobytes())
+    parts, others = _parts_of(value), _parts_of(copy)
+    # Without parts, it is a shared value that has been replaced, or else an empty container.
+    is_known = bool(parts) or isinstance(value, (*_CONTAINERS, Mapping, SimpleNamespace))
+    return (
+        (is_known or fields_of(type(value)) is not None)
+        and len(parts) == len(others)
+        and all(_is_unchanged(*pair, compared) for pair in zip(parts, others, strict=True))
+    )
+
+
+def _parts_of(value: Any) -> list[Any]:
+    parts = [it for pair in attributes_of(value).items() for it in pair]
+    if isinstance(value, (dict, MappingProxyType)):
+        parts += [*value, *value.values()]
+    elif isinstance(value, (list, tuple, deque)):
+        parts += value
+    elif is_model(type(value)):
+        parts += model_state(value)[1:]
+    # The attributes of a scalar's subclass are not all of its state.
+    return parts if isinstance(value, _CONTAINERS) or base_of(type(value)) is None else []
 
 
 def copy_object(value: Any, seen: dict[int, Any], depth: int) -> Any:
     """Copy an object for the engine's `copy_value`, if necessary as plain data."""
-    copy = partial(_copy_part, copy_object, seen, depth)
+    kind, copy = type(value), partial(_copy_part, copy_object, seen, depth)
     with suppress(Exception):
-        if is_model(type(value)) and not (is_mapped(type(value)) or is_registered(type(value))):
-            # The serializers of a model may support any class.
-            return deepcopy(value)
-        if (same := _copy_of(value, copy)) is not NotImplemented:
-            return same
+        if is_registered(kind):
+            return _registered_copy(value, copy)
+        if isinstance(value, dict) or not isinstance(value, Mapping):
+            fields = partial(_copy_part, _copy_field, {}, depth) if is_model(kind) else copy
+            if (same := _copy_of(value, fields)) is not NotImplemented:
+                return same
     # If this fails too, the engine reports the error with the path to the value.
     with suppress(Exception):
-        return _plain_copy_of(value, copy)
+        return value if is_registered(kind) else _plain_copy_of(value, copy)
     return value
 
 
@@ -89,6 +126,14 @@ def copy_with_class(value: Any, seen: dict[int, Any], depth: int) -> Any:
         same = _copy_of(value, partial(_copy_part, copy_with_class, seen, depth))
         if same is not NotImplemented:
             return same
+    return value
+
+
+def _copy_field(value: Any, seen: dict[int, Any], depth: int) -> Any:
+    """Copy a part of a model, whose serializers may support any class."""
+    with suppress(Exception):
+        same = _copy_of(value, partial(_copy_part, _copy_field, seen, depth))
+        return deepcopy(value) if same is value or same is NotImplemented else same
     return value
 
 
@@ -105,36 +150,59 @@ def _copy_of(value: Any, copy: _Copy) -> Any:
         return value
     if is_mapped(kind):
         return NotImplemented
-    if is_registered(kind):
-        # The registered decoder is the last resort, because it may query a database.
-        other = deepcopy(value)
-        return other if is_same(encode(other), encode(value)) else NotImplemented
     if is_model(kind):
         other = value.__copy__() if hasattr(kind, "model_copy") else value.copy()
-        set_attributes(other, copy(dict(vars(value))))
-        if extra := model_state(other)[1]:
-            extra.update(copy(dict(extra)))
+        vars(other).update(copy(dict(vars(value))))
+        for more in model_state(other)[1:]:
+            if more:
+                more.update(copy(dict(more)))
         return other
-    if is_dataclass(kind):
-        return _dataclass_copy(value, copy)
-    if isinstance(value, (dict, list, tuple, set, frozenset, bytearray)):
+    if isinstance(value, _CONTAINERS):
         return _container_copy(value, copy)
+    if kind is SimpleNamespace:
+        return SimpleNamespace(**copy(dict(vars(value))))
+    if kind is MappingProxyType:
+        return MappingProxyType(copy(dict(value)))
+    if fields_of(kind) is not None or isinstance(value, Mapping) or is_registered(kind):
+        return _attribute_copy(value, copy)
     if isinstance(value, memoryview):
         return _view_copy(value)
-    if hasattr(kind, "__array_interface__") and hasattr(kind, "dtype"):
-        return value.copy()
-    return NotImplemented if isinstance(value, Mapping) else value
+    return value.copy() if _is_array(kind) else value
 
 
-def _dataclass_copy(value: Any, copy: _Copy) -> Any:
+def _is_array(kind: type) -> bool:
+    return hasattr(kind, "__array_interface__") and hasattr(kind, "dtype")
+
+
+def _registered_copy(value: Any, copy: _Copy) -> Any:
+    """Copy an object that only its encoder understands. The encoder may consume it, as a stream."""
+    other = value
+    with suppress(Exception):
+        other = deepcopy(value)
+    tag, plain = encoded = cast("tuple[str, Any]", encode(value))
+    with suppress(Exception):
+        # The decoder is the last resort, because it may query a database.
+        is_repeatable = other is not value and is_same(encode(value), encoded)
+        if is_repeatable and is_same(encode(other), encoded):
+            return other
+    with suppress(Exception):
+        return decode(tag, copy(plain))
+    return value if is_same(encode(value), encoded) else other
+
+
+def _attribute_copy(value: Any, copy: _Copy) -> Any:
     kind = type(value)
-    attributes, fields = attributes_of(value), fields_of(kind) or {}
-    for name in fields.keys() - attributes.keys():
+    attributes, fields = attributes_of(value), fields_of(kind)
+    for name in (fields or {}).keys() - attributes.keys():
         if getattr(value, name) is not getattr(kind, name, NotImplemented):
             return NotImplemented
+    # The finalizer of a copy could close what it shares with the original.
+    if hasattr(kind, "__del__"):
+        return NotImplemented
     other = object.__new__(kind)
+    copied = attributes if fields is None else fields
     set_attributes(
-        other, {name: copy(it) if name in fields else it for name, it in attributes.items()}
+        other, {name: copy(it) if name in copied else it for name, it in attributes.items()}
     )
     return other
 
@@ -143,10 +211,12 @@ def _container_copy(value: Any, copy: _Copy) -> Any:
     kind, base = type(value), base_of(type(value))
     assert base is not None, "these classes have a form"
     # A set's own form would sort it.
-    parts = list(value) if isinstance(value, (set, frozenset)) else base.parts(value)
-    other = base.build(kind, copy(parts))
+    parts = copy(list(value) if isinstance(value, (set, frozenset)) else base.parts(value))
+    other = base.build(kind, parts)
     if isinstance(value, defaultdict):
         other.default_factory = value.default_factory
+    elif isinstance(value, deque):
+        deque.__init__(other, parts, value.maxlen)
     set_attributes(other, attributes_of(value))
     return other
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from functools import partial
 from inspect import isawaitable
 from typing import Any, Generic, TypeVar, cast
@@ -14,23 +14,37 @@ from .._exceptions import InvalidUse, UnanimityError
 from .._values.capture import Arguments
 from .causes import is_journal_outage, is_mistake
 from .closures import call_closure
-from .definitions import WorkflowFunction
+from .definitions import StepFunction, WorkflowFunction
 from .identity import is_part_of
 from .keys import CURRENT_KEY, CURRENT_TASK
 from .retries import RetryAfter
 from .run import current_run
+from .transactions import TransactionFunction
 from .turns import awaited
 from .values import plain
 
-__all__ = ["ChildRun", "map_calls", "start_child"]
+__all__ = ["ChildRun", "items_for", "map_calls", "start_child"]
 
 _Result = TypeVar("_Result")
 
 _START_POLLS = 8
 
 
+def items_for(function: Any, items: Iterable[Any]) -> Arguments | list[Any]:
+    """Capture the items. A function that is not recorded may share state through them."""
+    while isinstance(function, partial):
+        function = function.func
+    if isinstance(function, (StepFunction, TransactionFunction, WorkflowFunction)):
+        return Arguments(items, {})
+    # Only a generator can change an item before the others have been yielded.
+    return list(items if isinstance(items, Collection) else Arguments(items, {}))
+
+
 async def map_calls(
-    function: Callable[[Any], Any], items: Arguments, window: int | None, keeps_errors: bool
+    function: Callable[[Any], Any],
+    items: Arguments | list[Any],
+    window: int | None,
+    keeps_errors: bool,
 ) -> list[Any]:
     """Call a function for each item, with at most `window` calls open."""
     run = current_run("durable.map()")

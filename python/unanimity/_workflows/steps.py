@@ -144,7 +144,9 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     described = f"{type(error).__name__}: {safe_to_report(error)}"
     if is_mistake(error) and not (is_compensation and workflows.is_closing):
         return worker.hold(task, f"{name} has a bug: {described}", error, is_bug=True)
-    outcome = None if is_compensation else _permanent_outcome(error, step.options.permanent)
+    is_in_doubt = step.options.is_pivot and may_have_succeeded(error)
+    declared = step.options.permanent
+    outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
     if outcome is not None:
         return _complete(worker, task, outcome)
     if (seconds := requested_delay(error)) is not None:
@@ -152,13 +154,12 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     # During a shutdown, the resources that the step needs may already be closed.
     if not workflows.is_closing:
         summary = f"{name} raised {described}"
-        is_in_doubt = step.options.is_pivot and may_have_succeeded(error)
         recorded, bytes_max = record_of_error(error), workflows.limits[1]
         task.failed(recorded, summary, is_outage(error), bytes_max, is_in_doubt)
 
 
 def _permanent_outcome(
-    error: Exception, declared: tuple[type[BaseException], ...]
+    error: Exception, declared: tuple[type[BaseException], ...], is_in_doubt: bool
 ) -> dict[str, Any] | None:
     """Return the outcome for an error that must not be retried, or else None."""
     kinds: tuple[type[BaseException], ...] = (Permanent, *declared)
@@ -168,6 +169,8 @@ def _permanent_outcome(
     if len(failures) == len(members) and (count == len(members) or isinstance(error, kinds)):
         # A permanent error declares that the step had no effect.
         return {"error": record_of_error(error), "refused": True}
+    if is_in_doubt:
+        return None
     # A task that has failed otherwise may have had an effect, so the step is compensated. A special
     # kind of group may list alternatives instead, such as fallback models, of which one suffices.
     is_of_tasks = type(error).__name__ == "ExceptionGroup"

@@ -25,6 +25,7 @@ from .._stores.operations import add_to
 from .._types import CoordinationRequest, CoordinationType
 from .._values.annotations import signature_of
 from .._values.hints import ANY
+from .._values.operation_id import OperationId
 from .._values.recording import WORKFLOWS
 from .._values.tags import untagged
 from .._values.untyped import as_earlier_releases, for_stores
@@ -72,22 +73,24 @@ class Collected:
         """Add an operation of a store. Nothing changes until the block ends."""
         return self._add(name_in(current_run("durable.transaction()").stores, store), type, fields)
 
-    def _add(self, store: str, type: str, fields: dict[str, Any]) -> str:
+    def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:
         if self._has_ended:
             raise InvalidUse("the transaction has ended; add operations inside its block")
         return add_to(self._request, store, type, fields)
 
     def start_workflow(
         self, workflow: WorkflowFunction[..., Any], /, *args: Any, id: str, **kwargs: Any
-    ) -> None:
+    ) -> OperationId:
         """Start an independent run when the transaction commits."""
-        self._add(*operation_to_start(workflow, args, kwargs, id))
+        return self._add(*operation_to_start(workflow, args, kwargs, id))
 
-    def send(self, run_id: str, topic: str, value: Any = None, *, id: str | None = None) -> None:
+    def send(
+        self, run_id: str, topic: str, value: Any = None, *, id: str | None = None
+    ) -> OperationId:
         """Send a message to another run when the transaction commits."""
         run = current_run("durable.transaction()")
         message_id = str(UUID(int=run.unique_bits(128))) if id is None else id
-        self._add(*operation_to_send(run_id, topic, value, message_id))
+        return self._add(*operation_to_send(run_id, topic, value, message_id))
 
 
 class TransactionBlock(Collected):

@@ -18,6 +18,7 @@ from .._base.secrets import text_of
 from .._base.shell import journal_options, quoted
 from .._config import CoordinationConfig
 from .._consensus.client import RaftClient
+from .._consensus.raft import checked_secret
 from .._consensus.views import ClusterStatus
 from .._exceptions import ConfigError
 from .cluster import status_of_all
@@ -101,15 +102,18 @@ def client_of(arguments: Namespace) -> RaftClient:
     if given and len(given) < len(_TLS):
         missing = ", ".join(f"--tls-{name}" for name in _TLS if name not in given)
         raise ConfigError(f"TLS requires three files; also specify {missing}")
-    secret: str | bytes | None = None
-    if arguments.secret_file is not None:
-        secret = text_of(Path(arguments.secret_file))
-    if config is not None and secret is None and not given:
-        secret = config.secret
+    # The engine reads a file as a node does, which includes the reading of earlier releases.
+    secret, secret_file = None, arguments.secret_file
+    if secret_file is not None:
+        checked_secret(text_of(Path(secret_file)))
+    elif config is not None and not given:
+        secret_file = config.setting("secret").through
+        secret = config.secret if secret_file is None else None
         files = {name: getattr(config.tls, name) for name in _TLS}
     return RaftClient(
         nodes,
         secret=secret,
+        secret_file=secret_file,
         tls=None if None in files.values() else files,
         cluster=None if config is None else config.cluster,
         insecure=arguments.insecure or (config is not None and config.insecure),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from contextvars import Context
 from functools import cache
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.checkpoint.memory import InMemorySaver
@@ -29,7 +29,7 @@ from ._langgraph_attempts import (
     own_metadata,
 )
 
-__all__ = ["check_langgraph"]
+__all__ = ["check_langgraph", "is_transcript"]
 
 # What the check must observe, and how the error describes its absence.
 _EXPECTED = {
@@ -41,7 +41,14 @@ _EXPECTED = {
     "task": "its callbacks do not identify the attempts of a task",
     "frame": "the config of a task is not available to its callbacks",
     "status": "it marks an interrupted or failed node with an unknown channel",
+    "transcript": "a TranscriptChannel passes its messages to the checkpointer in an unknown form",
 }
+
+
+def is_transcript(value: Any) -> bool:
+    """Whether a channel's value is the messages that a step appends to a `TranscriptChannel`."""
+    is_internal = type(value).__module__.startswith("langgraph.")
+    return is_internal and hasattr(value, "transcript_id") and hasattr(value, "entries")
 
 
 class _State(TypedDict):
@@ -62,6 +69,13 @@ class _Saver(InMemorySaver):  # type: ignore[misc, unused-ignore]
         if is_of_run(config["configurable"]):
             self.seen.add("run")
         return super().get_tuple(config)
+
+    def put(self, config: Any, checkpoint: Any, metadata: Any, new_versions: Any) -> Any:
+        value = checkpoint["channel_values"].get("messages")
+        entries = value.entries if is_transcript(value) and value.base == 0 else ()
+        if [entry.value.content for entry in entries] == ["hello"]:
+            self.seen.add("transcript")
+        return super().put(config, checkpoint, metadata, new_versions)
 
     def put_writes(self, config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
         if any(isinstance(value, _Stop) for _, value in writes) or "Interrupt(" in repr(writes):
@@ -88,6 +102,7 @@ def check_langgraph() -> None:
     try:
         # The caller may be a node of another graph.
         Context().run(_observe, seen)
+        Context().run(_observe_transcript, seen)
     except Exception as error:
         raise unsupported("langgraph", f"a simple graph raised {error!r}") from error
     for name, change in _EXPECTED.items():
@@ -131,3 +146,13 @@ def _observe(seen: set[str]) -> None:
         seen.add("durability")
     if saver.channels and saver.channels.issubset(STATUS_CHANNELS):
         seen.add("status")
+
+
+def _observe_transcript(seen: set[str]) -> None:
+    from langgraph.channels.transcript import TranscriptChannel
+
+    state: Any = TypedDict("state", {"messages": Annotated[list, TranscriptChannel]})
+    graph: Any = StateGraph(state).add_node("node", lambda _: {}).add_edge(START, "node")
+    config = {"configurable": {"thread_id": "unanimity-check"}}
+    with tracing_context(enabled=False):
+        graph.compile(_Saver(seen)).invoke({"messages": [("user", "hello")]}, config)

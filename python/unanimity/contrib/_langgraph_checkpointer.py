@@ -34,7 +34,7 @@ from .._values.capture import snapshot
 from ._either_memory import EitherMemory
 from ._langgraph_attempts import STATUS_CHANNELS, TRACKER, Attempt
 from ._langgraph_buffer import WriteBuffer
-from ._langgraph_check import check_langgraph
+from ._langgraph_check import check_langgraph, is_transcript
 from ._langgraph_history import INHERITED, ChannelHistories
 from ._langgraph_tables import CheckpointTables, Operation
 
@@ -186,7 +186,7 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         stored, appended = [], []
         with TRACKER.inputs_of(thread, namespace).serializing(metadata.get("step", -1)) as original:
             for channel, version in new_versions.items():
-                if _is_transcript(value := values.get(channel)):
+                if is_transcript(value := values.get(channel)):
                     messages = snapshot(original([entry.value for entry in value.entries]))
                     appended.append((channel, str(version), value.base, messages))
                 elif channel in values:
@@ -501,12 +501,6 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         unused = sorted(stored.keys() - used)
         deletes = self._tables.delete_checkpoints(thread, namespace, ids, unused)
         await self._change([*self._tables.put_values(copies), *deletes])
-
-
-def _is_transcript(value: Any) -> bool:
-    """Whether a channel's value is the messages that a step appends to a `TranscriptChannel`."""
-    is_internal = type(value).__module__.startswith("langgraph.")
-    return is_internal and hasattr(value, "transcript_id") and hasattr(value, "entries")
 
 
 def _has_values(metadata: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:

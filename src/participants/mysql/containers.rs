@@ -1,18 +1,17 @@
 //! Decides whether a list, a dict or an array is a valid parameter, and how it is sent.
 //!
 //! The server converts any string without an error, so a list in `NOT IN (?)` would match every
-//! row. Invariant: a container is sent as JSON only where the statement expects JSON or a vector.
+//! row. Invariant: a container is sent as JSON only where the statement expects JSON or a vector,
+//! or stores the value as it is.
 
-use mysql_async::{Conn, Error, Value as MySqlValue};
+use mysql_async::Value as MySqlValue;
 
 use crate::model::value::Value;
 use crate::participants::sql::habits::{ONE_PER_ITEM, is_array};
 
 use super::binding::{self, Bound, Cast};
-use super::kinds::{self, Kind};
-use super::placeholders::{self, Target};
+use super::kinds::Kind;
 use super::slots::{self, Role, Slot};
-use super::statement::Words;
 
 /// What a placeholder does with a container.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -23,10 +22,12 @@ pub(super) enum Expected {
     Document,
     /// A value inside a document. A string would be stored there as a string.
     Member,
-    /// It is the value of a column, or is compared with one. That column's type decides.
+    /// It is written to a column. Text columns often hold JSON, and other columns reject it.
+    Assigned,
+    /// It is compared with a column, whose type decides.
     Column,
-    /// It may become the value of a column, as in `COALESCE(?, column)`.
-    Alternative,
+    /// The bytes of a vector.
+    Packed,
     /// A string or a number.
     Scalar,
     Unknown,
@@ -38,41 +39,11 @@ pub(super) fn is_container(value: &Value) -> bool {
 }
 
 /// Returns what each placeholder expects, or nothing if there is no container among the values.
-pub(super) async fn read(
-    conn: &mut Conn,
-    statement: &str,
-    rows: &[&[Value]],
-    kinds: &[Kind],
-) -> Result<Vec<Expected>, Error> {
+pub(super) fn read(statement: &str, rows: &[&[Value]]) -> Vec<Expected> {
     if !rows.iter().copied().flatten().any(is_container) {
-        return Ok(Vec::new());
+        return Vec::new();
     }
-    let mut all: Vec<_> = slots::read(statement).iter().map(expected_by).collect();
-    let is_open = |index: &usize| {
-        let is_given = |value: &Value| is_container(value) && !is_array(value);
-        matches!(all[*index], Expected::Column | Expected::Alternative)
-            && !kinds.get(*index).is_some_and(|kind| takes_json(*kind))
-            && rows.iter().filter_map(|row| row.get(*index)).any(is_given)
-    };
-    let open: Vec<_> = (0..all.len()).filter(is_open).collect();
-    if open.is_empty() {
-        return Ok(all);
-    }
-    let targets = match placeholders::read(conn, statement).await {
-        Err(error) if kinds::is_not_readable(&error) => vec![Target::Unclear; all.len()],
-        targets => targets?,
-    };
-    // An account that may only insert cannot look up the columns.
-    let is_insert = Words(statement).next().is_some_and(|it| it == "insert" || it == "replace");
-    for index in open {
-        let is_unclear = targets.get(index) == Some(&Target::Unclear);
-        if targets.get(index) == Some(&Target::Json)
-            || is_unclear && is_insert && all[index] == Expected::Column
-        {
-            all[index] = Expected::Document;
-        }
-    }
-    Ok(all)
+    slots::read(statement).iter().map(expected_by).collect()
 }
 
 fn takes_json(kind: Kind) -> bool {
@@ -84,10 +55,11 @@ fn expected_by(slot: &Slot) -> Expected {
         Role::Argument(word, _) if word == "in" => Expected::Item,
         Role::Pattern => Expected::Scalar,
         Role::CastToJson => Expected::Document,
+        Role::ComparedWithJson => Expected::Member,
+        _ if slot.is_assigned => Expected::Assigned,
         _ if slot.is_ranged || slot.is_limit => Expected::Scalar,
         _ if slot.column.is_some() => Expected::Column,
         Role::Argument(function, index) => of_argument(function, *index),
-        Role::Branch => Expected::Alternative,
         Role::Other => Expected::Unknown,
     }
 }
@@ -97,8 +69,8 @@ fn of_argument(function: &str, index: usize) -> Expected {
         return match function {
             // `MEMBER OF`, and the functions that parse a vector.
             "of" | "vec_fromtext" | "string_to_vector" | "to_vector" => Expected::Document,
-            "coalesce" | "ifnull" | "nullif" | "nvl" | "if" => Expected::Alternative,
             "find_in_set" | "field" => Expected::Scalar,
+            _ if function.contains("vec") || function.contains("distance") => Expected::Packed,
             _ => Expected::Unknown,
         };
     };
@@ -139,8 +111,13 @@ pub(super) fn bind(value: &Value, kind: Kind, expected: Expected) -> Result<Boun
         _ if takes_json(kind) && expected != Expected::Scalar => binding::bind(value, kind),
         Expected::Document => json(None),
         Expected::Member => json(Some(Cast::Parsed)),
+        Expected::Assigned if !is_array(value) => json(None),
+        Expected::Assigned if kind != Kind::Text => binding::bind(value, kind),
         Expected::Column if is_array(value) && kind == Kind::Binary => binding::bind(value, kind),
-        Expected::Alternative | Expected::Unknown if is_array(value) => binding::bind(value, kind),
+        Expected::Packed if is_array(value) => binding::bind(value, kind),
+        _ if is_array(value) => Err("is an array, but the statement does not expect one there; \
+             pass a single value, or pass value.tobytes() to use its bytes"
+            .to_owned()),
         _ => Err(format!(
             "is a {given}, but the statement does not expect JSON there; pass a single value, or \
              pass json.dumps(value) to use it as text"
@@ -155,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_position_of_a_placeholder_determines_what_it_expects() {
-        let cases: [(&str, &[Expected]); 6] = [
+        let cases: [(&str, &[Expected]); 9] = [
             ("DELETE FROM t WHERE a NOT IN (?) OR f(j) in (1, ?) OR b = ?", &[Item, Item, Column]),
             ("SELECT ? FROM t WHERE j LIKE ? AND a BETWEEN ? AND 1", &[Unknown, Scalar, Scalar]),
             ("UPDATE t SET j = JSON_SET(?, ?, ?, '$.b', ?)", &[Document, Scalar, Member, Member]),
@@ -163,8 +140,11 @@ mod tests {
                 "SELECT CAST(? AS JSON), CAST(? AS CHAR), 1 MEMBER OF (?)",
                 &[Document, Unknown, Document],
             ),
-            ("UPDATE t SET j = IFNULL(?, j), k = CASE WHEN a THEN ? END", &[Alternative; 2]),
-            ("INSERT INTO t VALUES (?, json_object(?, ?))", &[Column, Scalar, Member]),
+            ("UPDATE t SET j = IFNULL(?, j), k = CASE WHEN a THEN ? END", &[Assigned; 2]),
+            ("UPDATE t SET a = b = ?, c = ? WHERE d = ?", &[Column, Assigned, Column]),
+            ("UPDATE t SET a = f(?), b = (c <> IFNULL(?, 0))", &[Unknown; 2]),
+            ("SELECT vec_distance(v, ?), json_extract(j, '$') <> ?", &[Packed, Member]),
+            ("INSERT INTO t VALUES ((?), json_object(?, ?))", &[Assigned, Scalar, Member]),
         ];
         for (statement, expected) in cases {
             let found: Vec<_> = slots::read(statement).iter().map(expected_by).collect();

@@ -180,8 +180,7 @@ async fn execute_each(
     };
     let insert = Insert::read(statement).filter(|insert| rows.len() > 1 && insert.takes(rows));
     let all = async {
-        let expected = containers::read(conn, statement, rows, &kinds).await;
-        let expected = expected.map_err(StatementError::Failed)?;
+        let expected = containers::read(statement, rows);
         let (mut executed, mut rest) = (Executed::default(), rows);
         while !rest.is_empty() {
             let (now, later) =

@@ -10,6 +10,7 @@ use mysql_async::{Column, Conn, Error};
 
 use crate::model::value::Value;
 
+use super::containers::is_container;
 use super::placeholders::{self, Target};
 use super::slots::{self, ColumnName, Slot};
 use super::text::{self, code};
@@ -95,12 +96,14 @@ pub(super) async fn of_columns(
     rows: &[&[Value]],
 ) -> Result<Vec<Kind>, Error> {
     let depends = |value: &Value| matches!(value, Value::Bool(_) | Value::Typed(_));
-    if !rows.iter().copied().flatten().any(depends) {
+    if !rows.iter().copied().flatten().any(|value| depends(value) || is_container(value)) {
         return Ok(Vec::new());
     }
     let slots = slots::read(statement);
     let is_asked = |(index, slot): (usize, &Slot)| {
-        slot.column.is_some() && rows.iter().filter_map(|row| row.get(index)).any(depends)
+        // A container may be written to any column, but compared only with JSON.
+        let needs_kind = |value: &Value| depends(value) || is_container(value) && !slot.is_assigned;
+        slot.column.is_some() && rows.iter().filter_map(|row| row.get(index)).any(needs_kind)
     };
     let mut tables = Vec::new();
     if slots.iter().enumerate().any(is_asked) {
@@ -151,6 +154,6 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
     Ok(columns.collect())
 }
 
-pub(super) fn is_not_readable(error: &Error) -> bool {
+fn is_not_readable(error: &Error) -> bool {
     code(error).is_some_and(|code| NOT_READABLE.contains(&code))
 }

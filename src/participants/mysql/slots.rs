@@ -7,6 +7,8 @@
 use super::statement::{Token, Words};
 
 const COMPARISONS: [&str; 8] = ["=", "<", ">", "<=", ">=", "<>", "!=", "<=>"];
+/// The functions that return one of their arguments.
+const CHOICES: [&str; 5] = ["coalesce", "if", "ifnull", "nullif", "nvl"];
 
 /// The context of a placeholder.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -16,6 +18,8 @@ pub(super) struct Slot {
     pub(super) is_ranged: bool,
     /// Whether it is in a LIMIT clause, which does not accept expressions.
     pub(super) is_limit: bool,
+    /// Whether its value may be written to a column unchanged, as in `SET a = COALESCE(?, a)`.
+    pub(super) is_assigned: bool,
     pub(super) role: Role,
 }
 
@@ -26,8 +30,8 @@ pub(super) enum Role {
     Argument(String, usize),
     /// `CAST(? AS JSON)`, or `CONVERT(?, JSON)`.
     CastToJson,
-    /// The result of a branch of `CASE`.
-    Branch,
+    /// It is compared with the result of `JSON_EXTRACT`.
+    ComparedWithJson,
     /// The pattern of `LIKE`.
     Pattern,
     #[default]
@@ -52,6 +56,12 @@ struct Frame {
     /// Whether its items are the values of a row to insert.
     is_row: bool,
     is_limit: bool,
+    /// Whether its items are assignments.
+    is_set: bool,
+    /// The index of the first token of the value that the current item assigns.
+    assigned: Option<usize>,
+    /// The indexes of the last pair of parentheses that was closed in it.
+    closed: Option<(usize, usize)>,
 }
 
 /// Returns the slot of each placeholder.
@@ -63,14 +73,22 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
     let (mut names, mut slots) = (Vec::new(), Vec::new());
     let (mut frame, mut outer) = (Frame::default(), Vec::new());
     for (at, token) in tokens.0.iter().enumerate() {
+        if tokens.is(at, &["set", "update", "where", "order", "returning"]) && outer.is_empty() {
+            frame.is_set = tokens.is(at, &["set"]) || tokens.is_before(at, 1, &["key"]);
+            frame.assigned = None;
+        }
         match token {
             Token::Symbol('(') => {
                 let is_row = is_values && outer.is_empty();
                 let inner = Frame { start: at, is_row, ..Frame::default() };
                 outer.push(std::mem::replace(&mut frame, inner));
             }
-            Token::Symbol(')') => frame = outer.pop().unwrap_or_default(),
-            Token::Symbol(',') => frame.item += 1,
+            Token::Symbol(')') => {
+                let closed = Some((frame.start, at));
+                frame = Frame { closed, ..outer.pop().unwrap_or_default() };
+            }
+            Token::Symbol(',') => (frame.item, frame.assigned) = (frame.item + 1, None),
+            Token::Symbol('=') if frame.is_set => frame.assigned = frame.assigned.or(Some(at + 1)),
             Token::Symbol('?') => {
                 let inserted = (frame.is_row && tokens.is_item(at)).then(|| {
                     let name = names.get(frame.item).cloned();
@@ -79,7 +97,8 @@ pub(super) fn read(statement: &str) -> Vec<Slot> {
                 let column = inserted.or_else(|| tokens.compared(at, &frame));
                 let is_ranged = tokens.is_ranged(at, &frame);
                 let role = tokens.role(at, &frame);
-                slots.push(Slot { column, is_ranged, is_limit: frame.is_limit, role });
+                let is_assigned = tokens.is_assigned(at, outer.iter().chain([&frame]).rev());
+                slots.push(Slot { column, is_ranged, is_limit: frame.is_limit, is_assigned, role });
             }
             Token::Word(_) if tokens.is(at, &["limit"]) => frame.is_limit = true,
             Token::Word(word) if !outer.is_empty() => {
@@ -170,12 +189,41 @@ impl Tokens<'_> {
         match word {
             _ if is_cast && self.is(at + 2, &["json"]) => Role::CastToJson,
             _ if self.is_before(at, 1, &["like"]) => Role::Pattern,
-            _ if self.is_before(at, 1, &["then", "else"]) && self.ends_value(at + 1) => {
-                Role::Branch
-            }
+            _ if self.is_compared_with_json(at, frame) => Role::ComparedWithJson,
             Some(ColumnName::Named(word)) if self.is_item(at) => Role::Argument(word, frame.item),
             _ => Role::Other,
         }
+    }
+
+    fn is_compared_with_json(&self, at: usize, frame: &Frame) -> bool {
+        let is_comparison =
+            |token: &Token<'_>| matches!(token, Token::Symbol('=' | '<' | '>' | '!'));
+        frame.closed.is_some_and(|(start, end)| {
+            self.is_before(start, 1, &["json_extract"])
+                && self.0[end + 1..at].iter().all(is_comparison)
+                && self.ends_value(at + 1)
+        })
+    }
+
+    /// Follows a placeholder's value outwards through its frames, until it reaches a column.
+    fn is_assigned<'f>(&self, at: usize, frames: impl Iterator<Item = &'f Frame>) -> bool {
+        if !self.ends_value(at + 1) {
+            return false;
+        }
+        let mut first = at;
+        for frame in frames {
+            let is_branch = self.is_before(first, 1, &["then", "else"]);
+            if frame.is_set {
+                return is_branch || frame.assigned == Some(first);
+            }
+            let is_item = matches!(self.0[..first].last(), Some(Token::Symbol('(' | ',')));
+            if frame.is_row || !(is_item || is_branch) {
+                return frame.is_row
+                    && (is_item || is_branch || self.is_before(first, 1, &["select"]));
+            }
+            first = frame.start - usize::from(self.is_before(frame.start, 1, &CHOICES));
+        }
+        false
     }
 
     fn is_ranged(&self, at: usize, frame: &Frame) -> bool {

@@ -28,7 +28,8 @@ pub(crate) fn refusal(
     }
     foreign_placeholders(statement, database).or_else(|| match database {
         Database::Postgres => collection_in_list(statement, values, many, Syntax::Postgres),
-        Database::Sqlite => collection_in_list(statement, values, many, Syntax::Sqlite),
+        Database::Sqlite => misnumbered(statement)
+            .or_else(|| collection_in_list(statement, values, many, Syntax::Sqlite)),
         // `mysql::containers` checks every position.
         #[cfg(feature = "mysql")]
         Database::MySql => None,
@@ -56,6 +57,23 @@ fn foreign_placeholders(statement: &str, database: Database) -> Option<String> {
         "uses the placeholder {found}, which this store does not support; write {form} instead, \
          and pass the values as a list"
     ))
+}
+
+/// SQLite takes `$2` for a name, so it would silently bind the first value if `$2` comes first.
+fn misnumbered(statement: &str) -> Option<String> {
+    if !statement.contains('$') {
+        return None;
+    }
+    placeholders(statement, Syntax::Sqlite).into_iter().find_map(|it| {
+        let number: usize = statement[it.span].strip_prefix('$')?.parse().ok()?;
+        (number != it.index + 1).then(|| {
+            format!(
+                "uses the placeholder ${number}, which SQLite would bind to parameter {}; write \
+                 ?{number} instead",
+                it.index + 1
+            )
+        })
+    })
 }
 
 fn collection_in_list(

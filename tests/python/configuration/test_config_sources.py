@@ -11,6 +11,7 @@ from test_config import DESIGN
 from unanimity import ConfigError, CoordinationConfig
 from unanimity._base.secrets import Secrets
 from unanimity._config.keys import KEYS, TABLE
+from unanimity._control.endpoint import tokens_of
 
 
 def test_no_two_keys_share_a_name_a_section_or_a_variable() -> None:
@@ -91,6 +92,13 @@ def test_a_secret_is_read_from_its_file_without_whitespace(content: bytes, tmp_p
         assert (setting.value, setting.shown) == ("0123456789abcdef", "***")
         assert setting.through == str(path)
         assert "0123456789" not in repr(config)
+
+
+def test_a_token_of_several_lines_is_rejected(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.write_text("the-new-token-of-the-console\nthe-old-token-of-the-console\n")
+    with pytest.raises(ConfigError, match="several lines"):
+        tokens_of(read(ROOT, UNANIMITY_CONTROL_TOKEN_FILE=str(path)))
 
 
 def test_yaml_anchors_are_resolved() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, TypedDict
@@ -57,7 +58,8 @@ def graph_of(shape: str, is_async: bool) -> Any:
 
     state = {"model": CartModel, "dataclass": CartClass, "send": Carts}.get(shape, Cart)
     graph = StateGraph(state)
-    graph.add_node("begin", node_of(lambda _: {"items": [{"count": 0}]}, is_async))
+    sequence = deque if shape == "deque" else list
+    graph.add_node("begin", node_of(lambda _: {"items": sequence([{"count": 0}])}, is_async))
     graph.add_node("change", node_of(lambda it: {"items": change(it)}, is_async))
     graph.add_node("asks", node_of(asks, is_async))
     graph.add_edge(START, "begin").add_edge("begin", "change")
@@ -79,7 +81,7 @@ async def states_of(graph: Any, durability: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-@pytest.mark.parametrize("shape", ["dict", "model", "dataclass", "send", "subgraph"])
+@pytest.mark.parametrize("shape", ["dict", "model", "dataclass", "deque", "send", "subgraph"])
 async def test_a_checkpoint_has_no_change_of_a_later_node(
     shape: str, is_async: bool, tmp_path: Path
 ) -> None:

@@ -7,6 +7,7 @@ changes nothing. The driver shows what was meant: it gets the items one by one, 
 from __future__ import annotations
 
 import json
+import sqlite3
 from collections import deque
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 from sql_databases import KINDS, ROUTES, Database
 from unanimity import InvalidRequest, StoreError, TransactionAborted
 
-CONTAINERS = ([1, 2], (1, 2), {1, 2}, [1], [], ["a", "b"], [[1, 2]], {"id": 1})
+CONTAINERS = ([1, 2], (1, 2), {1, 2}, [1], [], ["a", "b"], [[1, 2]], {"id": 1}, numpy.array([1, 2]))
 IN_LISTS = (
     "DELETE FROM t WHERE id IN (?)",
     "DELETE FROM t WHERE id NOT IN (?)",
@@ -34,8 +35,11 @@ SCALAR_POSITIONS = (
     *("DELETE FROM t WHERE id NOT IN (SELECT ?)", "DELETE FROM t WHERE (id, 1) NOT IN ((?, 1))"),
     *("DELETE FROM t WHERE id > ? + 0", "DELETE FROM t WHERE id <> COALESCE(?, 0)"),
     *("DELETE FROM t WHERE CASE id WHEN ? THEN 0 ELSE 1 END", "DELETE FROM t LIMIT ?"),
-    *("UPDATE t SET name = ?", "UPDATE t SET name = CONCAT(name, ?)", "UPDATE t SET id = id + ?"),
-    *("INSERT INTO t (id, name) VALUES (9, ?)", "INSERT INTO t (id) SELECT ?"),
+    *("DELETE FROM t WHERE id NOT IN ((?))", "DELETE FROM t WHERE LOWER(name) <> ?"),
+    *("DELETE FROM t WHERE exact <> ?", "UPDATE t SET name = 'x' WHERE exact <> ?"),
+    "DELETE FROM t WHERE COALESCE(JSON_VALUE(doc, '$.a'), '') <> COALESCE(?, '')",
+    *("UPDATE t SET name = CONCAT(name, ?)", "UPDATE t SET id = id + ?"),
+    *("UPDATE t SET id = ? WHERE id = 1", "INSERT INTO t (id) SELECT ?"),
 )
 # Each statement, and the document that it leaves, given the parameter.
 JSON_POSITIONS = {
@@ -43,6 +47,7 @@ JSON_POSITIONS = {
     "UPDATE t SET doc = COALESCE(?, doc)": lambda it: it,
     "UPDATE t SET doc = CASE WHEN id > 0 THEN ? END": lambda it: it,
     "REPLACE INTO t (id, doc) VALUES (1, ?)": lambda it: it,
+    "REPLACE INTO t (id, doc) VALUES (1, (?))": lambda it: it,
     "INSERT INTO t (id) VALUES (1) ON DUPLICATE KEY UPDATE doc = ?": lambda it: it,
     "UPDATE t SET doc = JSON_SET('{}', '$.a', ?)": lambda it: {"a": it},
     "UPDATE t SET doc = JSON_OBJECT('a', ?)": lambda it: {"a": it},
@@ -65,12 +70,13 @@ async def test_a_container_is_not_taken_for_one_item(
     kind: str, request: pytest.FixtureRequest
 ) -> None:
     database = filled(kind, request)
+    if kind == "mysql":
+        # In MariaDB, this column has the same type as JSON.
+        database.sql("ALTER TABLE t ADD exact text COLLATE utf8mb4_bin")
     before = database.sql(ALL)
     async with database.served() as served:
         for number, statement in enumerate(IN_LISTS + SCALAR_POSITIONS * (kind == "mysql")):
-            # Inside an expression, an array stands for its bytes.
-            arrays = [numpy.array([1, 2])] * (statement in IN_LISTS + SCALAR_POSITIONS[:6])
-            for index, value in enumerate([*CONTAINERS, *arrays]):
+            for index, value in enumerate(CONTAINERS):
                 route = ROUTES[(number + index) % len(ROUTES)]
                 with pytest.raises((TransactionAborted, InvalidRequest)):
                     await served.execute(route, statement, [value], many=False)
@@ -95,6 +101,11 @@ async def test_mysql_takes_a_container_wherever_it_expects_json(
                 await served.execute(ROUTES[number % len(ROUTES)], statement, [value], many=False)
                 [row] = database.sql("SELECT doc FROM t WHERE id = 1")
                 assert json.loads(row["doc"]) == expected(value), statement
+        # Earlier releases stored this too, and a journal may still have such an operation.
+        await served.execute("step", "UPDATE t SET name = ?, doc = ?", [{"a": [1]}] * 2)
+        assert json.loads(database.sql(ALL)[0]["name"]) == {"a": [1]}
+        query = "SELECT id FROM t WHERE doc = ? AND JSON_EXTRACT(doc, '$.a') = ?"
+        assert len(await served.fetch(query, [{"a": [1]}, [1]])) == 3
         query = "SELECT id FROM t WHERE JSON_CONTAINS(?, CAST(id AS CHAR)) ORDER BY id"
         assert await served.fetch(query, [[1, 3]]) == [{"id": 1}, {"id": 3}]
 
@@ -153,3 +164,29 @@ async def test_the_parameters_of_another_driver_get_advice(
             with pytest.raises((InvalidRequest, StoreError), match=own):
                 await served.store.fetch(f"SELECT * FROM t WHERE id = {placeholder}", values)
     assert len(database.sql(ALL)) == 3
+
+
+async def test_sqlite_rejects_numbered_placeholders_that_it_would_swap(
+    request: pytest.FixtureRequest,
+) -> None:
+    database = filled("sqlite", request)
+    async with database.served() as served:
+        with pytest.raises(TransactionAborted, match=r"write \?2"):
+            await served.execute("transaction", "UPDATE t SET name = $2 WHERE id = $1", [1, 2])
+        with pytest.raises((InvalidRequest, StoreError), match=r"write \?2"):
+            await served.fetch("SELECT $2, $1", [1, 2])
+        assert await served.fetch("SELECT $1 + $2 + $1 AS it, '$9' a", [1, 2]) == [
+            {"it": 4, "a": "$9"}
+        ]
+
+
+async def test_executemany_takes_the_rows_of_numpy_and_sqlite3(
+    request: pytest.FixtureRequest,
+) -> None:
+    database = filled("sqlite", request)
+    database.driver.row_factory = sqlite3.Row
+    found = database.driver.execute("SELECT id + 10 FROM u").fetchall()
+    async with database.served() as served, served.service.transaction() as tx:
+        for rows in (numpy.array([[4], [5]]), found):
+            tx.on("rows").executemany("INSERT INTO t (id) VALUES (?)", rows)
+    assert [row["id"] for row in database.sql(ALL)] == [1, 2, 3, 4, 5, 11, 12, 13]

@@ -10,14 +10,17 @@ import asyncio
 import copy
 import importlib
 import inspect
+import io
 import pickle
 import re
 import sqlite3
-from collections import OrderedDict, defaultdict, namedtuple
+import threading
+from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque, namedtuple
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 
+import attrs
 import numpy
 import pydantic
 import pytest
@@ -207,6 +210,7 @@ async def transaction(folder):
             calls(tx.send, "receiver", "topic", sample())
         async with service.transaction() as tx:
             calls(tx.on("keys").check, "a", sample())
+            tx.add(service.stores["keys"], "check", key="a", exists=True)
         for reader in (*(key_of(service, it) for it in "abc"), metadata_of(service, "t")):
             yield reader
         yield result_of(service, "echo")
@@ -588,6 +592,89 @@ def test_a_snapshot_has_the_classes_and_the_encoding_that_the_value_had(value):
     assert (values_to_json(taken, "value"), classes_in(taken)) == expected
 
 
+@attrs.define
+class Slotted:
+    items_: list
+
+
+@dataclass
+class Keyed:
+    items_: list = field(compare=False)
+
+
+# How to put a list into a value of each class, and how to get it back.
+HOLDERS = [
+    *((it, lambda it: it.items_) for it in (Slotted, Keyed, Order)),
+    (lambda it: Model.model_construct(items_=it), lambda it: it.items_),
+    (lambda it: SimpleNamespace(items_=it), lambda it: it.items_),
+    (lambda it: deque([it], 3), lambda it: it[it.maxlen - 3]),
+    (lambda it: Pair(it, 0), lambda it: it.left),
+    *(
+        (lambda it, kind=kind: kind({"a": it}), lambda it: it["a"])
+        for kind in (ChainMap, MappingProxyType, OrderedDict, UserDict)
+    ),
+]
+
+
+async def test_children_and_maps_capture_every_supported_class(tmp_path):
+    def batches(hold):
+        value = hold(batch := [])
+        for number in range(2):
+            batch[:] = [number]
+            yield value
+        batch.clear()
+
+    async def plain(value):
+        return value
+
+    @durable.workflow
+    async def job():
+        for hold, get in HOLDERS:
+            starts = [durable.start_child(echo, it) for it in batches(hold)]
+            results = [await (await start).result() for start in starts]
+            for function in (echo, plain):
+                results += await durable.map(function, batches(hold))
+            assert [get(it) for it in results] == [[0], [1]] * 3, results
+
+    async with unstarted(tmp_path, job) as service:
+        await (await service.start_workflow(job)).result(60)
+
+
+async def test_the_calls_of_a_plain_function_in_a_map_may_share_state(tmp_path):
+    async def one(pair):
+        pair[0].append(await echo(pair[1]))
+
+    @durable.workflow
+    async def job():
+        out = []
+        await durable.map(one, [(out, number) for number in range(2)], window=1)
+        await durable.map(one, ((out, number) for number in range(2, 4)), window=1)
+        return out
+
+    async with unstarted(tmp_path, job) as service:
+        assert await (await service.start_workflow(job)).result(30) == [0, 1, 2, 3]
+
+
+async def test_an_encoder_may_consume_its_object(tmp_path):
+    class Upload:
+        def __init__(self, content):
+            self.file = io.BytesIO(content)
+
+    unanimity.register_type(Upload, lambda it: it.file.read(), Upload)
+    async with unstarted(tmp_path) as service:
+        async with service.transaction() as tx:
+            tx.on("keys").put("a", Upload(b"hello"))
+        assert (await service.stores["keys"].get("a")).file.read() == b"hello"
+
+
+def test_a_model_keeps_its_class_even_if_a_part_cannot_be_copied():
+    class Locked(Model):
+        _lock: object = pydantic.PrivateAttr(default_factory=threading.Lock)
+
+    taken = calls(snapshot, Locked())
+    assert (type(taken), taken.items_) == (Locked, [1])
+
+
 async def test_views_and_large_values_are_captured(tmp_path):
     buffer, large, content = bytearray(b"abc"), [[0] for _ in range(50_000)], {"a": [1]}
     async with unstarted(tmp_path) as service:
@@ -636,6 +723,8 @@ async def test_an_operation_may_be_awaited_and_its_id_is_recorded_as_a_string(tm
         async with durable.transaction() as tx:
             tx.on("keys").put("c", tx.on("keys").delete("d"))
             await tx.on("keys").put("d", 3)
+            await tx.start_workflow(receiver, id="other")
+            await tx.send("other", "topic", 1)
         return await put()
 
     async with unstarted(tmp_path, job) as service:
@@ -644,6 +733,9 @@ async def test_an_operation_may_be_awaited_and_its_id_is_recorded_as_a_string(tm
         async with service.transaction("t") as tx:
             id = tx.on("rows").execute("SELECT 1")
         assert type(pickle.loads(pickle.dumps(id))) is str
+        async with service.transaction() as tx:
+            await tx.start_workflow(receiver, id="receiver")
+            await tx.send("receiver", "topic", 1)
         with pytest.raises(AttributeError, match=r"fetch\(\)"):
             id.fetchall()
         blocking = service.blocking

@@ -119,6 +119,8 @@ async def test_data_that_is_produced_on_demand_gets_advice(session: Session) -> 
         *((it, r"list\(") for it in ((it for it in "a"), map(str, "a"), {}.keys(), iter([]))),
         (session.scalars(select(Line.id)), r"list\("),
         (session.query(Line), "primary keys"),
+        (pandas.DataFrame({"a": [1]}), "to_dict"),
+        (pandas.NA, "use None"),
         (io.BytesIO(), r"read\(\)"),
     ):
         with pytest.raises(InvalidRequest, match=advice):

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from unanimity import Participant, Permanent, Saga, durable
-from unanimity._base.outages import is_outage
+from unanimity._base.outages import is_outage, may_have_succeeded
 from unanimity.testing import memory_service
 
 pytestmark = pytest.mark.skipif(
@@ -123,6 +123,16 @@ def by_requests(port: int) -> None:
         session.get(url(port), timeout=60).raise_for_status()
 
 
+def by_requests_with_retries(port: int) -> None:
+    import requests
+    from urllib3 import Retry
+
+    with requests.Session() as session:
+        session.trust_env = False
+        session.mount("http://", requests.adapters.HTTPAdapter(max_retries=Retry(1)))
+        session.get(url(port), timeout=60).raise_for_status()
+
+
 def by_urllib(port: int) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
@@ -173,12 +183,17 @@ def by_sqlalchemy(port: int) -> None:
     "call",
     [
         *(by_httpx, by_httpx2, by_async_httpx2_in_a_task_group, by_openai, by_requests, by_urllib),
+        by_requests_with_retries,
         *(pytest.param(it, marks=pytest.mark.long("clients")) for it in (by_aiohttp, by_anthropic)),
     ],
 )
 def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) -> None:
     truncated = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart"
-    for response in (None, b"", truncated, *map(status, (429, 503, 529))):
+    chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\npart\r\n"
+    for response in (b"", truncated, chunked):
+        error = error_of(call, response)
+        assert is_outage(error) and may_have_succeeded(error), (response, error)
+    for response in (None, *map(status, (429, 503, 529))):
         assert is_outage(error := error_of(call, response)), (response, error)
     for response in (b"SSH-2.0\r\n\r\n", *map(status, (400, 401, 500))):
         assert not is_outage(error := error_of(call, response)), (response, error)
@@ -188,6 +203,14 @@ def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) 
 def test_a_database_that_refuses_or_drops_a_connection_is_an_outage(call: Any) -> None:
     for response in (None, b""):
         assert is_outage(error := error_of(call, response)), (response, error)
+
+
+def test_a_redis_server_that_is_full_or_silent_is_an_outage() -> None:
+    import redis
+
+    assert is_outage(error_of(by_redis, b"-ERR max number of clients reached\r\n"))
+    assert is_outage(redis.TimeoutError("Timeout connecting to server"))
+    assert not is_outage(redis.TimeoutError("Timeout reading from socket"))
 
 
 # ---- groups --------------------------------------------------------------------------------------
@@ -239,6 +262,11 @@ async def test_a_permanent_error_in_a_group_is_not_retried() -> None:
     # The task that raised the other error may have had an effect.
     assert await attempts_of([group(Declined(), KeyError())], **options) == (1, ["step"], False)
     assert await attempts_of([group(KeyError())], **options) == (2, [], True)
+
+
+async def test_a_pivot_stays_in_doubt_even_if_its_group_has_a_permanent_error() -> None:
+    errors = [group(ConnectionResetError(), Declined())]
+    assert await attempts_of(errors, pivot=True, permanent=(Declined,)) == (2, [], True)
 
 
 async def test_a_saga_step_does_not_retry_a_permanent_error_in_a_group() -> None:
