@@ -190,11 +190,12 @@ def by_sqlalchemy(port: int) -> None:
 def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) -> None:
     truncated = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart"
     chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\npart\r\n"
-    for response in (b"", truncated, chunked):
+    for response in (b"", truncated, chunked, status(502), status(504)):
         error = error_of(call, response)
         assert is_outage(error) and may_have_succeeded(error), (response, error)
     for response in (None, *map(status, (429, 503, 529))):
-        assert is_outage(error := error_of(call, response)), (response, error)
+        error = error_of(call, response)
+        assert is_outage(error) and not may_have_succeeded(error), (response, error)
     for response in (b"SSH-2.0\r\n\r\n", *map(status, (400, 401, 500))):
         assert not is_outage(error := error_of(call, response)), (response, error)
 
@@ -203,6 +204,7 @@ def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) 
 def test_a_database_that_refuses_or_drops_a_connection_is_an_outage(call: Any) -> None:
     for response in (None, b""):
         assert is_outage(error := error_of(call, response)), (response, error)
+        assert may_have_succeeded(error) == (response is not None), error
 
 
 def test_a_redis_server_that_is_full_or_silent_is_an_outage() -> None:
