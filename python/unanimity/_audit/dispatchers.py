@@ -17,11 +17,11 @@ from .._base.ids import mint
 from .._base.workflow_names import is_dispatcher
 from .._coordination.internals import Internals
 from .._engine import COMPACT_TOPIC
+from .person import CERTAIN, Person
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator, Trace
-    from .person import Person
 
 __all__ = ["Dispatchers"]
 
@@ -56,7 +56,11 @@ class Dispatchers:
             await asyncio.sleep(_POLL_SECONDS)
             traces = await self._person.read(ids)
         person = self._person
-        traces = [it for it in traces if it.mention and not person.is_checked("journal", it.id)]
+        traces = [
+            it
+            for it in traces
+            if it.mention == CERTAIN or (it.mention and not person.is_checked("journal", it.id))
+        ]
         self.locations = [person.location("journal", it.id) for it in traces]
         return self._left(traces, request_id)
 

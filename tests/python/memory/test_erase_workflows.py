@@ -141,6 +141,9 @@ async def test_a_schedule_is_reported_until_it_is_deleted(new_service, tmp_path,
             await complete(service, (await schedule.run_now()).id)
         [left] = await left_by_erase(service)
         assert "of 1 schedule;" in left and ".delete()" in left and schedule_id(id) in left
+        # Only an id can be a coincidence.
+        receipt = await service.erase(PERSON, {"rows": "facts.id"}, checked=["journal"])
+        assert receipt.is_complete == (not user)
         await schedule.delete()
         await assert_erased(service, tmp_path)
         assert [it.id for it in await service.schedules()] == ["other"]
