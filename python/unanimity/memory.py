@@ -591,7 +591,7 @@ class Memory(AsyncResource):
                 "columns= does not specify which column holds the subject of a fact"
             )
         receipt = await self.service.erase(
-            name,
+            subject,
             self.keys,
             column=self._stores.subject_column,
             checked=checked,

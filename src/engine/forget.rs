@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::removal::{Removal, needs_clearing, with_parts};
+use crate::journal::removal::{Removal, is_erasure_note, needs_clearing, with_parts};
 use crate::journal::{HistoryFilter, Journal, JournalError, Removable, StoredCoordination};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::notes::WORKFLOWS_STORE;
@@ -256,8 +256,10 @@ impl History {
                 Timestamp(began_until.0 - 1)
             };
             let is_last = page.len() < PAGE;
-            let fresh: Vec<&StoredCoordination> =
-                page.iter().filter(|stored| !seen.contains(&stored.request.id)).collect();
+            let fresh: Vec<&StoredCoordination> = page
+                .iter()
+                .filter(|it| !seen.contains(&it.request.id) && !is_erasure_note(&it.request))
+                .collect();
             let (cleared, done) = self.clear(&fresh, until).await?;
             outcome = outcome.and(done);
             if let Some(Policy { longer, is_on_demand }) = policy {

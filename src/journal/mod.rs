@@ -463,7 +463,8 @@ impl Removable {
         match self {
             Self::All => "true".into(),
             Self::WithoutSteps => "coordination_type IN ('two_phase_commit', 'event_sourcing') \
-                 AND CAST(metadata AS TEXT) NOT LIKE '%\"unanimity.run\":%'"
+                 AND CAST(metadata AS TEXT) NOT LIKE '%\"unanimity.run\":%' \
+                 AND CAST(metadata AS TEXT) NOT LIKE '%\"unanimity_erasure\":%'"
                 .into(),
             Self::EventData(_) => "false".into(),
             Self::WithIds(ids) if ids.is_empty() => "false".into(),

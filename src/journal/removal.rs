@@ -20,6 +20,12 @@ use crate::model::value::Value;
 
 const IDS_PER_REQUEST: usize = 200;
 
+/// Whether a request holds what an erasure has left to do. Without it, the next erasure would be
+/// complete, so retention and `gc` keep it.
+pub fn is_erasure_note(request: &CoordinationRequest) -> bool {
+    request.metadata.get("unanimity_erasure").is_some()
+}
+
 /// The run or the choreographed saga that a request is a part of.
 pub fn whole_of(request: &CoordinationRequest) -> Option<CoordinationId> {
     let run = || CoordinationId::new(request.metadata.get(RUN_KEY)?.as_text()?).ok();

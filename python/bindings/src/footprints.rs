@@ -187,11 +187,11 @@ fn texts_in(value: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     Ok(footprint::texts_in(&value_of(value)?))
 }
 
-/// The footprints of a list of operations in the journal's JSON format. Empty for any other text.
+/// The footprints of a list of operations in the journal's JSON format.
 #[pyfunction]
 fn changes_in(json: &str, syntaxes: BTreeMap<String, String>) -> PyResult<Vec<Change>> {
-    let (syntaxes, operations) =
-        (syntaxes_of(syntaxes)?, Value::from_json(json).unwrap_or_default());
+    let syntaxes = syntaxes_of(syntaxes)?;
+    let operations = Value::from_json(json).map_err(|it| PyValueError::new_err(it.to_string()))?;
     let operations = operations.as_list().unwrap_or_default().iter();
     Ok(operations.map(|it| footprint::Change::of(it, &syntaxes, None).into()).collect())
 }

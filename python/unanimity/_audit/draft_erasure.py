@@ -32,6 +32,8 @@ class DraftErasure:
         self.stores = [tables.store for tables in self._candidates]
         self.ids: set[str] = set()
         """The erased drafts, whose titles and reasons the journal may still contain."""
+        self.of_runs: set[str] = set()
+        """The drafts that the person's runs have created."""
         self.uncertain: set[str] = set()
         """The drafts that may be about the person, and have not been reviewed."""
 
@@ -71,11 +73,18 @@ class DraftErasure:
             mentions[id] = max(mention, mentions.get(id, 0))
         for row in await tables.select("1 = 1"):
             id = row["id"]
-            people = [it for it in ("decided_by", "reviewers") if row[it] in person.spellings]
-            if people:
-                operations.append(tables.update(row, **dict.fromkeys(people)))
-            mention = max(mentions.get(id, 0), person.mention_in([row["title"], row["reason"]]))
+            is_reviewer, reason = row["reviewers"] in person.spellings, row["reason"]
+            is_awaited = is_reviewer and row["state"] == "pending"
+            cleared = ["reviewers"] * (is_reviewer and not is_awaited)
+            if row["decided_by"] in person.spellings:
+                cleared, reason = [*cleared, "decided_by", "reason"], None
+            if cleared:
+                operations.append(tables.update(row, **dict.fromkeys(cleared)))
+            mention = max(mentions.get(id, 0), person.mention_in([row["title"], reason]))
+            if is_awaited or (id in self.of_runs and row["state"] != "erased"):
+                mention = max(mention, POSSIBLE)
             if mention == CERTAIN or (mention and person.is_confirmed("drafts", id)):
+                operations += [tables.update(row, reviewers=None)] * is_awaited
                 operations += tables.void(row)
                 continue
             if mention and not person.is_checked("drafts", id):

@@ -172,6 +172,7 @@ class Eraser:
         """Delete the data, verify the deletion, and clean up the journal and the files."""
         receipt = Erasure([])
         await self._journal.find_ids()
+        self._drafts.of_runs = self._leftovers.of_kind("draft")
         with _reading(self._table.name, "nothing was deleted"):
             await self._conversations.revoke_buffered_writes()
         locks = await self._lock_subject(receipt)
@@ -188,6 +189,7 @@ class Eraser:
         finally:
             locks.close()
         await self._drafts.notify_runs()
+        self._leftovers.keep_only("draft", self._drafts.of_runs & self._drafts.uncertain)
         self._report_facts_and_drafts(receipt)
         await self._clean_history(receipt, open_at_erasure)
         await self._count_parked_events(receipt)
@@ -212,8 +214,8 @@ class Eraser:
             receipt.locations += [person.location("store", rows, id) for id in stale]
         if drafts := [person.location("drafts", id) for id in sorted(self._drafts.uncertain)]:
             receipt.left.append(
-                f"{count_of(len(drafts), 'draft')} that may be about the person, because the "
-                f"subject is part of a longer text or equals a number: {listed(drafts)}. Add the "
+                f"{count_of(len(drafts), 'draft')} that may be about the person, or that the "
+                f"person's runs have made or the person must review: {listed(drafts)}. Add the "
                 "person's to confirmed=, and the others to checked=, and erase again"
             )
             receipt.locations += drafts
@@ -329,7 +331,8 @@ class Eraser:
             if isinstance(store, SqlStore):
                 await self._clean_outbox(name, store, receipt)
         # Ids may be personal data too, so they stay only if something must be found by them again.
-        needs_ids = len(receipt.left) > reported and bool(note.journal_ids)
+        needs_ids = len(receipt.left) > reported or journal.is_uncertain_by_id
+        needs_ids &= bool(note.journal_ids)
         self._report_bus(receipt)
         if leftovers.of_kind("space"):
             receipt.left.append(
@@ -419,7 +422,7 @@ class Eraser:
         """Delete rejected requests that mention the subject. The others will run soon."""
         try:
             waiting, uncertain = await self._delete_rejected(name, store)
-        except UnanimityError as error:
+        except (UnanimityError, ValueError) as error:
             receipt.left.append(
                 f"the outbox of '{name}', if it has one: {error}; erase again once the store is "
                 "available"

@@ -17,11 +17,12 @@ from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
+from .._engine import RunHistory
 from .._exceptions import UnanimityError
 from .._facts.marks import NOTED_IDS
 from .._stores import own_method
 from .draft_tables import DRAFT_NAMES, DRAFT_PREFIX
-from .keys import KeyValueKeys, StoreKeys, TableKeys
+from .keys import KeyValueKeys, StoreKeys, TableKeys, is_number
 from .leftovers import Location, listed
 from .note import NOTE_KEY, Note
 from .person import CERTAIN, Person, TracedEvent
@@ -43,6 +44,7 @@ ERASING_IDS = "unanimity_erasing_ids"
 _IDS_PER_BATCH = 200
 _POLL_SECONDS = 0.05
 _ATTEMPTS_MAX = 4
+_DRAFT_CREATION = "draft_create"
 _REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase again"
 
 
@@ -72,7 +74,9 @@ class JournalErasure:
         """Find the person's previously deleted ids, which now exist only in the journal."""
         note, spellings = self._note, self._person.spellings
         key_values = [it for it in self._stores if not isinstance(it, TableKeys)]
-        for trace in await self._person.find([self._person.digest]):
+        found = await self._person.find([self._person.digest])
+        await self._find_drafts([it.id for it in found if it.is_run and it.mention == CERTAIN])
+        for trace in found:
             if NOTE_KEY in trace.metadata:
                 note.read(trace)
                 continue
@@ -89,6 +93,15 @@ class JournalErasure:
             if is_certain and len(_ids_in(trace, trace.changes, key_values)) == 1:
                 note.journal_ids.update(_ids_in(trace, applied, key_values))
 
+    async def _find_drafts(self, run_ids: list[str]) -> None:
+        """Find the drafts that these runs have created, which need not name the person."""
+        for trace in await self._person.read(run_ids) if run_ids else ():
+            read = partial(_read_run, trace.id)
+            records = await Internals(self._service).call_engine(read) if trace.is_run else None
+            for call in RunHistory(records).calls() if records else ():
+                if call.name == _DRAFT_CREATION:
+                    self._note.leftovers.add(Location("draft", "", call.arguments()["id"]))
+
     async def find(
         self, conversations: Conversations, drafts: Collection[str], timeout_seconds: float
     ) -> None:
@@ -103,7 +116,7 @@ class JournalErasure:
                 continue
             if self._concerns(trace, names, drafted) or conversations.concerns(trace):
                 ids.add(trace.id)
-            elif trace.mention and not is_of_known_people(trace):
+            elif (trace.mention and not is_of_known_people(trace)) or self._refers_to_id(trace):
                 self._uncertain.append(trace)
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
         self.traces, deadline = await person.read(ids), monotonic() + timeout_seconds
@@ -128,6 +141,23 @@ class JournalErasure:
             or not names.isdisjoint(trace.metadata.get(DRAFT_NAMES, ()))
             or not self._note.journal_ids.isdisjoint(_ids_in(trace, trace.changes, self._stores))
         )
+
+    def _refers_to_id(self, trace: Trace) -> bool:
+        """Whether a statement has stored one of the person's ids, as in a child table."""
+        stem = self._table._table.bare_name.lower().removesuffix("s")
+        # An equal number is common, so its column must be named after the table.
+        columns = {stem, f"{stem}_id", f"{stem}id"}
+        return NOTED_IDS not in trace.metadata and any(
+            not is_number(id) or not columns.isdisjoint(change.names)
+            for change in trace.changes
+            if change.is_applied and change.tables
+            for id in self._note.deleted_ids.intersection(change.values)
+        )
+
+    @property
+    def is_uncertain_by_id(self) -> bool:
+        """Whether a reported coordination can only be found again by the person's ids."""
+        return any(not it.mention for it in self._uncertain if self._refers_to_id(it))
 
     def _names_of(self, ids: Collection[str]) -> Iterator[str]:
         """Yield the ids, and the keys derived from them, as they appear in operations."""
@@ -285,8 +315,8 @@ class JournalErasure:
             }
             receipt.left.append(
                 f"{count_of(len(locations), 'coordination')} that may be about the person, because "
-                "the subject is part of a longer text, equals a number, or was passed on together "
-                f"with other values: {listed(locations)}"
+                "the subject is in a longer text or equals a number, or the record has an id or a "
+                f"value of the person's: {listed(locations)}"
                 + (f", with writes to {listed(written)}" if written else "")
                 + f". Review each with `{Internals(self._service).command('show')}`. {_REVIEW}"
             )
@@ -308,6 +338,10 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
     keys = {store.name: store for store in stores}
     ids = {id for it in changes if it.store in keys for id in keys[it.store].ids_in(it)}
     return ids.union(id for id, _ in trace.metadata.get(NOTED_IDS, ()))
+
+
+def _read_run(id: str, engine: Coordinator, future: asyncio.Future[str | None]) -> None:
+    engine.runs().read(id, future)
 
 
 def _remove(

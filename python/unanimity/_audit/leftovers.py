@@ -6,6 +6,7 @@ checked it. A read that fails shows nothing.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
@@ -27,7 +28,9 @@ if TYPE_CHECKING:
 __all__ = ["Leftovers", "Location", "listed"]
 
 _IDS_PER_BATCH = 200
-_PARAMETERS_MAX = 20_000
+# SQLite limits the depth of an expression to 1,000.
+_TESTS_MAX = 500
+_ESCAPABLE = re.compile(r"[^A-Za-z0-9 @.-]+")
 _NAMED_MAX = 10
 
 
@@ -37,7 +40,7 @@ class Location(NamedTuple):
     kind: str
     """In a store: "table", "key", "id" (under `keys`), "row" (of the first table), "unknown",
     "projection" or "deleted" (a key that may have older versions). Elsewhere: "stream", "run",
-    "bus" or "space" (in the journal's file).
+    "draft", "bus" or "space" (in the journal's file).
     """
     store: str
     name: str
@@ -51,7 +54,7 @@ class _Rows:
     links: set[str] | None = field(default_factory=set)
     """Forms of the subject, and ids of the person. Each row has one. None if that is not known."""
     values: set[str] | None = field(default_factory=set)
-    """The strings that were written. None if a statement may have computed others."""
+    """The strings that were written. None if a statement may have copied others."""
     were_seen: bool = False
     """Whether a read has found rows by these links."""
 
@@ -149,29 +152,36 @@ class Leftovers:
     async def _has_rows(self, store: SqlStore, location: Location) -> bool:
         """Whether a table may still have a row that the person's statements wrote."""
         table, rows = Table(store, "table.id", "the table"), self._rows[location]
-        select = f"SELECT * FROM {'.'.join(map(table.quoted, location.table))}"
+        select = f"SELECT * FROM {'.'.join(map(table.quoted, location.table))} WHERE 1 = 1"
+        is_first = location.store == self._table.name and await self._table.is_own(location.table)
+        if is_first:
+            # The person's rows are deleted, and the others are someone else's.
+            select += f" AND {table.quoted(self._column)} IS NULL"
         if not (first := await store.fetch(f"{select} LIMIT 1")):
             return False
+        columns = [as_text(table, table.quoted(it)) for it in first[0]]
 
-        async def has_any(values: Collection[str]) -> bool:
-            columns = [as_text(table, table.quoted(it)) for it in first[0]]
-            for some in batches(sorted(values), max(1, _PARAMETERS_MAX // len(columns))):
-                marks = ", ".join("?" * len(some))
-                condition = " OR ".join(f"{it} IN ({marks})" for it in columns)
-                if await table.fetch(f"{select} WHERE {condition} LIMIT 1", *some * len(columns)):
+        async def has_any(test: str, values: Collection[str]) -> bool:
+            for some in batches(sorted(values), max(1, _TESTS_MAX // len(columns))):
+                condition = " OR ".join(test.format(it) for it in columns for _ in some)
+                query = f"{select} AND ({condition}) LIMIT 1"
+                if await table.fetch(query, *some * len(columns)):
                     return True
             return False
 
         if rows.links is None:
             return True
-        if await has_any(rows.links):
+        if await has_any("{} = ?", rows.links):
             rows.were_seen = True
             return True
         if rows.were_seen:
             return False
-        # The link may have been cleared in a row that stays, as by ON DELETE SET NULL.
-        texts = [it for it in rows.values or () if not is_number(it) and it not in rows.links]
-        return not texts or await has_any(texts)
+        # A row may have lost its link, as by ON DELETE SET NULL, or have it inside a longer value.
+        texts = {it for it in rows.values or () if not is_number(it)}
+        if not is_first and texts <= rows.links:
+            return True
+        patterns = {f"%{_ESCAPABLE.sub('%', it.lower())}%" for it in texts | rows.links}
+        return await has_any("lower({}) LIKE ?", patterns)
 
     def _name_of(self, location: Location) -> str:
         keys = self._keys.get(location.store)

@@ -109,7 +109,11 @@ class Person:
 
     def masked(self, name: str) -> str:
         """Return a key or an id as a receipt shows it."""
-        return self._words.sub(_MASK, name)
+        masked = self._words.sub(_MASK, name)
+        if masked.replace(_MASK, self.text) == name:
+            return masked
+        # Another name may be masked in the same way.
+        return f"{masked}~{sha256(name.encode()).hexdigest()[:6]}"
 
     def location(self, *path: str) -> str:
         """Return the name of a location. Its last part may contain the subject."""

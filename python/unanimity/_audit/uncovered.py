@@ -48,7 +48,9 @@ class UncoveredChanges:
             if CHECKPOINT_NOTE in trace.metadata:
                 continue
             for change in trace.changes:
-                if change.is_lasting and (trace.whole, change.operation_id) not in undone:
+                is_lasting = change.is_lasting and (trace.whole, change.operation_id) not in undone
+                # A compensation may only mark a row as cancelled, so its table must be read.
+                if is_lasting or (change.is_applied and change.tables and not trace.is_run):
                     async for location in self._locations(trace, change):
                         leftovers.add(location, change)
 
@@ -82,6 +84,9 @@ class UncoveredChanges:
             if keys is not None and await self._is_covered(keys, table):
                 if fact is None:
                     ids = list(keys.ids_in(change))
+                    if keys is self._table and change.mention and "insert" in change.names:
+                        # The database may have generated the id of a row without a subject.
+                        yield Location("table", change.store, ".".join(table), tuple(table))
                 else:
                     # A memory commits the changes of several callers together.
                     ids = [fact] if change.mention and fact not in self._derived else []

@@ -11,6 +11,7 @@ from .._engine import values_from_json
 from .._exceptions import InvalidRequest, InvalidUse, TransactionAborted
 from .._stores.names import name_in
 from .._stores.similarity import is_same_vector
+from ..stores import SqlStore
 from .changes import KeyChange
 from .recording import Addition, DraftTransaction, has_values, read_key, value_digest
 
@@ -115,7 +116,15 @@ class Content:
         named = [it for it in operations if it["operation_id"] in failed]
         if not named:
             # A custom or remote store can only name the operation in its message.
-            checks = [it for it in operations if it["type"] == "check"]
+            checks = [
+                it
+                for it in operations
+                if it["type"] == "check"
+                or (
+                    it.get("expect_rows") is not None
+                    and not isinstance(self._service.stores.get(it["store"]), SqlStore)
+                )
+            ]
             named = [it for it in checks if f"'{it['operation_id']}'" in str(error)]
         return [(it["store"], it.get("key") or it.get("statement") or it["type"]) for it in named]
 

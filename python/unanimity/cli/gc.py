@@ -101,6 +101,7 @@ def _print_kept(kept: int, *, is_clustered: bool) -> None:
             )
         )
     )
+    say("the note of an incomplete erasure is kept until `unanimity erase` completes")
 
 
 def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
@@ -145,6 +146,8 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
     """Count the coordinations that must be kept because no one set in `stores` has all their
     stores.
     """
+    from .._audit.note import NOTE_KEY
+
     before, count, held = (time.time() - age) * 1e6, 0, Counter[str]()
     # Parts are newer than their run, so they come first.
     for row in pages(reader, history_filter(None, None, None, None, 1)):
@@ -157,7 +160,7 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
         needed = {it for it in names if it != INBOX_STORE and not workflows_in([it])}
         is_remembered = run is not None or row["coordination_type"] not in _WITHOUT_STEPS
         is_clear = not is_remembered or any(known >= needed for known in stores)
-        if not is_clear or row["coordination_id"] in held:
+        if not is_clear or row["coordination_id"] in held or NOTE_KEY in row["metadata"]:
             count += 1
             held[run] += 1
     return count

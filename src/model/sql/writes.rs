@@ -48,7 +48,7 @@ impl Writes {
                 !(is_table && (has(&["select"]) || all.windows(2).any(is_query)));
         } else if verb.is(QUERIES) || verb.is(CHANGES) || verb.is(WITHOUT_VALUES) {
             writes.read_changes(all, syntax);
-            if verb.is(QUERIES) && writes.tables.is_empty() {
+            if (verb.is(QUERIES) || verb.is(&["delete"])) && writes.tables.is_empty() {
                 // A function in SQLite cannot write.
                 let is_pure = syntax == Syntax::Sqlite || calls_only_pure_functions(all);
                 writes.is_understood &= is_pure && !has(&["into"]);
@@ -193,6 +193,7 @@ mod tests {
             (Postgres, "SELECT add_customer($1)"),
             (Postgres, "DO $$ BEGIN INSERT INTO a VALUES (1); END $$"),
             (Postgres, "DELETE FROM a; CALL b()"),
+            (Postgres, "DELETE FROM a WHERE archive($1)"),
             (Mysql, "CALL a(?)"),
             (Mysql, "UPDATE a JOIN b USING (id) SET b.c = ?"),
             (Cypher, "CREATE (a:A)-[:R]->({b: 1})"),

@@ -25,6 +25,7 @@ use crate::model::notes::{
     CALL_KEY, HISTORY_KEY, INCARNATION_KEY, LAST_RESOURCE_KEY, OPTIONS_KEY, RUN_KEY, SCHEDULE_KEY,
     WORKFLOW_KEY,
 };
+use crate::model::operation::Operation;
 use crate::model::outcome::{Outcome, StoreSummary};
 use crate::model::queue::{Notice, QueueEntry};
 use crate::model::record::Record;
@@ -148,8 +149,9 @@ impl<'a> Footprint<'a> {
             consistency: _,
             root: _,
         } = request;
-        for operation in operations {
-            self.value(&operation.body);
+        for Operation { id, body, store: _, kind: _ } in operations {
+            self.value(body);
+            self.ids.extend((!id.starts_with(request.id.as_str())).then_some(id.as_str()));
         }
         self.metadata(metadata);
     }

@@ -86,7 +86,8 @@ class Journal:
     def assert_has_only(self, *ids: str) -> None:
         """Check the tables. A cluster has none, because it keeps a run's records together."""
         for table in TABLES if self.kind != "cluster" else ():
-            sql = f"SELECT DISTINCT run_id FROM {table} ORDER BY 1"
+            runs = "run_id NOT LIKE 'unanimity.queue/%'"
+            sql = f"SELECT DISTINCT run_id FROM {table} WHERE {runs} ORDER BY 1"
             if self._postgres is not None:
                 rows = self._postgres.query(self._database, sql)
             else:

@@ -102,6 +102,9 @@ async def test_every_marker_is_gone_or_listed(place, has_agents: bool) -> None:
                 add_agents(world, {})
             for person in everyone:
                 await world.live(person)
+                # The bytes in a draft are encoded, which would leave a person without a marker.
+                if set(person.ways) == {"draft"}:
+                    await world.live(person, [canary.customer])
             await world.until_quiet()
             random.shuffle(everyone)
             people, others = everyone[:ERASED], everyone[ERASED:]

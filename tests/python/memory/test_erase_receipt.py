@@ -11,8 +11,11 @@ from uuid import UUID
 
 import pytest
 
+from cli_journals import run as run_command
 from unanimity import (
+    CoordinationRequest,
     CoordinationService,
+    CoordinationType,
     FileStore,
     InvalidRequest,
     MySqlStore,
@@ -52,13 +55,26 @@ async def onboard(user: object = None, quantity: int = 0, failure: str = "") -> 
             await fail(failure)
 
 
+async def write_letter(tx, text: str) -> None:
+    tx.on("files").put("letter", text)
+
+
+@durable.workflow
+async def propose(user: str, text: str) -> None:
+    draft = durable.Draft("A letter")
+    await draft.add(write_letter, text)
+    await draft.apply()
+
+
 @pytest.fixture
 async def service(tmp_path):
     with closing(sqlite3.connect(tmp_path / "rows.db")) as rows, rows:
         for statement in TABLES:
             rows.execute(statement)
     stores = {"rows": SqliteStore(tmp_path / "rows.db"), "files": FileStore(tmp_path / "files")}
-    async with CoordinationService(stores, journal=tmp_path / "j.db", workflows=[onboard]) as it:
+    async with CoordinationService(
+        stores, journal=tmp_path / "j.db", workflows=[onboard, propose]
+    ) as it:
         yield it
 
 
@@ -309,3 +325,59 @@ async def test_a_large_journal_is_listed_until_it_is_rewritten(service, monkeypa
         assert (await service.erase("ann", KEYS)).locations == ["space"]
     assert (await service.erase("ann", KEYS, confirmed=["space"])).is_complete
     assert (await service.erase("ann", KEYS)).is_complete
+
+
+@pytest.mark.parametrize(
+    ("statement", "table"),
+    [
+        ("INSERT INTO card (pin) VALUES (json_object('by', ?, 'pin', ?))", "card"),
+        ("INSERT INTO customer (user_id) VALUES (? || ?)", "customer"),
+    ],
+    ids=["in another table", "with a generated id"],
+)
+async def test_a_computed_value_is_listed_even_after_gc(service, tmp_path, statement, table):
+    await execute(service, (statement, "ann", "a secret"))
+    gc = "gc", "--older-than", "0s", "--journal", str(tmp_path / "j.db")
+    for more in ([], ["--store", f"rows=sqlite:{tmp_path / 'rows.db'}"], []):
+        assert (await service.erase("ann", KEYS)).locations == [f"store/rows/{table}"]
+        assert (await asyncio.to_thread(run_command, *gc, *more)).returncode == 0
+
+
+async def test_a_row_that_a_compensation_has_only_marked_is_listed(service):
+    step = {"store": "rows", "type": "execute"}
+    mark = {"type": "execute", "statement": "UPDATE card SET pin = pin || ' cancelled'"}
+    operations = [
+        {**step, "statement": "INSERT INTO card VALUES (1, 'ann', 'abcd')", "compensation": mark},
+        {**step, "statement": "INSERT INTO stock VALUES (100, 1)", "compensation": None},
+    ]
+    kind = CoordinationType.SAGA_ORCHESTRATION
+    await service.coordinate_transaction(CoordinationRequest("saga", kind, ["rows"], operations))
+    assert (await service.erase("ann", KEYS)).locations == ["store/rows/card"]
+
+
+async def test_a_later_write_with_only_the_persons_id_is_listed(service):
+    await add_ann(service)
+    await execute(service, ("CREATE TABLE visit (n INTEGER PRIMARY KEY, customer_id, text)",))
+    async with service.transaction("visit") as tx:
+        tx.on("rows").execute("INSERT INTO visit (customer_id, text) VALUES (?, 'a secret')", [7])
+    for _ in range(2):
+        assert (await service.erase("ann", KEYS)).locations == ["journal/visit"]
+    receipt = await service.erase("ann", KEYS, confirmed=["journal/visit"])
+    assert receipt.locations == ["store/rows/visit"]
+
+
+async def test_a_draft_of_the_persons_run_is_listed(service):
+    await (await service.start_workflow(propose, "ann", "a secret")).result()
+    for _ in range(2):
+        [location] = (await service.erase("ann", KEYS)).locations
+    receipt = await service.erase("ann", KEYS, confirmed=[location])
+    assert receipt.locations == ["store/files/letter"]
+    assert "a secret" not in (await service.history()).to_json()
+
+
+async def test_names_that_are_masked_alike_can_be_confirmed_separately(service):
+    for id in ("ann-1", "lee-1"):
+        await run(service, id, user="a letter to ann lee")
+    first, _ = (await service.erase("ann lee", KEYS)).locations
+    await service.erase("ann lee", KEYS, confirmed=[first])
+    assert len([it async for it in service.list_workflows()]) == 1
