@@ -222,7 +222,7 @@ WORKLOADS = (
         journal="postgres",
         relative_goals={("4 workers", "1 worker"): {1: 3.5}},
         note="Another process has queued a backlog of runs. Each has one synchronous step that "
-        "blocks for 50 ms, and the queue has `max_per_process=2`.",
+        "blocks for 50 ms, and the queue has `max_per_process=1`.",
     ),
     Workload(
         "workflow-step",

@@ -14,7 +14,7 @@ from measure import Case, Row, main
 from unanimity import CoordinationService, durable
 
 _STEP_SECONDS = 0.05
-_PER_PROCESS = 2
+_PER_PROCESS = 1
 _SECONDS_MIN = 3.0
 
 

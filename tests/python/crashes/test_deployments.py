@@ -51,7 +51,7 @@ class _Load(threading.Thread):
     def run(self) -> None:
         for number in count():
             # Keep a backlog, but not one that grows with the slowness of the machine.
-            while number > len(_ended(self.site, "announce")) + _BACKLOG:
+            while number > _jobs_ended(self.site) + _BACKLOG:
                 if self.is_over.wait(0.2):
                     return
             self.site.note("ordered", f"r{number}")
@@ -68,10 +68,14 @@ def _ended(site: Site, step: str) -> set[str]:
     return {line[2] for line in site.lines() if line[:2] == ["end", step]}
 
 
+def _jobs_ended(site: Site) -> int:
+    return site.effects.read_bytes().count(b"end announce")
+
+
 def _let_it_work(site: Site) -> None:
     """Wait for some jobs to end, unless a release cannot run any of the waiting ones."""
-    ended, until = len(_ended(site, "announce")), time.monotonic() + 3
-    while len(_ended(site, "announce")) < ended + 8 and time.monotonic() < until:
+    ended, until = _jobs_ended(site), time.monotonic() + 3
+    while _jobs_ended(site) < ended + 8 and time.monotonic() < until:
         time.sleep(0.1)
 
 

@@ -75,7 +75,8 @@ def write_releases(folder: Path) -> list[Path]:
     """Create the folders of all releases."""
     releases, previous = [], EXAMPLE
     for number, edits in enumerate(_EDITS):
-        release = previous = Path(shutil.copytree(previous, folder / f"release-{number}"))
+        release = folder / f"release-{number}"
+        previous = shutil.copytree(previous, release, ignore=shutil.ignore_patterns("__pycache__"))
         (release / "reports.py").write_text(_REPORTS)
         for name, old, new in edits:
             text = (release / name).read_text()
@@ -138,7 +139,6 @@ class Site(contextlib.ExitStack):
                 "EFFECTS": str(self.effects),
                 "REPORTS": str(folder / "reports"),
             },
-            "PYTHONDONTWRITEBYTECODE": "1",
         }
 
     def start(self, release: Path, *arguments: object, port: int = 0) -> Server:
