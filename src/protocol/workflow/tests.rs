@@ -295,13 +295,20 @@ fn an_attempt_that_fails_during_a_replay_keeps_its_limit() {
 
 #[test]
 fn the_pivot_of_an_aborted_run_is_not_retried_beyond_its_limit() {
-    let target = Arc::new(Target { name: "ship".into(), is_pivot: true, ..Target::default() });
-    let mut run = Run::start(Policy { target, ..policy(Some(0)) });
-    run.send(MessageBody::Abort { reason: "stop".to_owned() });
-    run.take_over();
-    run.answer(error(false));
-    assert!(run.has_given_up());
-    assert_eq!(run.machine.outcome().message.as_deref(), Some("stop"));
+    for is_compensable in [false, true] {
+        let target =
+            Target { name: "ship".into(), is_pivot: true, is_compensable, ..Target::default() };
+        let mut run = Run::start(Policy { target: Arc::new(target), ..policy(Some(0)) });
+        run.send(MessageBody::Abort { reason: "stop".to_owned() });
+        run.take_over();
+        run.answer(error(false));
+        if is_compensable {
+            assert!(run.has_given_up());
+        } else {
+            // The attempt that the crash interrupted may have succeeded.
+            assert_eq!((&run.task, run.state()), (&None, RunState::Parked));
+        }
+    }
 }
 
 #[test]
