@@ -266,11 +266,10 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
                 if started.exception() is None:
                     closed = await self._drain(coordinator, timeout)
         finally:
-            rest = self._close_parts(closed)
             if closed is not None and workflows is not None and workflows.has_running_steps:
-                finish_later(rest)
+                finish_later(self._close_parts(closed))
             else:
-                await rest
+                await self._close_parts(closed)
 
     async def _drain(
         self, coordinator: _engine.Coordinator, timeout: float | None

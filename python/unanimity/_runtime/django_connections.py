@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable
 from importlib import import_module
 from typing import Any
 
+from .cleanup import run_to_completion
+
 __all__ = ["await_like_request", "call_like_request", "uses_django"]
 
 
@@ -54,4 +56,4 @@ async def await_like_request(work: Awaitable[Any]) -> Any:
             # Do not start the thread for a step that has made no query.
             threads = getattr(sync.SyncToAsync, "context_to_thread_executor", None)
             if threads is None or context in threads:
-                await sync.sync_to_async(_close_all)()
+                await run_to_completion(sync.sync_to_async(_close_all)())
