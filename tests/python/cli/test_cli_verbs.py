@@ -87,9 +87,9 @@ def test_the_verbs_of_the_contract_are_there() -> None:
 
 def test_every_verb_is_called_by_some_test_of_this_file() -> None:
     # These have separate tests: test_control, test_console, test_backup, test_audit,
-    # test_workflows_processes, test_adopt, test_move and test_every_journal.
+    # test_workflows_processes, test_adopt, test_move, test_every_journal and test_cli_worker.
     own = ("abort", "pause", "resume", "console", "backup", "restore", "compare")
-    own += ("send", "check-workflows", "adopt", "move", "erase")
+    own += ("send", "check-workflows", "adopt", "move", "erase", "worker")
     ways = {*JOURNAL_VERBS, *OTHERS, *own, "deadlocks", "raft", "node"}
     assert {verb.name for verb in verbs()} == ways
 

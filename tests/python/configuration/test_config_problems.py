@@ -60,7 +60,7 @@ MISTAKES = [
         "  timeouts: 5\n",
         "F:2: timeouts is a number, not a section; valid keys are "
         "default_transaction_timeout_seconds, prepare_phase_timeout_seconds, "
-        "commit_phase_timeout_seconds, lock_acquisition_timeout_seconds",
+        "commit_phase_timeout_seconds, lock_acquisition_timeout_seconds, drain_seconds",
     ),
     (
         "  consensus:\n    cluster_nodes: a:1\n",

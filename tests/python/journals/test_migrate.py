@@ -211,7 +211,8 @@ def test_a_role_that_cannot_create_the_tables_of_workflows_is_told_what_to_do(
     assert code == 1 and "lacks privileges" in out, out
     postgres.query(database, grant)
     assert asyncio.run(run_workflow(dsn, "granted")) == "granted"
-    assert postgres.query(database, "SELECT run_id FROM workflow_runs") == [["granted"]]
+    runs = "SELECT run_id FROM workflow_runs WHERE run_id NOT LIKE 'unanimity.%'"
+    assert postgres.query(database, runs) == [["granted"]]
 
 
 def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(

@@ -25,15 +25,17 @@ PATIENCE_SECONDS = 30.0
 
 @contextlib.contextmanager
 def stopped(pids: list[int]) -> Iterator[None]:
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
+    def send(number: int) -> None:
+        for pid in pids:
+            # The process of a connection that was just closed may have exited.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    send(signal.SIGSTOP)
     try:
         yield
     finally:
-        for pid in pids:
-            # A server process may have already exited.
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
+        send(signal.SIGCONT)
 
 
 async def hears_of_it(manager: Manager, server: Callable[[], list[int]]) -> None:

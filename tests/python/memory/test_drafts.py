@@ -346,11 +346,12 @@ async def test_a_workflows_draft_in_one_postgres_database(postgres):
         return await memory.get("copy", tx=tx)
 
     @durable.workflow
-    async def review(fact: Fact) -> str:
+    async def review(fact: Fact) -> None:
         draft = durable.Draft("Copy")
         assert (await draft.add(copy, fact)).relations[0].target == "tea"
-        return (await draft.ask("editors")).state
+        states.append((await draft.ask("editors")).state)
 
+    states = []
     address = postgres.dsn(postgres.create_database())
     parts = {name: PostgresStore(address, name) for name in ("vectors", "rows")}
     async with CoordinationService(parts, journal=address, workflows=[review]) as service:
@@ -360,7 +361,17 @@ async def test_a_workflows_draft_in_one_postgres_database(postgres):
         await until(service.drafts)
         assert len(await service.drafts()) == 1
         await memory.erase("ann")
-        assert await run.result() == "erased"
+        await until(lambda: states)
+        assert set(states) == {"erased"}
+
+        # The run's argument is Ann's fact, so the first erasure after its end removes it.
+        async def has_ended():
+            record = await service.describe(run.id)
+            return record is None or record.completed_at is not None
+
+        await until(has_ended)
+        assert (await memory.erase("ann")).left == []
+        assert await service.describe(run.id) is None
 
 
 @pytest.mark.long

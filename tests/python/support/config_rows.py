@@ -38,6 +38,7 @@ from unanimity import (
     RaftConsensusService,
     TransactionState,
     UnanimityError,
+    durable,
 )
 from waiting import until
 
@@ -185,6 +186,36 @@ async def _(world: World) -> None:
             tx.add("left", "put", key="k", value=1)
         record = await service.describe(tx.coordination_id)
         assert record is not None and record.timeout_seconds == 7
+
+
+@row("timeouts.drain_seconds")
+async def _(world: World) -> None:
+    started, finish, ends = asyncio.Event(), asyncio.Event(), []
+
+    @durable.step(name="drained_step")
+    async def step() -> None:
+        started.set()
+        try:
+            await finish.wait()
+        finally:
+            ends.append(finish.is_set())
+
+    @durable.workflow(name="drained")
+    async def drained() -> None:
+        await step()
+
+    for seconds in (0, 3_600):
+        started.clear()
+        settings = {"timeouts": {"drain_seconds": seconds}, "journal": "memory:"}
+        async with world.service(settings, workflows=[drained]) as service:
+            await service.start_workflow(drained)
+            await started.wait()
+            closing = asyncio.ensure_future(service.close())
+            if seconds:
+                await until(lambda service=service: service._workflows.is_closing)
+                finish.set()
+            await asyncio.wait_for(closing, 5 if seconds == 0 else PATIENCE)
+    assert ends == [False, True]
 
 
 @row("timeouts.prepare_phase_timeout_seconds")

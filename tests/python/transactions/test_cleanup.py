@@ -27,7 +27,7 @@ _ELSEWHERE = {
     "_coordination/enlist.py": {"connection.discard()", "self._roll_back()"},
     "_events/__init__.py": {"end()"},
     "_locks/native.py": {"self._release_held(held)"},
-    "_coordination/service.py": {"close_stores(self)"},
+    "_coordination/service.py": {"close_stores(self)", "self._close_parts(closed)"},
     # `gather` passes a cancellation on to its task, and still waits for it.
     "_base/timeouts.py": {"asyncio.gather(task, return_exceptions=True)"},
     "_runtime/cleanup.py": {"_wait_uncancellable(task)"},
