@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from .._base.ids import mint
 from .._base.module_names import keep_module_name
@@ -288,12 +288,7 @@ class Saga(Drawn):
             )
             return OperationId(step.operation_id)
 
-        offered: _Offered | None = operations_of(store, add)
-        if offered is None:
-            raise InvalidRequest(
-                f"{store!r} does not provide its operations as methods; use step()"
-            )
-        return offered
+        return cast("_Offered", _methods_of(store, add))
 
     def check(self, stores: Mapping[str, Any] | None = None) -> None:
         """Validate the saga. Raises `InvalidRequest` if it cannot run.
@@ -430,6 +425,13 @@ def _as_operation(compensation: Mapping[str, Any] | StepCall | None) -> dict[str
     return None if compensation is None else dict(compensation)
 
 
+def _methods_of(store: Any, add: Callable[[str, dict[str, Any]], str]) -> Any:
+    if (offered := operations_of(store, add)) is None:
+        advice = "pass the store itself, or use step()" if isinstance(store, str) else "use step()"
+        raise InvalidRequest(f"{store!r} does not provide its operations as methods; {advice}")
+    return offered
+
+
 def _compensation_of(store: Any, compensation: Callable[[Any], object]) -> dict[str, Any]:
     """Return the operation that a compensation function calls."""
     called: list[dict[str, Any]] = []
@@ -438,7 +440,7 @@ def _compensation_of(store: Any, compensation: Callable[[Any], object]) -> dict[
         called.append(snapshot({"type": type, **fields}))
         return ""
 
-    compensation(operations_of(store, add))
+    compensation(_methods_of(store, add))
     if len(called) != 1:
         raise InvalidRequest(
             f"the compensation for a step on {store!r} must call exactly one operation, but it "

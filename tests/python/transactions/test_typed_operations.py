@@ -307,3 +307,9 @@ def test_mixing_async_and_blocking_sagas_and_services_is_rejected(make_service: 
         Saga().run(blocking)  # type: ignore[arg-type]
     with pytest.raises(InvalidUse, match=r"`service\.blocking`"):
         unanimity.sync.Saga().run(make_service({"stock": MemoryStore()}))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("compensation", [None, lambda undo: undo.delete("12A")])
+def test_a_saga_rejects_a_name_in_place_of_a_store(compensation):
+    with pytest.raises(InvalidRequest, match="pass the store itself"):
+        Saga().on("seats", compensation=compensation)
