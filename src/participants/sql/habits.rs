@@ -59,16 +59,18 @@ fn foreign_placeholders(statement: &str, database: Database) -> Option<String> {
     ))
 }
 
-/// SQLite takes `$2` for a name, so it would silently bind the first value if `$2` comes first.
+/// SQLite takes `$2`, `:2` and `@2` for names, and binds names in the order of their appearance.
 fn misnumbered(statement: &str) -> Option<String> {
-    if !statement.contains('$') {
+    const PREFIXES: [char; 3] = ['$', ':', '@'];
+    if !statement.contains(PREFIXES) {
         return None;
     }
     placeholders(statement, Syntax::Sqlite).into_iter().find_map(|it| {
-        let number: usize = statement[it.span].strip_prefix('$')?.parse().ok()?;
+        let text = &statement[it.span];
+        let number: usize = text.strip_prefix(PREFIXES)?.parse().ok()?;
         (number != it.index + 1).then(|| {
             format!(
-                "uses the placeholder ${number}, which SQLite would bind to parameter {}; write \
+                "uses the placeholder {text}, which SQLite would bind to parameter {}; write \
                  ?{number} instead",
                 it.index + 1
             )

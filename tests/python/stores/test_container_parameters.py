@@ -173,8 +173,9 @@ async def test_sqlite_rejects_numbered_placeholders_that_it_would_swap(
     async with database.served() as served:
         with pytest.raises(TransactionAborted, match=r"write \?2"):
             await served.execute("transaction", "UPDATE t SET name = $2 WHERE id = $1", [1, 2])
-        with pytest.raises((InvalidRequest, StoreError), match=r"write \?2"):
-            await served.fetch("SELECT $2, $1", [1, 2])
+        for prefix in "$:@":
+            with pytest.raises((InvalidRequest, StoreError), match=r"write \?2"):
+                await served.fetch(f"SELECT {prefix}2, {prefix}1", [1, 2])
         assert await served.fetch("SELECT $1 + $2 + $1 AS it, '$9' a", [1, 2]) == [
             {"it": 4, "a": "$9"}
         ]
