@@ -116,11 +116,35 @@ def is_unanswered(error: BaseException) -> bool:
 
 def may_have_succeeded(error: BaseException) -> bool:
     """Whether a request may have been executed, although its response never arrived."""
-    for member in members_of(error):
-        chain = list(_chain(member, _CAUSES_MAX))
-        if any(map(_is_response_lost, chain)) and not any(map(_was_not_sent, chain)):
-            return True
-    return False
+    return _may_have_succeeded(error, 2 * _CAUSES_MAX)
+
+
+def _may_have_succeeded(error: BaseException, links_max: int) -> bool:
+    """Judge each request separately, because one that was not sent says nothing of the others."""
+    request: list[BaseException] = []
+    for link in _chain(error, links_max):
+        if request and not _is_same_request(request[-1], link):
+            break
+        request.append(link)
+    if any(map(_is_response_lost, request)) and not any(map(_was_not_sent, request)):
+        return True
+    others = [it for link in request if is_group(link) for it in members_of(link)]
+    others += [link.__context__ for link in request if link.__context__ is not None]
+    return any(
+        _may_have_succeeded(other, links_max - len(request))
+        for other in others
+        if all(other is not link for link in request)
+    )
+
+
+def _is_same_request(error: BaseException, wrapped: BaseException) -> bool:
+    """Whether an error replaces another, as opposed to coming from a fallback in its handler."""
+    raised, caught = error.__traceback__, wrapped.__traceback__
+    if wrapped is error.__cause__ or raised is None or caught is None:
+        return True
+    while raised.tb_next is not None:
+        raised = raised.tb_next
+    return raised.tb_frame is caught.tb_frame
 
 
 def _is_response_lost(error: BaseException) -> bool:

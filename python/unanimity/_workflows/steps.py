@@ -150,7 +150,7 @@ def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exc
     if outcome is not None:
         return _complete(worker, task, outcome)
     if (seconds := requested_delay(error)) is not None:
-        return task.retry_after(seconds)
+        return task.retry_after(seconds, is_in_doubt)
     # During a shutdown, the resources that the step needs may already be closed.
     if not workflows.is_closing:
         summary = f"{name} raised {described}"

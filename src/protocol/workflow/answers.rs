@@ -42,6 +42,9 @@ impl Workflow {
             call,
             if is_interrupted { Activity::Ready } else { Activity::Paused(now + PAUSE) },
         );
+        if matches!(answer, TaskAnswer::RetryInDoubt(_)) {
+            self.open.update(call, |open| open.is_in_doubt = true);
+        }
         match (purpose, answer) {
             (_, TaskAnswer::Completed(completion, at)) => {
                 self.complete(at.map_or(time, |at| at.min(time)), call, completion);
@@ -56,7 +59,7 @@ impl Workflow {
                 let raised = Completion::Raised { error, message, had_no_effect: false };
                 self.failed(time, (call, seed), (is_outage, shortened(summary)), raised);
             }
-            (Purpose::Attempt, TaskAnswer::RetryAfter(least)) => {
+            (Purpose::Attempt, TaskAnswer::RetryAfter(least) | TaskAnswer::RetryInDoubt(least)) => {
                 let name = self.target_of(call).map_or("", |target| &target.name);
                 let message = format!("{name}() asked to be retried after {least:?}");
                 self.retry(time, call, Failure::Requested, message, requested_delay(least, seed));
@@ -159,8 +162,10 @@ impl Workflow {
             open.outages = if is_outage { outages.saturating_add(1) } else { 0 };
             (open.activity, open.is_failing) = (Activity::Delayed(time + delay), true);
         });
-        // A long delay must survive a suspension.
-        if !is_outage || is_outage_recorded(outages) || delay >= self.settings.suspension_min {
+        // A long delay must survive a suspension, and a pivot records all of its attempts.
+        let is_needed = delay >= self.settings.suspension_min
+            || self.target_of(call).is_some_and(|target| target.is_pivot);
+        if !is_outage || is_outage_recorded(outages) || is_needed {
             self.note_failure(time, call, failure, message, Some(time + delay));
         }
     }

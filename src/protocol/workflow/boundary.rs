@@ -295,6 +295,8 @@ pub enum TaskAnswer {
     },
     /// The function asked to be called again after this delay.
     RetryAfter(Duration),
+    /// Likewise, but the attempt may have succeeded.
+    RetryInDoubt(Duration),
     /// This code cannot make the call.
     NeedsCode {
         /// The reason.

@@ -187,8 +187,10 @@ impl Workflow {
         let (Some(open), Some(target)) = (self.open.get(call), self.target_of(call)) else {
             return;
         };
-        // A pivot that is still waiting for its first slot can be stopped like any step.
-        let is_awaited = target.is_pivot && open.attempt > 0;
+        // A pivot without attempts can be stopped like any step. So can, in an aborted run, one
+        // whose attempts have had no effect.
+        let is_dropped = self.history.abort_reason.is_some() && self.is_unused_pivot(call);
+        let is_awaited = target.is_pivot && open.attempt > 0 && !is_dropped;
         let (kind, is_stopped) = (target.kind, open.is_abandoned && !is_awaited);
         let stop = if self.history.abort_reason.is_some() { Purpose::Abort } else { Purpose::Stop };
         match open.activity {
@@ -261,8 +263,12 @@ impl Workflow {
                 return self.start_task(call, Purpose::Isolate, effects);
             }
             self.note(Entry::AttemptStarted { call, code: policy.code.clone() });
-        } else if attempts.due.is_some() && open.outages == 0 && target.kind != CallKind::Child {
-            // The record stops an owner that was replaced during the delay.
+        } else if attempts.due.is_some()
+            && (open.outages == 0 || target.is_pivot)
+            && target.kind != CallKind::Child
+        {
+            // The record stops an owner that was replaced during the delay. It also tells the next
+            // owner that a pivot may have succeeded.
             let code = self.policy_of(&recorded.scheduled).code.clone();
             self.note(Entry::AttemptStarted { call, code });
         }

@@ -17,7 +17,7 @@ impl Workflow {
     }
 
     /// Whether this is an open pivot that has certainly had no effect.
-    fn is_unused_pivot(&self, call: CallNumber) -> bool {
+    pub(super) fn is_unused_pivot(&self, call: CallNumber) -> bool {
         let (Some(open), Some(recorded)) = (self.open_pivot(call), self.history.calls.get(&call))
         else {
             return false;

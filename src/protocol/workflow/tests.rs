@@ -312,6 +312,21 @@ fn the_pivot_of_an_aborted_run_is_not_retried_beyond_its_limit() {
 }
 
 #[test]
+fn a_pivot_that_crashes_during_an_outage_is_called_again_after_an_abort() {
+    for outages in 1..8 {
+        let target = Arc::new(Target { name: "ship".into(), is_pivot: true, ..Target::default() });
+        let mut run = Run::start(Policy { target, ..policy(None) });
+        for _ in 0..outages {
+            run.answer(error(true));
+            run.next_attempt();
+        }
+        run.send(MessageBody::Abort { reason: "stop".to_owned() });
+        run.take_over();
+        assert!(run.task.is_some(), "after {outages} outages");
+    }
+}
+
+#[test]
 fn a_failing_compensation_is_parked_and_a_redrive_renews_its_retries_once() {
     let target = Target { name: "charge".into(), is_compensable: true, ..Target::default() };
     let mut run = Run::start(Policy { target: Arc::new(target), ..policy(Some(0)) });

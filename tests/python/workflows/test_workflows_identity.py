@@ -240,7 +240,8 @@ async def test_a_loop_of_generations_that_never_waits_can_be_cancelled(on_journa
             await run.result(timeout=30)
 
 
-async def test_a_cancelled_run_does_not_retry_a_pivot_that_was_only_refused():
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_a_stopped_run_does_not_retry_a_pivot_that_was_only_refused(is_aborted):
     @durable.step(pivot=True)
     async def pay():
         log.append("refused")
@@ -254,10 +255,35 @@ async def test_a_cancelled_run_does_not_retry_a_pivot_that_was_only_refused():
     async with memory_service(workflows=[purchase]) as service:
         run = await service.start_workflow(purchase)
         await until(lambda: "refused" in log)
-        assert await run.cancel("too slow")
+        if is_aborted:
+            assert await service.abort_coordination(run.id, "too slow")
+        else:
+            assert await run.cancel("too slow")
         with pytest.raises(durable.WorkflowCancelled, match="too slow"):
             await run.result(timeout=30)
     assert log == ["lamp", "refused", "undo lamp"]
+
+
+async def test_a_pivot_that_asks_for_a_retry_after_a_timeout_is_in_doubt():
+    @durable.step(pivot=True)
+    async def pay():
+        log.append("pay")
+        if log.count("pay") == 1:
+            await until(lambda: "cancelled" in log)
+            raise durable.RetryAfter(0) from TimeoutError()
+
+    @durable.workflow
+    async def purchase():
+        await reserve("lamp")
+        await pay()
+
+    async with memory_service(workflows=[purchase]) as service:
+        run = await service.start_workflow(purchase)
+        await until(lambda: "pay" in log)
+        assert await run.cancel("too slow")
+        log.append("cancelled")
+        await run.result(timeout=30)
+    assert log == ["lamp", "pay", "cancelled", "pay"]
 
 
 @pytest.mark.parametrize("succeeds", [False, True])

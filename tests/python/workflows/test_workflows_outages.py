@@ -200,6 +200,26 @@ def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) 
         assert not is_outage(error := error_of(call, response)), (response, error)
 
 
+@pytest.mark.parametrize("call", [by_httpx, by_requests, by_urllib])
+@pytest.mark.parametrize("responses", [(None, b""), (b"", None), (None, None)])
+def test_each_request_of_a_failover_can_leave_it_in_doubt(call, responses) -> None:
+    def fail_over(first):
+        try:
+            call(first)
+        except Exception:
+            with server(responses[1]) as second:
+                call(second)
+
+    assert may_have_succeeded(error_of(fail_over, responses[0])) == (b"" in responses)
+
+
+@pytest.mark.parametrize("response", [None, b""])
+def test_a_group_that_causes_another_error_can_leave_it_in_doubt(response) -> None:
+    error = RuntimeError("the payment failed")
+    error.__cause__ = error_of(by_async_httpx2_in_a_task_group, response)
+    assert may_have_succeeded(error) == (response is not None)
+
+
 @pytest.mark.parametrize("call", [by_redis, by_pymysql, by_psycopg, by_sqlalchemy])
 def test_a_database_that_refuses_or_drops_a_connection_is_an_outage(call: Any) -> None:
     for response in (None, b""):

@@ -169,8 +169,10 @@ impl Task {
         )
     }
 
-    fn retry_after(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
-        self.reply.respond(py, TaskAnswer::RetryAfter(delay_of(seconds)))
+    #[pyo3(signature = (seconds, is_in_doubt = false))]
+    fn retry_after(&self, py: Python<'_>, seconds: f64, is_in_doubt: bool) -> PyResult<()> {
+        let answer = if is_in_doubt { TaskAnswer::RetryInDoubt } else { TaskAnswer::RetryAfter };
+        self.reply.respond(py, answer(delay_of(seconds)))
     }
 
     fn needs_code(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
