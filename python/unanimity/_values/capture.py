@@ -68,6 +68,11 @@ def _as_given(original: Any, copy: Any) -> Any:
     with suppress(Exception):
         if _is_unchanged(original, copy, {}):
             return original
+        # The function may share state with its caller through the parts that have not changed.
+        if type(copy) in (tuple, list) and len(original) == len(copy):
+            return type(copy)(map(_as_given, original, copy))
+        if type(copy) is dict and original.keys() == copy.keys():
+            return {key: _as_given(original[key], it) for key, it in copy.items()}
     return copy
 
 
@@ -200,10 +205,7 @@ def _attribute_copy(value: Any, copy: _Copy) -> Any:
     if hasattr(kind, "__del__"):
         return NotImplemented
     other = object.__new__(kind)
-    copied = attributes if fields is None else fields
-    set_attributes(
-        other, {name: copy(it) if name in copied else it for name, it in attributes.items()}
-    )
+    set_attributes(other, copy(attributes))
     return other
 
 
@@ -217,7 +219,7 @@ def _container_copy(value: Any, copy: _Copy) -> Any:
         other.default_factory = value.default_factory
     elif isinstance(value, deque):
         deque.__init__(other, parts, value.maxlen)
-    set_attributes(other, attributes_of(value))
+    set_attributes(other, copy(attributes_of(value)))
     return other
 
 

@@ -18,6 +18,7 @@ import threading
 from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque, namedtuple
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
+from functools import partial
 from types import MappingProxyType, SimpleNamespace
 
 import attrs
@@ -602,9 +603,23 @@ class Keyed:
     items_: list = field(compare=False)
 
 
+@dataclass
+class Undeclared: ...
+
+
+class Page(list): ...
+
+
+def with_items(kind, items):
+    value = kind()
+    value.items_ = items
+    return value
+
+
 # How to put a list into a value of each class, and how to get it back.
 HOLDERS = [
     *((it, lambda it: it.items_) for it in (Slotted, Keyed, Order)),
+    *((partial(with_items, it), lambda it: it.items_) for it in (Undeclared, Page)),
     (lambda it: Model.model_construct(items_=it), lambda it: it.items_),
     (lambda it: SimpleNamespace(items_=it), lambda it: it.items_),
     (lambda it: deque([it], 3), lambda it: it[it.maxlen - 3]),
@@ -653,6 +668,25 @@ async def test_the_calls_of_a_plain_function_in_a_map_may_share_state(tmp_path):
 
     async with unstarted(tmp_path, job) as service:
         assert await (await service.start_workflow(job)).result(30) == [0, 1, 2, 3]
+
+
+async def test_an_item_of_a_map_may_hold_both_shared_state_and_a_reused_buffer(tmp_path):
+    async def one(pair):
+        pair[0].extend(await echo(pair[1]))
+
+    def pairs(out):
+        buffer = []
+        for number in range(3):
+            buffer[:] = [number]
+            yield out, buffer
+
+    @durable.workflow
+    async def job():
+        await durable.map(one, pairs(out := []), window=3)
+        return sorted(out)
+
+    async with unstarted(tmp_path, job) as service:
+        assert await (await service.start_workflow(job)).result(30) == [0, 1, 2]
 
 
 async def test_an_encoder_may_consume_its_object(tmp_path):
