@@ -71,6 +71,12 @@ def _as_given(original: Any, copy: Any) -> Any:
         # The function may share state with its caller through the parts that have not changed.
         if type(copy) in (tuple, list) and len(original) == len(copy):
             return type(copy)(map(_as_given, original, copy))
+        if type(original) is type(copy) and isinstance(copy, tuple) and hasattr(copy, "_make"):
+            return copy._make(map(_as_given, original, copy))
+        if type(original) is type(copy) and fields_of(type(copy)) is not None:
+            now, then = attributes_of(original), attributes_of(copy)
+            parts = {name: _as_given(now.get(name), it) for name, it in then.items()}
+            set_attributes(copy, parts)
         if type(copy) is dict and original.keys() == copy.keys():
             return {key: _as_given(original[key], it) for key, it in copy.items()}
     return copy

@@ -670,7 +670,19 @@ async def test_the_calls_of_a_plain_function_in_a_map_may_share_state(tmp_path):
         assert await (await service.start_workflow(job)).result(30) == [0, 1, 2, 3]
 
 
-async def test_an_item_of_a_map_may_hold_both_shared_state_and_a_reused_buffer(tmp_path):
+@dataclass(frozen=True)
+class Work:
+    out: list
+    buffer: list
+
+    def __getitem__(self, index):
+        return (self.out, self.buffer)[index]
+
+
+@pytest.mark.parametrize(
+    "hold", [lambda *parts: parts, Pair, Work], ids=["tuple", "named", "class"]
+)
+async def test_an_item_of_a_map_may_hold_both_shared_state_and_a_reused_buffer(tmp_path, hold):
     async def one(pair):
         pair[0].extend(await echo(pair[1]))
 
@@ -678,7 +690,7 @@ async def test_an_item_of_a_map_may_hold_both_shared_state_and_a_reused_buffer(t
         buffer = []
         for number in range(3):
             buffer[:] = [number]
-            yield out, buffer
+            yield hold(out, buffer)
 
     @durable.workflow
     async def job():
