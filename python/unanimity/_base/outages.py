@@ -51,6 +51,18 @@ _NOT_SENT = _FAILED_CONNECTS | {
     *("EndpointConnectionError", "NoServersError", "PoolTimeout"),
 }
 _NOT_SENT_PHRASES = ("Connect call failed", "Connection refused", "Can't connect to")
+# These packages report a failed connect with a general class.
+_FAILED_CONNECT_PHRASES = {
+    "psycopg": ("connection timeout expired", "connection to server on socket"),
+    "redis": ("connecting to",),
+}
+# In any package: an open connection has failed, so no failed connect explains this error.
+_FAILED_READS = frozenset(
+    {
+        *("BrokenPipeError", "ConnectionResetError", "ReadError", "ReadTimeout"),
+        *("ReadTimeoutError", "RemoteProtocolError", "ServerDisconnectedError"),
+    }
+)
 # In any package: the request was sent, and the response is missing.
 _LOST_RESPONSES = ("ConnectionError", "IncompleteReadError", "TransactionInDoubt")
 # A gateway has lost the response of the server behind it.
@@ -126,6 +138,8 @@ def _may_have_succeeded(error: BaseException, links_max: int) -> bool:
         if request and not _is_same_request(request[-1], link):
             break
         request.append(link)
+    if any(name in _FAILED_READS for link in request for _, name in _classes(link)):
+        return True
     if any(map(_is_response_lost, request)) and not any(map(_was_not_sent, request)):
         return True
     others = [it for link in request if is_group(link) for it in members_of(link)]
@@ -158,7 +172,8 @@ def _was_not_sent(error: BaseException) -> bool:
     classes = _classes(error)
     if any(name in _NOT_SENT for _, name in classes) or ("sqlalchemy", "TimeoutError") in classes:
         return True
-    return any(phrase in _text(error) for phrase in _NOT_SENT_PHRASES)
+    own = [it for package, _ in classes for it in _FAILED_CONNECT_PHRASES.get(package, ())]
+    return any(phrase in _text(error) for phrase in (*_NOT_SENT_PHRASES, *own))
 
 
 def _is_outage(error: BaseException, links_max: int) -> bool:

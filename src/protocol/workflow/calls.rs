@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::attempts::{COMPENSATION_DELAYS, ISOLATED_FROM};
 use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
 use super::open::{Activity, Group, OpenCall};
-use super::{Effects, Workflow};
+use super::{Effects, NEVER_BEGAN, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Scheduled, Stored, Target};
 use crate::model::queue::{Holder, Stage};
 use crate::model::run::call_id;
@@ -202,7 +202,9 @@ impl Workflow {
             Activity::Working { .. } | Activity::Paused(_) => {}
             _ if open.may_have_committed => self.start_task(call, Purpose::Inspect, effects),
             _ if is_stopped && kind == CallKind::Step => {
-                let completion = Completion::Stopped { message: ABANDONED.to_owned() };
+                // A call that has had no effect is not compensated.
+                let prefix = if is_dropped { NEVER_BEGAN } else { "" };
+                let completion = Completion::Stopped { message: format!("{prefix}{ABANDONED}") };
                 self.complete(self.run_time(now), call, completion);
             }
             _ if is_stopped && open.is_stopping => {}

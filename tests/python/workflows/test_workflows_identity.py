@@ -242,7 +242,10 @@ async def test_a_loop_of_generations_that_never_waits_can_be_cancelled(on_journa
 
 @pytest.mark.parametrize("is_aborted", [False, True])
 async def test_a_stopped_run_does_not_retry_a_pivot_that_was_only_refused(is_aborted):
-    @durable.step(pivot=True)
+    async def refund():
+        log.append("refund")
+
+    @durable.step(pivot=True, compensation=refund)
     async def pay():
         log.append("refused")
         raise durable.RetryAfter(3600)

@@ -202,13 +202,19 @@ def test_an_http_server_that_refuses_drops_or_throttles_is_an_outage(call: Any) 
 
 @pytest.mark.parametrize("call", [by_httpx, by_requests, by_urllib])
 @pytest.mark.parametrize("responses", [(None, b""), (b"", None), (None, None)])
-def test_each_request_of_a_failover_can_leave_it_in_doubt(call, responses) -> None:
-    def fail_over(first):
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_each_request_of_a_failover_can_leave_it_in_doubt(call, responses, is_chained) -> None:
+    def fail_over(primary):
         try:
-            call(first)
-        except Exception:
-            with server(responses[1]) as second:
-                call(second)
+            call(primary)
+        except Exception as first:
+            try:
+                with server(responses[1]) as secondary:
+                    call(secondary)
+            except Exception as second:
+                if is_chained:
+                    raise second from first
+                raise
 
     assert may_have_succeeded(error_of(fail_over, responses[0])) == (b"" in responses)
 
@@ -225,6 +231,18 @@ def test_a_database_that_refuses_or_drops_a_connection_is_an_outage(call: Any) -
     for response in (None, b""):
         assert is_outage(error := error_of(call, response)), (response, error)
         assert may_have_succeeded(error) == (response is not None), error
+
+
+def test_a_request_to_a_missing_unix_socket_is_not_in_doubt() -> None:
+    import psycopg
+    import redis
+
+    with pytest.raises(psycopg.OperationalError) as raised:
+        psycopg.connect(host="/nonexistent", user="test")
+    assert not may_have_succeeded(raised.value)
+    with pytest.raises(redis.ConnectionError) as raised:
+        redis.UnixDomainSocketConnection("/nonexistent/redis.sock").connect()
+    assert not may_have_succeeded(raised.value)
 
 
 def test_a_redis_server_that_is_full_or_silent_is_an_outage() -> None:
