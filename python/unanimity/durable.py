@@ -29,14 +29,15 @@ from types import TracebackType
 from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID
 
+from ._base.arguments import NAME_MAX
 from ._base.log import logger as named_logger
 from ._drafts.changes import KeyChange
 from ._drafts.draft import ServiceDraft
 from ._drafts.in_workflow import Draft, DraftDecision
 from ._drafts.proposal import Proposal
 from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
-from ._values.capture import Arguments
 from ._workflows import fan_out, streams
+from ._workflows.callables import as_function
 from ._workflows.closures import call_closure
 from ._workflows.definitions import (
     CallKind,
@@ -60,6 +61,7 @@ from ._workflows.run import current_run, run_here
 from ._workflows.run_options import RunOptions
 from ._workflows.schedules import Schedule
 from ._workflows.streams import StreamItem
+from ._workflows.texts import limited_text
 from ._workflows.transactions import TransactionBlock, TransactionFunction
 from ._workflows.turns import BLOCKS, awaited
 
@@ -265,6 +267,7 @@ def step(
     )
 
     def make(given: Any) -> StepFunction[Any, Any]:
+        given = as_function(given, name)
         if compensation is not None:
             check_compensation(compensation, given)
         return StepFunction(given, options, name)
@@ -338,14 +341,8 @@ def map(
         >>> await (await service.start_workflow(total, ["a", "bb", "ccc"])).result()
         [1, 2, 3]
     """
-    return _in_run(
-        "map",
-        fan_out.map_calls,
-        function,
-        fan_out.items_for(function, items),
-        window,
-        return_exceptions,
-    )
+    calls = fan_out.calls_for(function, items)
+    return _in_run("map", fan_out.map_calls, *calls, window, return_exceptions)
 
 
 def start_child(
@@ -371,7 +368,7 @@ def start_child(
         >>> await (await memory_service(workflows=[double, parent]).start_workflow(parent)).result()
         8
     """
-    return _in_run("start_child", fan_out.start_child, workflow, Arguments(args, kwargs))
+    return _in_run("start_child", fan_out.start_child, fan_out.child_call(workflow, args, kwargs))
 
 
 def remote(name: str, *, queue: str | None = None) -> WorkflowFunction[..., Any]:
@@ -609,6 +606,7 @@ def receive(
         90
     """
     receive = current_run("durable.receive()").receive
+    limited_text(topic, "topic", NAME_MAX)
     seconds = None if timeout_seconds is None else _in_seconds(timeout_seconds)
     return cast("Awaitable[Any]", awaited(partial(receive, topic, kind, seconds)))
 
@@ -700,7 +698,7 @@ def patched(name: str) -> bool:
         >>> await run.result()
         'order-7 with a gift card'
     """
-    return current_run("durable.patched()").patched(name)
+    return current_run("durable.patched()").patched(limited_text(name, "name", NAME_MAX))
 
 
 def idempotency_key() -> str:

@@ -7,15 +7,30 @@ from __future__ import annotations
 
 from .._exceptions import ConfigError, InvalidRequest
 
-__all__ = ["checked_count", "checked_seconds", "checked_text"]
+__all__ = ["NAME_MAX", "TEXT_MAX", "brief", "checked_count", "checked_seconds", "checked_text"]
 
+TEXT_MAX = 65_536
+"""The longest string that is not a value, such as a reason or a title, in characters."""
+NAME_MAX = 4096
+"""The longest topic, message id, name of a patch or cron expression, in characters."""
 _COUNT_MAX = 2**31
+_SHOWN_MAX = 100
 
 
-def checked_text(value: object, name: str) -> str:
+def brief(value: object) -> str:
+    """Return the `repr` of an invalid argument, shortened for an error message."""
+    text = repr(value)
+    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}... ({len(text):,} characters)"
+
+
+def checked_text(value: object, name: str, length_max: int | None = TEXT_MAX) -> str:
     """Validate a str that can be encoded as UTF-8."""
     if not isinstance(value, str):
         raise TypeError(f"{name} must be a str, got {type(value).__name__}")
+    if length_max is not None and len(value) > length_max:
+        raise InvalidRequest(
+            f"{name} must have at most {length_max} characters, got {len(value)}; shorten it"
+        )
     if not value.isascii() and any("\ud800" <= character <= "\udfff" for character in value):
         raise InvalidRequest(
             f"{name} has lone surrogates, which cannot be encoded as UTF-8; remove them"

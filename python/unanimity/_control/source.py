@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from .._base.arguments import NAME_MAX, checked_text
 from .._base.contexts import contextmanager
 from .._base.ids import mint
 from .._base.workflow_names import call_in
@@ -165,6 +166,7 @@ class Source:
         return run
 
     def _send(self, run_id: str, topic: str, value: Any, id: str) -> None:
+        topic, id = checked_text(topic, "topic", NAME_MAX), checked_text(id, "id", NAME_MAX)
         with self._driver_of(run_id) as (driver, _):
             if not driver.send(run_id, topic, value, id):
                 raise _finished(run_id)

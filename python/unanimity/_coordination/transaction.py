@@ -157,7 +157,7 @@ class Transaction:
             self._locks = KeyLocks(await self._service._locks(), self.coordination_id)
         mode = LockType.SHARED if shared else LockType.EXCLUSIVE
         try:
-            await self._locks.take(name, checked_text(key, "key"), mode, timeout_seconds)
+            await self._locks.take(name, checked_text(key, "key", None), mode, timeout_seconds)
         except LockTimeout as error:
             self._service._refusals.note_lock(self.coordination_id, error, timeout_seconds)
             raise

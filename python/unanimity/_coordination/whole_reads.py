@@ -182,7 +182,7 @@ def _checked(keys: Iterable[str] | None) -> list[str] | None:
             "each value in the keys argument must be a list of keys, or None for all keys, got "
             f"{keys!r}"
         )
-    return [checked_text(key, "a key") for key in keys]
+    return [checked_text(key, "a key", None) for key in keys]
 
 
 class ServiceReads:

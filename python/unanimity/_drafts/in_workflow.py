@@ -15,7 +15,6 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._audit.draft_tables import topic_of
-from .._base.arguments import checked_text
 from .._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, UnanimityError
 from .._workflows.causes import is_interruption, is_temporary
 from .._workflows.closures import call_closure
@@ -23,6 +22,7 @@ from .._workflows.definitions import StepFunction, step_options
 from .._workflows.keys import CURRENT_TASK
 from .._workflows.retries import RetryAfter
 from .._workflows.run import run_here
+from .._workflows.texts import limited_text
 from .._workflows.transactions import taking_transaction
 from .._workflows.turns import awaited
 from .._workflows.values import Shape
@@ -126,7 +126,7 @@ class Draft:
             raise InvalidUse(
                 "durable.Draft can be used only in a workflow; elsewhere, use service.draft(title)"
             )
-        self._run, self.title = run, checked_text(title, "title")
+        self._run, self.title = run, limited_text(title, "title")
         # A draft outlives its run, whose id can be used again.
         unique = f"{run.id} {run.now:.3f} {run.unique_bits(128)}"
         self.id = sha256(unique.encode()).hexdigest()[:32]
@@ -198,7 +198,7 @@ class Draft:
         return self._in_turn("apply", apply)
 
     def _submit(self, reviewers: str, timeout: float | timedelta | None) -> float | None:
-        checked_text(reviewers, "reviewers")
+        limited_text(reviewers, "reviewers")
         seconds = checked_timeout(timeout)
         if self._is_submitted:
             raise InvalidUse("a draft can be submitted only once; create another one")

@@ -98,7 +98,7 @@ class DraftTransaction(Transaction):
     ) -> None:
         """Note the key's value. The draft is outdated if that changes."""
         self._check_not_finished()
-        await self.note(name_in(self._service.stores, store), checked_text(key, "key"))
+        await self.note(name_in(self._service.stores, store), checked_text(key, "key", None))
 
     @noted_by(Transaction._note_call)
     async def enlist(self, connection: Any, store: str | None = None) -> None:

@@ -27,6 +27,7 @@ from typing import (
     overload,
 )
 
+from .._base.arguments import brief
 from .._base.forks import cached_property
 from .._base.workflow_names import store_name
 from .._engine import LABELS_KEY, OPTIONS_KEY, Policy
@@ -37,9 +38,10 @@ from .._stores import is_async
 from .._values import module_of
 from .._values.annotations import signature_of
 from . import retries
+from .callers import expects_coroutine
 from .fingerprint import fingerprint
 from .inbox import checked_id
-from .keys import unrecorded
+from .keys import IS_DYNAMIC_TOOL, unrecorded
 from .labels import checked_labels
 from .methods import bind, bind_step, class_of, location_of
 from .queues import Queue, check_queue_use, digest_of_key
@@ -189,7 +191,8 @@ def register(step: Registered) -> None:
 class StepFunction(Generic[_Parameters, _Result]):
     """A function that a workflow calls as a step.
 
-    Inside a workflow, its result is recorded. Elsewhere it behaves like the original function.
+    Inside a workflow, its result is recorded. Elsewhere it behaves like the original function,
+    except that asynchronous code awaits a synchronous step too.
 
     Examples:
         >>> from unanimity import durable
@@ -245,14 +248,27 @@ class StepFunction(Generic[_Parameters, _Result]):
             if sys.is_finalizing():
                 # The interpreter is closing the coroutines of runs that were never evicted.
                 return _never()
-            if self._is_called_plainly and not self.is_async:
+            self._check_unrecorded()
+            if not self.is_async and (
+                self._is_called_plainly or not expects_coroutine(sys._getframe().f_back)
+            ):
                 with unrecorded():
                     return self.function(*args, **kwargs)  # type: ignore[return-value]
             return self._run_unrecorded(args, kwargs)
+        return self.call_with(run, self.shape.bind(args, kwargs, self.name))
+
+    def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
+        """Call the step with arguments that are already serialized."""
         if _STEPS[self.name][self.module] is not self and self.unbound is None:
             self._check_name()
-        arguments = self.shape.bind(args, kwargs, self.name)
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
+
+    def _check_unrecorded(self) -> None:
+        if (self.options.compensation or self.options.is_pivot) and IS_DYNAMIC_TOOL.get():
+            raise InvalidUse(
+                f"{self.name}() is a pivot or has a compensation, which has no effect in a dynamic "
+                "toolset; pass it to the agent with tools=[...], or in a FunctionToolset"
+            )
 
     async def _run_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Result:
         with unrecorded():
@@ -421,14 +437,17 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
         """Run the workflow as a child of the calling workflow, and return its result."""
         run = run_here()
         if run is not None:
-            arguments = self.shape.bind(args, kwargs, self.name)
-            return run.later(self.name, arguments, _CHILD, self.as_child(run, arguments))
+            return self.call_with(run, self.shape.bind(args, kwargs, self.name))
         # A direct call would not survive a restart.
         raise InvalidUse(
             f"{self.name}() is a workflow and cannot be called directly; use await "
             f"service.start_workflow({self.name}, ..., id=...), or {self.name}.function(...) in "
             "a test"
         )
+
+    def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
+        """Run the workflow as a child, with arguments that are already serialized."""
+        return run.later(self.name, arguments, _CHILD, self.as_child(run, arguments))
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         """Whether recorded arguments match those of a call by the current code."""
@@ -488,7 +507,9 @@ def checked_name(function: Any, name: str | None) -> str:
         raise ConfigError(f"a step or a workflow must be a function, got {function!r}{advice}")
     chosen = function.__name__ if name is None else name
     if not isinstance(chosen, str) or not 1 <= len(chosen) <= _NAME_MAX:
-        raise ConfigError(f"name must be a string of 1 to {_NAME_MAX} characters, got {chosen!r}")
+        raise ConfigError(
+            f"name must be a string of 1 to {_NAME_MAX} characters, got {brief(chosen)}"
+        )
     return chosen
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, Generic, TypeVar, cast
 
-from .._base.arguments import checked_text
+from .._base.arguments import NAME_MAX, TEXT_MAX
 from .._base.contexts import contextmanager
 from .._exceptions import InvalidUse, UnanimityError
 from .._values.capture import Arguments
@@ -19,30 +19,59 @@ from .identity import is_part_of
 from .keys import CURRENT_KEY, CURRENT_TASK
 from .retries import RetryAfter
 from .run import current_run
+from .texts import limited_text
 from .transactions import TransactionFunction
 from .turns import awaited
 from .values import plain
 
-__all__ = ["ChildRun", "items_for", "map_calls", "start_child"]
+__all__ = ["ChildRun", "calls_for", "child_call", "map_calls", "start_child"]
 
 _Result = TypeVar("_Result")
 
 _START_POLLS = 8
 
 
-def items_for(function: Any, items: Iterable[Any]) -> Arguments | list[Any]:
-    """Capture the items. A function that is not recorded may share state through them."""
-    while isinstance(function, partial):
-        function = function.func
-    if isinstance(function, (StepFunction, TransactionFunction, WorkflowFunction)):
-        return Arguments(items, {})
-    # Only a generator can change an item before the others have been yielded.
-    return list(items if isinstance(items, Collection) else Arguments(items, {}))
+class _Call:
+    """A call that is made later, with arguments that are serialized now."""
+
+    __slots__ = ("_arguments", "target")
+
+    def __init__(self, target: Any, shared: Any, /, *args: Any, **kwargs: Any) -> None:
+        self.target = target
+        self._arguments: dict[str, Any] | Exception
+        try:
+            self._arguments = target.shape.bind(args, kwargs, target.name, shared)
+        except Exception as error:
+            # In a map, it is the error of this item only.
+            self._arguments = error
+
+    def make(self) -> Any:
+        if isinstance(self._arguments, Exception):
+            raise self._arguments
+        return self.target.call_with(current_run(self.target.name), self._arguments)
+
+
+def calls_for(function: Any, items: Iterable[Any]) -> tuple[Callable[[Any], Any], list[Any]]:
+    """Capture the items of a map. Returns the function to call, and its argument for each item."""
+    target, partials = function, []
+    while type(target) is partial:
+        partials.append(target)
+        target = target.func
+    if not isinstance(target, (StepFunction, TransactionFunction, WorkflowFunction)):
+        # Such a function may share state through its items. Only a generator can change an item
+        # before the others have been yielded.
+        return function, list(items if isinstance(items, Collection) else Arguments(items, {}))
+    shared: dict[int, Any] = {}
+    prepare: Callable[..., _Call] = partial(_Call, target, shared)
+    for one in reversed(partials):
+        shared |= {id(it): {} for it in (*one.args, *one.keywords.values())}
+        prepare = partial(prepare, *one.args, **one.keywords)
+    return _Call.make, list(map(prepare, items))
 
 
 async def map_calls(
     function: Callable[[Any], Any],
-    items: Arguments | list[Any],
+    items: list[Any],
     window: int | None,
     keeps_errors: bool,
 ) -> list[Any]:
@@ -118,19 +147,21 @@ class ChildRun(Generic[_Result]):
 
     def send(self, topic: str, value: Any = None) -> Awaitable[bool]:
         """Send the child a message, exactly once. Returns False if the child has finished."""
-        topic, value = checked_text(topic, "topic"), plain(value, "the message")
+        topic, value = limited_text(topic, "topic", NAME_MAX), plain(value, "the message")
 
         async def send() -> bool:
             workflows = CURRENT_TASK.get()[0]
             with _retrying_outages():
-                return not self._task.done() and await workflows.send(
-                    self.id, topic, value, CURRENT_KEY.get()
+                return not self._task.done() and await workflows.deliver(
+                    self.id, topic, value, str(CURRENT_KEY.get())
                 )
 
         return call_closure("unanimity.send", send)
 
     def cancel(self, reason: str = "its parent cancelled it") -> Awaitable[bool]:
         """Cancel the child, like `WorkflowRun.cancel`."""
+        # Only a run from an earlier release can have a longer reason.
+        reason = limited_text(reason, "reason")[:TEXT_MAX]
 
         async def cancel() -> bool:
             with _retrying_outages():
@@ -165,16 +196,21 @@ def _retrying_outages() -> Iterator[None]:
         raise
 
 
-async def start_child(workflow: Any, arguments: Arguments) -> ChildRun[Any]:
-    """Start a child, and return its handle once it can receive messages."""
-    run = current_run("durable.start_child()")
+def child_call(workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call:
+    """Capture the arguments of `durable.start_child`."""
     if not isinstance(workflow, WorkflowFunction):
         raise InvalidUse(f"start_child() needs a function with @durable.workflow, got {workflow!r}")
-    args, kwargs = arguments.as_given()
     if "id" in kwargs and "id" not in workflow.shape.names:
         workflow = workflow.options(id=kwargs.pop("id"))
-    id = workflow.run_id or f"{run.id[:70]}-{run.unique_bits(96):024x}"
-    task = asyncio.ensure_future(workflow.options(id=id)(*args, **kwargs))
+    return _Call(workflow, None, *args, **kwargs)
+
+
+async def start_child(call: _Call) -> ChildRun[Any]:
+    """Start a child, and return its handle once it can receive messages."""
+    run = current_run("durable.start_child()")
+    id = call.target.run_id or f"{run.id[:70]}-{run.unique_bits(96):024x}"
+    call.target = call.target.options(id=id)
+    task = asyncio.ensure_future(call.make())
     child = ChildRun(id, task)
     try:
         if not await call_closure("unanimity.start_child", child._is_own):

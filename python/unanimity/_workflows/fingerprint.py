@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from inspect import unwrap
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 __all__ = ["fingerprint", "is_same_definition", "nested_code"]
@@ -21,7 +22,7 @@ _SIMPLE = (str, bytes, int, float, type(None))
 
 def fingerprint(function: Callable[..., Any]) -> str:
     """Hash the code of a function, and of the global functions that it refers to by name."""
-    digest, functions = sha256(), [unwrap(function)]
+    digest, functions = sha256(), [_underlying(function)]
     for current in functions:
         if not isinstance(current, FunctionType):
             continue
@@ -32,6 +33,18 @@ def fingerprint(function: Callable[..., Any]) -> str:
                 if isinstance(found, FunctionType) and len(functions) < _FUNCTIONS_MAX:
                     functions += [] if unwrap(found) in functions else [unwrap(found)]
     return digest.hexdigest()[:16]
+
+
+def _underlying(function: Any) -> Any:
+    """Return the function that a wrapper, a partial, a method or a callable object runs."""
+    while not isinstance(function := unwrap(function), FunctionType):
+        if isinstance(function, partial):
+            function = function.func
+        elif isinstance(function, MethodType):
+            function = function.__func__
+        else:
+            return unwrap(type(function).__call__)
+    return function
 
 
 def is_same_definition(one: Callable[..., Any], other: Callable[..., Any]) -> bool:

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import checked_text
+from .._base.arguments import NAME_MAX, checked_text
 from .._base.workflow_names import INBOX_STORE
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
 from .._exceptions import InvalidRequest
@@ -20,6 +20,7 @@ from .._stores import (
     PrepareResult,
 )
 from .legacy_messages import forward
+from .texts import limited_text
 from .values import plain
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ class Inbox(IStorageStore):
 
 def checked_id(run_id: str) -> str:
     """Validate a run id, which is the prefix of the ids of its steps."""
-    text = checked_text(run_id, "id")
+    text = checked_text(run_id, "id", None)
     if len(text) > _ID_MAX:
         raise InvalidRequest(
             f"id must have at most {_ID_MAX} characters, got {len(text)}; use a hash of a longer "
@@ -121,6 +122,7 @@ def operation_to_send(
     run_id: str, topic: str, value: Any, message_id: str
 ) -> tuple[str, str, dict[str, Any]]:
     """Return the operation with which a transaction sends a message."""
-    fields = {"run": checked_text(run_id, "run_id"), "topic": checked_text(topic, "topic")}
-    more = {"value": plain(value, "the message"), "message_id": checked_text(message_id, "id")}
+    topic, id = limited_text(topic, "topic", NAME_MAX), limited_text(message_id, "id", NAME_MAX)
+    fields = {"run": checked_text(run_id, "run_id"), "topic": topic}
+    more = {"value": plain(value, "the message"), "message_id": id}
     return Inbox.store_name, "send", {**fields, **more}

@@ -12,11 +12,21 @@ if TYPE_CHECKING:
     from .._engine import Task
     from .runtime import Workflows
 
-__all__ = ["CURRENT_KEY", "CURRENT_TASK", "IS_UNRECORDED", "key_of", "run_of_key", "unrecorded"]
+__all__ = [
+    "CURRENT_KEY",
+    "CURRENT_TASK",
+    "IS_DYNAMIC_TOOL",
+    "IS_UNRECORDED",
+    "key_of",
+    "run_of_key",
+    "unrecorded",
+]
 
 CURRENT_KEY: ContextVar[str | None] = ContextVar("unanimity_idempotency_key", default=None)
 """The idempotency key of the current step, which is the same for all of its attempts."""
 CURRENT_TASK: ContextVar[tuple[Workflows, Task]] = ContextVar("unanimity_task")
+IS_DYNAMIC_TOOL = ContextVar("unanimity_dynamic_tool", default=False)
+"""Whether the current step runs a tool of an agent's dynamic toolset."""
 IS_UNRECORDED = ContextVar("unanimity_unrecorded", default=False)
 
 

@@ -21,7 +21,7 @@ def checked_labels(labels: object) -> dict[str, str]:
     if len(labels) > _LABELS_MAX:
         raise InvalidRequest(f"a run can have at most {_LABELS_MAX} labels, got {len(labels)}")
     for name, value in labels.items():
-        _check(checked_text(name, "the name of a label"), "the name of a label", _NAME_MAX)
+        _check(checked_text(name, "the name of a label", None), "the name of a label", _NAME_MAX)
         if not isinstance(value, str):
             raise InvalidRequest(
                 f"the label '{name}' must be a string, got {value!r}; convert it with str()"

@@ -65,7 +65,7 @@ async def forward(workflows: Workflows, message: Mapping[str, Any]) -> None:
         await workflows.call(workflows.runs.wake_for_older_release, run_id)
         return
     try:
-        await workflows.send(run_id, message["topic"], message["value"], message["message_id"])
+        await workflows.deliver(run_id, message["topic"], message["value"], message["message_id"])
     except InvalidRequest as error:
         if error.code != "request.not_found":
             raise

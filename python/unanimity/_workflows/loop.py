@@ -18,6 +18,7 @@ from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from .._base.log import logger
 from .._exceptions import InvalidUse
 from .as_completed import given_to_as_completed
 from .wait_for import CREATES_TASK, VirtualTask, calling_wait_for
@@ -27,9 +28,14 @@ if TYPE_CHECKING:
 
 __all__ = ["NeverIdle", "RunLoop", "RunTask"]
 
+_logger = logger("unanimity.workflows")
+
 # A function that runs this many callbacks without becoming idle is considered to loop forever.
 _CALLBACKS_MAX = 5_000_000
 _CLOCK_CHECK_EVERY = 64
+# A function that exceeds its turn by this much is reported, once per workflow.
+_BLOCKING_SECONDS = 0.5
+_REPORTED: set[str] = set()
 
 _STEP_HINT = "move it into a function with @durable.step, and await that function"
 
@@ -297,6 +303,19 @@ class RunLoop(_Base):  # type: ignore[misc]
             self._thread = None
             sys.set_asyncgen_hooks(*hooks)
             events._set_running_loop(before)
+            if (seconds := monotonic() - until) > _BLOCKING_SECONDS:
+                self._report_blocking(seconds)
+
+    def _report_blocking(self, seconds: float) -> None:
+        run = self.run_of_workflow
+        if not run.is_leaving and run.workflow.name not in _REPORTED:
+            _REPORTED.add(run.workflow.name)
+            _logger.warning(
+                "the workflow %s() blocked the event loop for %.1f s in the run %s, which delays "
+                "all other work of this process; move slow or blocking code into a step, and use "
+                "durable.sleep() instead of time.sleep()",
+                *(run.workflow.name, seconds, run.id),
+            )
 
     def call_inside(self, function: Callable[[], object]) -> None:
         """Call a function immediately, with this as the running loop."""

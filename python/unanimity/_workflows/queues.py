@@ -8,6 +8,7 @@ from datetime import timedelta
 from hashlib import sha256
 from typing import Any
 
+from .._base.arguments import brief
 from .._exceptions import ConfigError, InvalidRequest, UnanimityError
 from .._values.tags import untagged
 
@@ -53,7 +54,7 @@ class Queue:
         if not is_valid or name.startswith("unanimity."):
             raise ConfigError(
                 f"the name of a queue must be a string of 1 to {_NAME_MAX} printable characters "
-                f"that does not start with 'unanimity.', got {name!r}"
+                f"that does not start with 'unanimity.', got {brief(name)}"
             )
         for limit in ("max_running", "max_per_key", "max_starts", "max_per_process"):
             value = getattr(self, limit)

@@ -31,7 +31,9 @@ async def _elsewhere(*args: Any, **kwargs: Any) -> Any:
 class _RemoteShape(Shape):
     """Records arguments without knowing the parameters."""
 
-    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
+    def bind(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str, shared: object = None
+    ) -> dict[str, Any]:
         """Record the positional and the keyword arguments."""
         listed = [plain(it, f"the argument {n + 1} of {name}()") for n, it in enumerate(args)]
         named = {key: plain(it, f"the argument {key} of {name}()") for key, it in kwargs.items()}

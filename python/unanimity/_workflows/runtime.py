@@ -12,7 +12,7 @@ from contextvars import Context
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import checked_text
+from .._base.arguments import NAME_MAX, checked_text
 from .._base.forks import cached_property
 from .._base.ids import mint
 from .._base.log import logger
@@ -358,8 +358,14 @@ class Workflows:
 
     async def send(self, run_id: str, topic: str, value: Any, message_id: str | None) -> bool:
         """Send a message to a run. Returns False if the run has finished."""
-        run_id, topic = checked_text(run_id, "run_id"), checked_text(topic, "topic")
-        message_id = mint() if message_id is None else checked_text(message_id, "id")
+        run_id, topic = checked_text(run_id, "run_id"), checked_text(topic, "topic", NAME_MAX)
+        message_id = mint() if message_id is None else checked_text(message_id, "id", NAME_MAX)
+        if topic in (CANCEL_TOPIC, RETRY_TOPIC) and isinstance(value, str):
+            checked_text(value, "reason")
+        return await self.deliver(run_id, topic, value, message_id)
+
+    async def deliver(self, run_id: str, topic: str, value: Any, message_id: str) -> bool:
+        """Like `send`, for a message that was accepted before, possibly without today's limits."""
         value = plain(value, "the message")
         if self.service._coordinator_if_ready() is None:
             await self.service._ready()
@@ -432,7 +438,7 @@ class Workflows:
                 _logger.warning("a transaction could not start its workflow run: %s", refusal)
         else:
             run, topic, value = (operation[name] for name in ("run", "topic", "value"))
-            if not await self.send(run, topic, value, operation["message_id"]):
+            if not await self.deliver(run, topic, value, operation["message_id"]):
                 # Also possible if the message was received, and the commit is being repeated.
                 _logger.warning(
                     "the run %s had already finished when a transaction sent it the message '%s'",

@@ -6,7 +6,8 @@ import json
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
-from .._base.arguments import checked_text
+from .._base.arguments import NAME_MAX, brief, checked_text
+from .._base.log import logger
 from .._engine import schedule_id
 from .._exceptions import InvalidRequest
 from .._values.annotations import signature_of
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from .runtime import Workflows
 
 __all__ = ["Schedule", "check_unambiguous", "define", "times_of"]
+
+_logger = logger("unanimity.workflows")
 
 # The id of a run appends a time to that of its schedule.
 _ID_MAX = 72
@@ -101,7 +104,23 @@ def times_of(cron: Any, every_seconds: Any, zone: Any) -> dict[str, Any]:
             raise InvalidRequest("zone applies only to cron=; an interval follows real time")
         return {"every": micros_of(every_seconds, "every_seconds", InvalidRequest)}
     name = "UTC" if zone is None or zone is timezone.utc else getattr(zone, "key", zone)
-    return {"cron": {"pattern": checked_text(cron, "cron"), "zone": checked_text(name, "zone")}}
+    _warn_about_days(checked_text(cron, "cron", NAME_MAX))
+    return {"cron": {"pattern": cron, "zone": checked_text(name, "zone", NAME_MAX)}}
+
+
+def _warn_about_days(cron: str) -> None:
+    """Warn about day fields that Vixie cron combines with AND, because one starts with `*`."""
+    fields = cron.split()
+    days = (fields[-3], fields[-1]) if len(fields) >= 5 else ("*", "*")
+    if not any(it.startswith("*/") for it in days) or {"*", "?"} & set(days) or "+" in days[1]:
+        return
+    both = [*fields[:-1], f"+{days[1]}"]
+    either = [*fields[:-3], days[0].replace("*", "1-31"), fields[-2], days[1].replace("*", "0-6")]
+    _logger.warning(
+        "the cron expression '%s' matches the days that match either of its day fields, whereas "
+        "the cron of most systems requires both; write '%s' for both, or '%s' for either",
+        *(cron, " ".join(both), " ".join(either)),
+    )
 
 
 def check_unambiguous(
@@ -130,7 +149,7 @@ async def define(
             f"the id of a schedule must have at most {_ID_MAX} characters, got {len(schedule.id)}"
         )
     if missed not in _POLICIES:
-        raise InvalidRequest(f"missed must be 'last', 'all' or 'none', got {missed!r}")
+        raise InvalidRequest(f"missed must be 'last', 'all' or 'none', got {brief(missed)}")
     if workflow.run_id is not None or workflow.run_options.start_at is not None:
         raise InvalidRequest(
             "a schedule chooses the id and the time of its runs; remove them from options()"

@@ -68,7 +68,7 @@ class _Published:
 
 def publish(stream: str, value: Any) -> Awaitable[None]:
     """Append a value to a stream of the current run."""
-    if len(checked_text(stream, "stream")) > _NAME_MAX:
+    if len(checked_text(stream, "stream", None)) > _NAME_MAX:
         raise InvalidUse(
             f"the name of a stream must have at most {_NAME_MAX} characters, got {len(stream)}"
         )

@@ -29,6 +29,7 @@ from .._values.operation_id import OperationId
 from .._values.recording import WORKFLOWS
 from .._values.tags import untagged
 from .._values.untyped import as_earlier_releases, for_stores
+from .callables import as_function
 from .definitions import (
     StepOptions,
     check_compensation,
@@ -42,7 +43,7 @@ from .definitions import (
 )
 from .inbox import operation_to_send, operation_to_start
 from .methods import bind_step, class_of
-from .run import current_run, run_here
+from .run import Run, current_run, run_here
 from .turns import awaited, is_plain
 from .values import Shape, is_same
 
@@ -116,7 +117,7 @@ class TransactionBlock(Collected):
     ) -> TransactionFunction[_Parameters, _Result]: ...
     def __call__(self, function: Any) -> Any:
         """Decorate a function as a transaction step."""
-        return TransactionFunction(function, self._options, self._name)
+        return TransactionFunction(as_function(function, self._name), self._options, self._name)
 
     async def lock(self, *_: Any, **__: Any) -> None:
         """Raise `InvalidUse`, because a replay could not take the lock at the same moment."""
@@ -267,7 +268,10 @@ class TransactionFunction(Generic[_Parameters, _Result]):
                 f"{self.name}() can be called only inside a workflow; elsewhere, use "
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...))"
             )
-        arguments = self.shape.bind(args, kwargs, self.name)
+        return self.call_with(run, self.shape.bind(args, kwargs, self.name))
+
+    def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
+        """Call the function with arguments that are already serialized."""
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
 
     @property

@@ -109,8 +109,17 @@ class Shape:
         parameters = self._signature.parameters.values()
         return [it.name for it in parameters if it.default is it.empty and it.kind not in free]
 
-    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], name: str) -> dict[str, Any]:
-        """Record the arguments of a call of `name`, including the current defaults."""
+    def bind(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        name: str,
+        shared: dict[int, dict[str, Any]] | None = None,
+    ) -> dict[str, Any]:
+        """Record the arguments of a call of `name`, including the current defaults.
+
+        `shared` has the ids of objects that several calls pass, and keeps their records.
+        """
         named = self._named(args, kwargs)
         record, hints = WORKFLOWS.record, self._hints
         for key, value in named.items():
@@ -124,6 +133,10 @@ class Shape:
                 named[key] = [record(it, hints[key], what, f"{key}[{n}]") for n, it in items]
             elif kind is Parameter.VAR_KEYWORD:
                 named[key] = {n: record(it, hints[key], what, n) for n, it in value.items()}
+            elif shared and (known := shared.get(id(value))) is not None:
+                if key not in known:
+                    known[key] = record(value, hints[key], what, key)
+                named[key] = known[key]
             else:
                 named[key] = record(value, hints[key], what, key)
         return named

@@ -9,6 +9,7 @@ import argparse
 import os
 from pathlib import Path
 
+from .._base.arguments import TEXT_MAX
 from .._base.formatting import is_blank
 
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
@@ -74,6 +75,8 @@ def reason(text: str) -> str:
         raise argparse.ArgumentTypeError(
             "must not be empty; state the reason, which is recorded for auditing"
         )
+    if len(text) > TEXT_MAX:
+        raise argparse.ArgumentTypeError(f"must have at most {TEXT_MAX} characters; shorten it")
     return text
 
 

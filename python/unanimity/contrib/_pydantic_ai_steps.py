@@ -33,7 +33,7 @@ from .._base.arguments import checked_text
 from .._exceptions import InvalidRequest
 from .._workflows.closures import call_closure
 from .._workflows.definitions import StepFunction, StepOptions, WorkflowFunction
-from .._workflows.keys import CURRENT_TASK
+from .._workflows.keys import CURRENT_TASK, IS_DYNAMIC_TOOL
 from .._workflows.transactions import TransactionFunction
 
 __all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "finds_tool_functions", "message_for"]
@@ -68,6 +68,8 @@ def _step_name(name: str) -> str:
 
 async def _call(name: str, body: Callable[[], Awaitable[object]], config: _Config) -> object:
     async def attempt() -> Any:
+        # Each attempt has its own context.
+        IS_DYNAMIC_TOOL.set("__dynamic_toolset__" in name)
         try:
             return await body()
         except Exception as error:

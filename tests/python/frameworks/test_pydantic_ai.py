@@ -27,6 +27,7 @@ from pydantic_ai.exceptions import (
     UnexpectedModelBehavior,
 )
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
 from suite import seed
 from unanimity import ConfigError, CoordinationService, InvalidRequest, InvalidUse, durable, sync
@@ -113,6 +114,17 @@ async def test_cancellation_compensates_the_steps_and_transactions_of_tools() ->
         with pytest.raises(durable.WorkflowCancelled):
             await run.result(timeout=30)
         assert (undone, await service.stores["loans"].get("Emma")) == (["Emma"], None)
+
+
+async def test_a_compensation_in_a_dynamic_toolset_is_rejected() -> None:
+    @durable.step(compensation=lambda: None)
+    async def book() -> None:
+        pytest.fail("nothing could compensate it")
+
+    toolset = DynamicToolset(lambda ctx: FunctionToolset([book]), id="late")
+    agent = Agent("test", name="agent", toolsets=[toolset], capabilities=[UnanimityDurability()])
+    with pytest.raises(InvalidUse, match="has no effect in a dynamic toolset"):
+        await output_of(agent)
 
 
 async def test_a_tool_can_be_a_child_workflow_or_delegate_to_an_agent() -> None:

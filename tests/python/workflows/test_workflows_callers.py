@@ -1,0 +1,224 @@
+"""What can be a step, how it is called outside a workflow, and when its arguments are read."""
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable
+from unanimity._workflows import loop
+from unanimity._workflows.fingerprint import fingerprint
+from unanimity.testing import memory_service
+from waiting import until
+
+
+@durable.step
+def double(number: int) -> int:
+    return 2 * number
+
+
+async def result_of(*workflows):
+    async with memory_service(["keys"], workflows=workflows) as service:
+        return await (await service.start_workflow(workflows[0])).result(30)
+
+
+CALLS = {
+    "result = double(2)": 4,
+    "result = [double(it) for it in (1, 2)]": [2, 4],
+    "result = (lambda: double(2))()": 4,
+    "run(main()); result = double(2); run(main())": 4,
+    "result = run(double(2))": 4,
+    "result = asyncio.run(\n  double(\n 2)\n)": 4,
+    "call = double(2); print(); result = asyncio.run(call)": 4,
+    "result = asyncio.run((lambda: double(2))())": 4,
+    "result = run(every(*[double(it) for it in (1, 2)]))": [2, 4],
+    "calls = [double(1), double(2)]; result = run(every(*calls))": [2, 4],
+    "calls = []; calls.append(double(1)); result = run(every(*calls))": [2],
+    "result = run(main())": 4,
+}
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("code", CALLS)
+def test_a_synchronous_step_outside_a_workflow_is_a_coroutine_only_for_asyncio(code, is_local):
+    async def main():
+        return await double(2)
+
+    async def every(*calls):
+        return await asyncio.gather(*calls)
+
+    names = {"asyncio": asyncio, "run": asyncio.run, "double": double, "main": main, "every": every}
+    exec(f"def f(): {code}; return [result]\nresult, = f()" if is_local else code, names)
+    assert names["result"] == CALLS[code]
+
+
+async def test_a_synchronous_step_can_call_another():
+    @durable.step
+    def quadruple(number: int) -> int:
+        return double(double(number))
+
+    @durable.workflow
+    async def job():
+        return await quadruple(1)
+
+    assert await result_of(job) == 4
+
+
+@dataclass
+class Price:
+    cents: int
+
+
+class Charge:
+    def __init__(self):
+        self.name, self.charged = "not the name of the step", []
+
+    async def __call__(self, price: Price) -> Price:
+        self.charged.append(price)
+        return price
+
+
+async def test_callable_objects_and_partials_are_steps():
+    def add(secret, number: int, *, lock) -> int:
+        return secret + number
+
+    def put(prefix, tx, key: str) -> None:
+        tx.on("keys").put(prefix + key, 1)
+
+    bank, refunded = Charge(), []
+    charge = durable.step(compensation=lambda price: refunded.append(price))(bank)
+    add_one = durable.step(name="add_one")(partial(add, 1, lock=object()))
+    store = durable.transaction(partial(put, "a/"))
+
+    @durable.workflow
+    async def job():
+        await store("b")
+        raise LookupError(await add_one((await charge(Price(5))).cents))
+
+    with pytest.raises(LookupError, match="6"):
+        await result_of(job)
+    assert (charge.name, bank.charged, refunded) == ("Charge", [Price(5)], [Price(5)])
+
+
+def test_the_code_of_objects_and_methods_has_a_fingerprint():
+    expected = fingerprint(Charge.__call__)
+    for function in (Charge(), Charge().__call__, partial(Charge()), durable.step(Charge())):
+        assert fingerprint(function) == expected
+
+
+@dataclass
+class Buffer:
+    """It cannot be copied, because of its finalizer."""
+
+    items: list[int]
+
+    def __del__(self):
+        pass
+
+
+async def test_children_and_maps_serialize_their_arguments_at_the_call():
+    @durable.workflow
+    async def total(first: Buffer, second: Buffer) -> int:
+        return sum(first.items + second.items)
+
+    @durable.workflow
+    async def job():
+        buffer = Buffer([1])
+        child = durable.start_child(total, buffer, second=buffer)
+        mapped = durable.map(partial(total, second=buffer), [buffer, Buffer([2])])
+        buffer.items.append(100)
+        return [await (await child).result(), *await mapped]
+
+    assert await result_of(job, total) == [2, 2, 3]
+
+
+async def test_an_item_that_cannot_be_serialized_fails_alone():
+    @durable.workflow
+    async def job():
+        results = await durable.map(double, [1, object(), 3], return_exceptions=True)
+        return [it if isinstance(it, int) else type(it).__name__ for it in results]
+
+    assert await result_of(job) == [2, "InvalidRequest", 6]
+
+
+async def test_a_function_that_blocks_the_event_loop_is_reported_once(caplog, monkeypatch):
+    monkeypatch.setattr(loop, "_BLOCKING_SECONDS", 0.01)
+
+    @durable.workflow
+    async def sleeper():
+        for _ in range(2):
+            time.sleep(0.03)
+            await double(1)
+
+    with caplog.at_level(logging.WARNING):
+        await result_of(sleeper)
+    assert caplog.text.count("the workflow sleeper() blocked the event loop") == 1
+
+
+async def test_strings_that_are_too_long_are_rejected():
+    @durable.workflow
+    async def job(topic: str = "go"):
+        await durable.receive(topic)
+
+    name, text = "n" * 4097, "t" * 65_537
+    async with memory_service(workflows=[job]) as service:
+        run = await service.start_workflow(job, id="job")
+
+        async def send_in_transaction():
+            async with service.transaction() as tx:
+                tx.send("job", name)
+
+        for call in (
+            *(partial(run.send, name), partial(run.send, "go", id=name), send_in_transaction),
+            *(partial(run.cancel, text), partial(run.retry, text), partial(run.latest, text)),
+            partial(service.abort_coordination, "job", text),
+            partial(service.schedule, job, id="s", cron=text),
+        ):
+            with pytest.raises(InvalidRequest, match=r"^\w+ must have at most (4096|65536) char"):
+                await call()
+        with pytest.raises(InvalidUse, match="topic must have at most 4096"):
+            await (await service.start_workflow(job, name)).result(30)
+        assert await run.send(name[1:], id=name[1:])
+
+
+async def test_a_run_with_a_string_that_is_too_long_today_still_resumes(tmp_path, monkeypatch):
+    @durable.workflow
+    async def job():
+        is_patched = durable.patched("p" * 5000)
+        await double(1)
+        return is_patched, await durable.receive("go")
+
+    def service():
+        return CoordinationService({}, journal=tmp_path / "journal.db", workflows=[job])
+
+    with monkeypatch.context() as before:
+        before.setattr(durable, "NAME_MAX", 5000)
+        async with service() as first:
+            run = await first.start_workflow(job, id="job")
+
+            async def is_waiting():
+                return "go" in str((await run.describe()).waits_for)
+
+            await until(is_waiting)
+    async with service() as second:
+        await second.send("job", "go", 1)
+        assert await second.get_workflow("job").result(30) == (True, 1)
+
+
+@pytest.mark.parametrize(
+    ("cron", "advice"),
+    [
+        ("0 0 */2 * 1", "write '0 0 */2 * +1' for both, or '0 0 1-31/2 * 1' for either"),
+        *((cron, None) for cron in ("0 0 */2 * +1", "0 0 1-31/2 * 1", "0 0 */2 * *")),
+    ],
+)
+async def test_day_fields_that_other_crons_combine_differently_are_reported(caplog, cron, advice):
+    @durable.workflow
+    async def job(): ...
+
+    async with memory_service(workflows=[job]) as service:
+        await service.schedule(job, id="s", cron=cron)
+    assert advice in caplog.text if advice else "cron expression" not in caplog.text
