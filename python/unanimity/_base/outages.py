@@ -144,6 +144,8 @@ def _may_have_succeeded(error: BaseException, links_max: int) -> bool:
         return True
     others = [it for link in request if is_group(link) for it in members_of(link)]
     others += [link.__context__ for link in request if link.__context__ is not None]
+    # Raising an error again replaces its context, but requests and urllib also keep it here.
+    others += [it for link in request for it in link.args if isinstance(it, BaseException)]
     return any(
         _may_have_succeeded(other, links_max - len(request))
         for other in others

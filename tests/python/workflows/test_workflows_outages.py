@@ -219,6 +219,19 @@ def test_each_request_of_a_failover_can_leave_it_in_doubt(call, responses, is_ch
     assert may_have_succeeded(error_of(fail_over, responses[0])) == (b"" in responses)
 
 
+@pytest.mark.parametrize("call", [by_httpx, by_requests, by_urllib])
+@pytest.mark.parametrize("responses", [(None, b""), (b"", None), (None, None)])
+def test_an_error_that_is_raised_again_from_another_stays_in_doubt(call, responses) -> None:
+    def fail_over(primary):
+        try:
+            call(primary)
+        except Exception as first:
+            # This replaces the context of the second error.
+            raise error_of(call, responses[1]) from first
+
+    assert may_have_succeeded(error_of(fail_over, responses[0])) == (b"" in responses)
+
+
 @pytest.mark.parametrize("response", [None, b""])
 def test_a_group_that_causes_another_error_can_leave_it_in_doubt(response) -> None:
     error = RuntimeError("the payment failed")
