@@ -150,9 +150,9 @@ fix: python
 	$(BIN)/ruff check --fix $(PYTHON_SOURCES)
 	$(BIN)/ruff format $(PYTHON_SOURCES)
 
-# make released         installs the first and the last release, which takes minutes the first time
+# make released         installs earlier releases, which takes minutes the first time
 # Their wheels are built from the history, and cached outside of this folder for other clones.
-RELEASES := 1187f09f 3d7cb57c
+RELEASES := 1187f09f 3d7cb57c 216b51ef
 RELEASED_WHEELS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/unanimity
 released: $(RELEASES:%=target/released/%/ready)
 
@@ -275,7 +275,7 @@ $(PEERS_VENV)/ready: benches/requirements-peers.txt
 	$(PEERS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps \
 		--ignore-requires-python django-absurd==1.0.1
 	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $(PEERS_NPM) \
-		@restatedev/restate-server@1.7.12
+		@restatedev/restate-server@1.8.1
 	touch $@
 
 # make bench-peers      installs DBOS, absurd and Restate, then runs W1 beside them

@@ -27,6 +27,13 @@ pub const RUNS_STEP: &str = include_str!("../migrations/sqlite/0006_runs.sql");
 /// The version after [`RUNS_STEP`].
 pub const SCHEMA_WITH_RUNS: u32 = SCHEMA_KNOWN + 1;
 
+/// The step that turns `coordination_operations` into a view. It is applied only when it is needed,
+/// for the same reason.
+pub const OPERATIONS_VIEW_STEP: &str =
+    include_str!("../migrations/sqlite/0007_operations_view.sql");
+/// The version after [`OPERATIONS_VIEW_STEP`].
+pub const SCHEMA_WITH_OPERATIONS_VIEW: u32 = SCHEMA_WITH_RUNS + 1;
+
 /// A kind of database file, with its migration steps.
 #[derive(Debug)]
 pub struct Schema {
@@ -52,7 +59,7 @@ pub struct Addition {
 pub static JOURNAL: Schema = Schema {
     application_id: APPLICATION_ID,
     steps: &STEPS,
-    accepted: SCHEMA_WITH_RUNS,
+    accepted: SCHEMA_WITH_OPERATIONS_VIEW,
     added: Addition {
         is_applied: "SELECT EXISTS (SELECT 1 FROM pragma_table_info('coordination_transactions') \
              WHERE name = 'bytes')",
@@ -77,7 +84,10 @@ pub static ARCHIVE: Schema = Schema {
     application_id: 0x756e_6172,
     steps: &[include_str!("../migrations/raft_archive/0001_archive.sql")],
     accepted: 1,
-    added: Addition { is_applied: "SELECT true", sql: "" },
+    added: Addition {
+        is_applied: "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'run_keys')",
+        sql: include_str!("../migrations/raft_archive/added_run_keys.sql"),
+    },
 };
 
 impl Schema {

@@ -28,6 +28,11 @@ use crate::base::system::FileExt as _;
 /// The application id that marks a unanimity journal in SQLite's header. It spells "unan".
 pub const APPLICATION_ID: u32 = 0x756e_616e;
 
+/// The page cache of a write connection.
+pub const CACHE_KIB: i64 = 16 << 10;
+/// A page cache that holds the changes of a large transaction with random keys.
+pub const LARGE_CACHE_KIB: i64 = 96 << 10;
+
 const HEADER_BYTES: usize = 100;
 const STATEMENTS_CACHED: usize = 64;
 
@@ -163,8 +168,9 @@ fn apply_settings(
     }
     connection.execute_batch(
         "PRAGMA foreign_keys=ON; PRAGMA cell_size_check=ON; PRAGMA temp_store=MEMORY; \
-         PRAGMA cache_size=-16384; PRAGMA journal_size_limit=67108864",
+         PRAGMA journal_size_limit=67108864",
     )?;
+    connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
     if let Some(pages) = options.pages_max {
         connection.execute_batch(&format!("PRAGMA max_page_count={pages}"))?;
     }

@@ -1,6 +1,6 @@
 //! Implements the port for workflow runs on a cluster, which keeps all records of a run together.
 //!
-//! A cluster has no index of runs, so a list visits the coordinations from the newest on.
+//! A list visits the runs of one label or workflow, or else all coordinations, from the newest on.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::model::record::Record;
 use crate::model::run::RunLog;
 use crate::model::sleep::WOKEN;
 use crate::model::time::Timestamp;
-use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules};
+use crate::protocol::replica::{Answer, Command, Coordination, Replica, Rules, RunKey};
 
 impl Runs for ReplicatedJournal {
     fn is_enabled(&self) -> bool {
@@ -108,7 +108,9 @@ fn list(replica: &Replica, filter: &RunFilter) -> Vec<StoredCoordination> {
         return filter.page(replica.open_coordinations().filter_map(matching).collect());
     }
     let mut found: Vec<StoredCoordination> = Vec::new();
-    replica.visit_latest(filter.before.as_ref().map(|(at, _)| *at), &mut |run| {
+    let label = filter.labels.first().map(|(name, value)| RunKey::Label(name, value));
+    let key = label.or(filter.workflow.as_ref().map(RunKey::Workflow));
+    replica.visit_runs(key, filter.before.as_ref().map(|(at, _)| *at), &mut |run| {
         // Runs that started at the same time are sorted by id, so take all of those.
         let began_at = run.records.first().map(|(at, _)| *at);
         if found.len() >= filter.limit && found.last().map(|last| last.created_at) != began_at {

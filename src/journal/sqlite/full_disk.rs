@@ -20,7 +20,7 @@ use crate::base::clock::now;
 use crate::db::identity::beside;
 use crate::db::instance::Instances;
 use crate::db::segments::SegmentLog;
-use crate::db::sqlite::migration::SCHEMA_KNOWN;
+use crate::db::sqlite::migration::JOURNAL;
 use crate::db::sqlite::{self as database, Location};
 use crate::journal::queue::Listener;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
@@ -72,7 +72,8 @@ impl FullDiskReader {
 /// disk.
 fn cluster(connection: &Connection) -> Result<ClusterId> {
     let schema: u32 = connection.query_row("PRAGMA user_version", [], |row| row.get(0))?;
-    let cluster = if schema == SCHEMA_KNOWN { log::cluster(connection)? } else { None };
+    let is_current = (JOURNAL.known()..=JOURNAL.accepted).contains(&schema);
+    let cluster = if is_current { log::cluster(connection)? } else { None };
     cluster.ok_or(StorageError::Outdated)
 }
 

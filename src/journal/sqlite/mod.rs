@@ -8,8 +8,9 @@
 //! symbolic link, and `origin` rejects copies of a live journal. `backup` copies everything into
 //! one file, and `departure` moves it to another journal.
 //!
-//! Tables: `table_writer` and `portion` apply the log to them, and `table`, `lock_rows` and
-//! `event_table` define their rows. `streams` assigns versions to events. `serve`, `serve_streams`
+//! Tables: `table_writer` and `portion` apply the log to them, and `table`, `operation_table`,
+//! `lock_rows` and `event_table` define their rows. `scattered_ids` keeps them fast for random ids.
+//! `streams` assigns versions to events. `serve`, `serve_streams`
 //! and `query` handle requests, `ahead` overlays the records not yet applied, and `full_disk` reads
 //! a journal on a full disk. `deliveries` uses the `outline` of each record to detect commits that
 //! overlap a read of the stores. `runs`, `run_table` and `doorbell` store workflow runs.
@@ -35,6 +36,7 @@ mod legacy_log;
 mod lock_rows;
 mod log;
 mod long_records;
+mod operation_table;
 mod options;
 mod origin;
 mod outline;
@@ -45,6 +47,7 @@ mod queue;
 mod reader;
 mod run_table;
 mod runs;
+mod scattered_ids;
 mod serve;
 mod serve_streams;
 mod spin;

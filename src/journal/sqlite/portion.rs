@@ -18,42 +18,51 @@ use super::error::{Result, StorageError};
 use super::log::{self, LogEntry};
 use super::streams::AppendedEvents;
 use super::view::{OpenRecord, Summary, View};
-use super::{event_table, lock_rows, run_table, table};
+use super::{event_table, lock_rows, operation_table, run_table, table};
 use crate::journal::StoredCoordination;
-use crate::journal::progress::{Progress, error_message};
+use crate::journal::progress::error_message;
 use crate::journal::row::{self, RequestColumns};
 use crate::journal::runs;
 use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::run::Kept;
 use crate::model::time::Timestamp;
-use crate::model::value::Value;
 
-const UPSERT_COORDINATION: &str = "
-    INSERT INTO coordination_transactions (
-        coordination_id, coordination_type, participating_stores, operations, state,
-        timeout_seconds, consistency_level, metadata, created_at, updated_at, completed_at,
-        error_message, owner, epoch, timeout_us, decision, reason_code, reason_message, outcome,
-        stores_summary, steps_summary, bytes)
-    VALUES (?1,?2,?3,?4,?5,?6,?7,?8,?9,?10,?11,?12,?13,?14,?15,?16,?17,?18,?19,?20,?21,?22)
-    ON CONFLICT (coordination_id) DO UPDATE SET
-        state = excluded.state, updated_at = excluded.updated_at,
-        completed_at = excluded.completed_at, error_message = excluded.error_message,
-        owner = excluded.owner, epoch = excluded.epoch, decision = excluded.decision,
-        reason_code = excluded.reason_code, reason_message = excluded.reason_message,
-        outcome = excluded.outcome, stores_summary = excluded.stores_summary,
-        steps_summary = excluded.steps_summary";
+/// Builds the statement that writes a coordination's row, with one optional column.
+macro_rules! upsert_sql {
+    ($column:literal, $value:literal, $update:literal) => {
+        concat!(
+            "INSERT INTO coordination_transactions (
+                coordination_id, coordination_type, participating_stores, operations, state,
+                timeout_seconds, consistency_level, metadata, created_at, updated_at, completed_at,
+                error_message, owner, epoch, timeout_us, decision, reason_code, reason_message,
+                outcome, stores_summary, steps_summary, bytes",
+            $column,
+            ") VALUES (
+                ?1,?2,?3,?4,?5,?6,?7,?8,?9,?10,?11,?12,?13,?14,?15,?16,?17,?18,?19,?20,?21,?22",
+            $value,
+            ") ON CONFLICT (coordination_id) DO UPDATE SET
+                state = excluded.state, updated_at = excluded.updated_at,
+                completed_at = excluded.completed_at, error_message = excluded.error_message,
+                owner = excluded.owner, epoch = excluded.epoch, decision = excluded.decision,
+                reason_code = excluded.reason_code, reason_message = excluded.reason_message,
+                outcome = excluded.outcome, stores_summary = excluded.stores_summary,
+                steps_summary = excluded.steps_summary",
+            $update
+        )
+    };
+}
 
-const UPSERT_OPERATION: &str = "
-    INSERT INTO coordination_operations (
-        operation_id, coordination_id, store_name, operation_type, operation_data,
-        sequence_number, state, max_retries, error_message, created_at, executed_at, completed_at,
-        retry_count)
-    VALUES (?1,?2,?3,?4,?5,?6,?7,?8,?9,?10,?11,?12,?13)
-    ON CONFLICT (coordination_id, operation_id) DO UPDATE SET
-        state = excluded.state, retry_count = excluded.retry_count,
-        error_message = excluded.error_message,
-        executed_at = excluded.executed_at, completed_at = excluded.completed_at";
+const UPSERT: &str = upsert_sql!("", "", "");
+const UPSERT_WITH_OPERATIONS: &str =
+    upsert_sql!(", operation_rows", ",?23", ", operation_rows = excluded.operation_rows");
+
+/// The optional parts of the schema that a file has.
+#[derive(Clone, Copy)]
+struct Layout {
+    has_runs: bool,
+    has_operations_view: bool,
+}
 
 /// The coordinations and events to write in one transaction.
 pub(super) struct TableBatch {
@@ -161,6 +170,11 @@ impl TableBatch {
         self.watermark
     }
 
+    /// The number of coordinations.
+    pub(super) fn len(&self) -> usize {
+        self.coordinations.len()
+    }
+
     /// Writes and commits the batch.
     pub(super) fn write(&self, connection: &mut Connection) -> Result<Projected> {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -178,10 +192,13 @@ impl TableBatch {
         if self.coordinations.iter().any(ProjectedCoordination::is_asleep) {
             table::index_sleepers(transaction)?;
         }
-        let has_runs = run_table::exist(transaction)?;
+        let layout = Layout {
+            has_runs: run_table::exist(transaction)?,
+            has_operations_view: operation_table::is_view(transaction)?,
+        };
         let mut rows = Vec::with_capacity(self.coordinations.len());
         for coordination in &self.coordinations {
-            coordination.write(transaction, before, has_runs)?;
+            coordination.write(transaction, before, layout)?;
             if let Some(kept) = coordination.kept {
                 run_table::trim(transaction, &coordination.id, kept)?;
             }
@@ -200,14 +217,14 @@ impl ProjectedCoordination {
         matches!(&self.summary, Summary::Unpacked(stored) if stored.is_asleep())
     }
 
-    fn write(&self, transaction: &Transaction<'_>, before: i64, has_runs: bool) -> Result<()> {
+    fn write(&self, transaction: &Transaction<'_>, before: i64, layout: Layout) -> Result<()> {
         if self.has_row && self.open_records.is_empty() {
             return Ok(());
         }
         let stored = &*self.summary.get();
         if !self.has_row {
-            upsert(transaction, stored)?;
-            if has_runs {
+            upsert(transaction, stored, layout)?;
+            if layout.has_runs {
                 run_table::index(transaction, stored)?;
             }
         }
@@ -238,11 +255,11 @@ fn serialize_error(error: &serde_json::Error) -> StorageError {
     StorageError::Corrupt(format!("cannot serialize a row: {error}"))
 }
 
-fn upsert(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
+fn upsert(connection: &Connection, stored: &StoredCoordination, layout: Layout) -> Result<()> {
     let request = &stored.request;
     let columns = RequestColumns::of(request, true).map_err(|error| serialize_error(&error))?;
     let timeout_us = i64::try_from(request.timeout.as_micros()).unwrap_or(i64::MAX);
-    connection.prepare_cached(UPSERT_COORDINATION)?.execute(params![
+    let values = params![
         request.id.as_str(),
         request.kind.as_str(),
         json(&request.stores)?,
@@ -265,36 +282,17 @@ fn upsert(connection: &Connection, stored: &StoredCoordination) -> Result<()> {
         json(&stored.stores)?,
         row::steps_summary(stored).map_err(|error| serialize_error(&error))?,
         columns.bytes,
-    ])?;
-    upsert_operations(connection, stored, &columns.bodies)
-}
-
-fn upsert_operations(
-    connection: &Connection,
-    stored: &StoredCoordination,
-    bodies: &[String],
-) -> Result<()> {
-    let mut statement = connection.prepare_cached(UPSERT_OPERATION)?;
-    for (sequence, (operation, body)) in stored.request.operations.iter().zip(bodies).enumerate() {
-        let progress = Progress::at(stored, sequence, operation);
-        let max_retries = operation.body.get("max_retries").and_then(Value::as_int).unwrap_or(3);
-        statement.execute(params![
-            operation.id,
-            stored.request.id.as_str(),
-            operation.store.as_str(),
-            operation.kind,
-            body,
-            i64::try_from(sequence).unwrap_or(i64::MAX),
-            progress.state,
-            max_retries,
-            progress.error_message,
-            stored.created_at.to_rfc3339(),
-            progress.executed_at.map(Timestamp::to_rfc3339),
-            progress.completed_at.map(Timestamp::to_rfc3339),
-            progress.retry_count,
-        ])?;
+    ];
+    if layout.has_operations_view {
+        let operations = operation_table::encode(stored).map_err(|it| serialize_error(&it))?;
+        let values = [values, params![operations]].concat();
+        return Ok(connection
+            .prepare_cached(UPSERT_WITH_OPERATIONS)?
+            .execute(&*values)
+            .map(drop)?);
     }
-    Ok(())
+    connection.prepare_cached(UPSERT)?.execute(values)?;
+    operation_table::upsert(connection, stored, &columns.bodies)
 }
 
 #[cfg(test)]

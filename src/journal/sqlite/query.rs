@@ -11,7 +11,7 @@ use rusqlite::types::Value as SqlValue;
 
 use super::ahead::Overlay;
 use super::error::{Result, StorageError};
-use super::{event_table, run_table, table};
+use super::{event_table, operation_table, run_table, table};
 use crate::db::instance::Instances;
 use crate::journal::{HistoryFilter, JournalStatus, Removable, Space};
 use crate::model::ids::CoordinationId;
@@ -228,14 +228,10 @@ pub(super) fn remove_ended(
     };
     let ids_json =
         serde_json::to_string(&ids).map_err(|error| StorageError::Corrupt(error.to_string()))?;
-    for sql in [
-        "DELETE FROM coordination_operations WHERE coordination_id IN \
-         (SELECT value FROM json_each(?1))",
-        "DELETE FROM coordination_transactions WHERE coordination_id IN \
-         (SELECT value FROM json_each(?1))",
-    ] {
-        connection.prepare_cached(sql)?.execute([&ids_json])?;
-    }
+    operation_table::remove(connection, &ids_json)?;
+    let sql = "DELETE FROM coordination_transactions WHERE coordination_id IN \
+               (SELECT value FROM json_each(?1))";
+    connection.prepare_cached(sql)?.execute([&ids_json])?;
     run_table::remove(connection, &ids_json)?;
     Ok(ids.len())
 }

@@ -226,7 +226,7 @@ impl Writer {
         if self.maintenance.is_projecting {
             return;
         }
-        let (records, bytes) = (self.options.projection_chunk, self.options.projection_chunk_bytes);
+        let (records, bytes) = self.batch_limits();
         let Some(portion) = TableBatch::next(&self.view, records, bytes) else { return };
         self.behind_since = Instant::now();
         self.maintenance.is_projecting = true;

@@ -53,6 +53,7 @@ pub(super) struct Tables {
     location: Location,
     options: JournalOptions,
     is_connected: bool,
+    has_large_cache: bool,
 }
 
 impl Tables {
@@ -67,7 +68,7 @@ impl Tables {
         };
         let (location, options) = (location.clone(), options.clone());
         enable_secure_delete(&connection);
-        Self { connection, wal, location, options, is_connected: true }
+        Self { connection, wal, location, options, is_connected: true, has_large_cache: false }
     }
 
     pub(super) fn connection(&self) -> &Connection {
@@ -79,6 +80,7 @@ impl Tables {
         match task {
             Task::Project { portion, is_durable } => {
                 let done = self.attempt(|tables| {
+                    tables.fit_cache(&portion)?;
                     let projected = portion.write(&mut tables.connection)?;
                     failpoint::hit("tables", "written");
                     if is_durable {
@@ -112,6 +114,17 @@ impl Tables {
                 None
             }
         }
+    }
+
+    /// Enlarges the page cache while batches are large, so that a batch writes each page once.
+    fn fit_cache(&mut self, portion: &TableBatch) -> Result<()> {
+        let is_large = portion.len() > self.options.projection_chunk;
+        if is_large != self.has_large_cache {
+            let kib = if is_large { database::LARGE_CACHE_KIB } else { database::CACHE_KIB };
+            self.connection.pragma_update(None, "cache_size", -kib)?;
+            self.has_large_cache = is_large;
+        }
+        Ok(())
     }
 
     /// Durably records that there are no segments. The tables must contain every record.
@@ -208,7 +221,7 @@ impl Tables {
         drop(std::mem::replace(&mut self.connection, empty));
         self.connection = database::open_writer(&self.location, &self.options.open_options())
             .map_err(StorageError::Reopen)?;
-        self.is_connected = true;
+        (self.is_connected, self.has_large_cache) = (true, false);
         enable_secure_delete(&self.connection);
         // Closing the old connection may have deleted the write-ahead log, in which case the new
         // connection has created another.

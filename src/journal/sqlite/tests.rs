@@ -21,6 +21,7 @@ mod lists;
 mod long_records;
 mod random;
 mod rules;
+mod scattered_ids;
 mod streams;
 mod streams_processes;
 

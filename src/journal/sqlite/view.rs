@@ -27,6 +27,8 @@ use crate::model::time::Timestamp;
 /// Up to this length, the record list of an open coordination keeps no spare capacity. Most have
 /// two records, and there may be thousands of coordinations.
 const EXACT_CAPACITY_MAX: usize = 4;
+/// How many records show whether ids arrive in order.
+const SAMPLED_IDS: usize = 256;
 
 /// A record of an open coordination.
 pub(super) struct OpenRecord {
@@ -217,6 +219,13 @@ impl View {
     /// Whether this id is certain not to be in the tables.
     pub(super) fn is_newer_than_tables(&self, id: &CoordinationId) -> bool {
         self.newest.as_ref().is_none_or(|newest| newest < id)
+    }
+
+    /// Whether most of the latest records have ids that sort among those in the tables.
+    pub(super) fn has_scattered_ids(&self) -> bool {
+        let latest = self.unprojected.iter().rev().take(SAMPLED_IDS);
+        let count = latest.len();
+        latest.filter(|record| !self.is_newer_than_tables(&record.id)).count() * 2 > count
     }
 
     /// The position of the latest record.

@@ -70,6 +70,8 @@ pub(super) struct Writer {
     pub(super) worked_at: Instant,
     /// When the tables fell behind the log, or when the last table update started.
     pub(super) behind_since: Instant,
+    /// When this process last tried to upgrade the schema because of the load.
+    pub(super) upgrade_tried_at: Option<Instant>,
     /// The temporary log folder, if this is a copy of a journal without its log.
     pub(super) partial_copy: Option<PathBuf>,
     /// The position of the last event reported to the listener.
@@ -117,6 +119,7 @@ impl Writer {
             backoff: None,
             worked_at: Instant::now(),
             behind_since: Instant::now(),
+            upgrade_tried_at: None,
         }
     }
 
@@ -172,19 +175,23 @@ impl Writer {
             let error = backoff.error.clone();
             return self.fail_pending(&error);
         }
-        let is_overdue = self.view.backlog() > self.options.projection_due
-            || self.view.backlog_bytes() > self.options.projection_due_bytes;
         let is_idle = had_no_records && self.worked_at.elapsed() >= self.options.projection_idle;
         // An in-memory journal would update the tables on this thread, and they would use as much
         // memory as the backlog.
         let is_next =
             self.log.is_some() && self.behind_since.elapsed() >= self.options.projection_interval;
-        self.advance(is_overdue || is_idle || is_next);
+        self.advance(self.is_overdue() || is_idle || is_next);
+        self.upgrade_if_overloaded();
         // Backpressure: if callers append faster than the tables can be updated, wait here.
         while self.is_far_behind() && self.maintenance.is_busy() {
             self.wait_for_results();
             self.advance(true);
         }
+    }
+
+    pub(super) fn is_overdue(&self) -> bool {
+        self.view.backlog() > self.options.projection_due
+            || self.view.backlog_bytes() > self.options.projection_due_bytes
     }
 
     pub(super) fn is_far_behind(&self) -> bool {

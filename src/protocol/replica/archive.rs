@@ -18,8 +18,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Coordination, StandingDecision};
-use crate::model::ids::{CoordinationId, StreamId};
+use crate::model::ids::{CoordinationId, StoreName, StreamId};
 use crate::model::outcome::TransactionState;
+use crate::model::request::CoordinationRequest;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 
@@ -31,6 +32,25 @@ pub type Sleeper = (String, CoordinationId);
 
 /// An inclusive range of wake-up keys.
 pub type Owners = [String; 2];
+
+/// A property by which an archive can find workflow runs.
+#[derive(Clone, Copy, Debug)]
+pub enum RunKey<'a> {
+    /// The store name of the workflow.
+    Workflow(&'a StoreName),
+    /// The name and value of a label.
+    Label(&'a str, &'a str),
+}
+
+impl RunKey<'_> {
+    /// Whether the request has this key.
+    pub(super) fn matches(self, request: &CoordinationRequest) -> bool {
+        match self {
+            Self::Workflow(store) => request.stores.first() == Some(store),
+            Self::Label(name, value) => request.labels().any(|label| label == (name, value)),
+        }
+    }
+}
 
 /// Inactive (finished or suspended) coordinations, decisions and events, as of the last checkpoint.
 pub trait Archive: Debug + Send + Sync {
@@ -50,9 +70,10 @@ pub trait Archive: Debug + Send + Sync {
     fn sleepers(&self, after: Option<&Sleeper>, owners: &Owners, limit: usize) -> Vec<Sleeper>;
 
     /// Visits inactive coordinations that started no later than `until`, newest first, while
-    /// `visit` returns true.
+    /// `visit` returns true. With a key, it may skip those that are not runs with that key.
     fn visit_latest(
         &self,
+        key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
         visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
     );

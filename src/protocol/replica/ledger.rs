@@ -23,7 +23,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Position;
-use super::archive::{Archive, Changes, Ended};
+use super::archive::{Archive, Changes, Ended, RunKey};
 use super::command::{Answer, Coordination, StandingDecision};
 use super::events::Events;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
@@ -128,17 +128,20 @@ impl Ledger {
     /// true.
     pub(super) fn visit_latest(
         &self,
+        key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
         visit: &mut dyn FnMut(&Arc<Coordination>) -> bool,
     ) {
         let age = |it: &Coordination| (it.records.first().map(|(at, _)| *at), it.order);
-        let is_in_time =
-            |it: &&Arc<Coordination>| until.is_none_or(|until| age(it).0 <= Some(until));
-        let mut recent: Vec<_> = self.coordinations.values().filter(is_in_time).collect();
+        let is_wanted = |it: &&Arc<Coordination>| {
+            key.is_none_or(|key| key.matches(&it.request))
+                && until.is_none_or(|until| age(it).0 <= Some(until))
+        };
+        let mut recent: Vec<_> = self.coordinations.values().filter(is_wanted).collect();
         recent.sort_by_key(|it| Reverse(age(it)));
         let (mut recent, mut continues) = (recent.into_iter().peekable(), true);
         if let Some(archive) = &self.archive {
-            archive.visit_latest(until, &mut |old| {
+            archive.visit_latest(key, until, &mut |old| {
                 if self.is_newer(&old.request.id) {
                     return true;
                 }
@@ -531,7 +534,7 @@ impl Ledger {
         let (mut decisions, mut coordinations) = (BTreeMap::new(), self.coordinations.clone());
         self.visit_decisions(&mut |id, made| drop(decisions.insert(id, made)));
         if let Some(archive) = &self.archive {
-            archive.visit_latest(None, &mut |old| {
+            archive.visit_latest(None, None, &mut |old| {
                 if !self.is_newer(&old.request.id) {
                     coordinations.insert(old.request.id.clone(), old);
                 }

@@ -31,7 +31,7 @@ mod sessions;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use archive::{Archive, Archived, Changes, Ended, Owners, Sleeper};
+pub use archive::{Archive, Archived, Changes, Ended, Owners, RunKey, Sleeper};
 pub use arrival::{Copied, MoveChange, MoveState, MoveStep};
 pub use command::{
     Answer, Command, Coordination, Effect, Entry, EventsChange, Proposal, StandingDecision,
@@ -322,7 +322,17 @@ impl Replica {
         until: Option<Timestamp>,
         visit: &mut dyn FnMut(&Arc<Coordination>) -> bool,
     ) {
-        self.ledger.visit_latest(until, visit);
+        self.ledger.visit_latest(None, until, visit);
+    }
+
+    /// Like [`Self::visit_latest`], but may skip coordinations that are not runs with this key.
+    pub fn visit_runs(
+        &self,
+        key: Option<RunKey<'_>>,
+        until: Option<Timestamp>,
+        visit: &mut dyn FnMut(&Arc<Coordination>) -> bool,
+    ) {
+        self.ledger.visit_latest(key, until, visit);
     }
 
     /// Visits coordinations that started after the one with this sequence number.
@@ -493,7 +503,7 @@ impl Replica {
 
     /// Visits everything that [`Replica::open_state`] excludes, without holding it all in memory.
     pub fn visit_archived(&self, visit: &mut dyn FnMut(Archived)) {
-        self.ledger.visit_latest(None, &mut |coordination| {
+        self.ledger.visit_latest(None, None, &mut |coordination| {
             if coordination.inactive_state().is_some() {
                 visit(Archived::Coordination(Arc::clone(coordination)));
             }

@@ -5,7 +5,7 @@
 use super::*;
 use crate::model::ids::StoreName;
 use crate::model::lock::{LockError, LockMode, RequesterId, ResourceId};
-use crate::model::notes::WORKFLOW_KEY;
+use crate::model::notes::{LABELS_KEY, WORKFLOW_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, CoordinationType, RequestParts, TIMEOUT_MAX};
@@ -91,9 +91,10 @@ fn asleep(until: Option<i64>, epoch: u32) -> Record {
     Record::Adopted { owner: name(&wake_key(&stores()[0], until.map(Timestamp))), epoch }
 }
 
-/// Begins a workflow run in the store `left`.
+/// Begins a workflow run in the store `left`, with its id as the label `name`.
 fn begin_run(owner: &str, text: &str) -> Record {
     let operation = vec![("store".into(), "left".into()), ("type".into(), "run".into())];
+    let labels = Value::Map(vec![("name".into(), text.into())]);
     let parts = RequestParts {
         id: text.into(),
         kind: "saga_orchestration".into(),
@@ -101,7 +102,7 @@ fn begin_run(owner: &str, text: &str) -> Record {
         operations: vec![Value::Map(operation)],
         timeout_seconds: 1.0,
         consistency: "session".into(),
-        metadata: Value::Map(vec![(WORKFLOW_KEY.into(), 0.into())]),
+        metadata: Value::Map(vec![(WORKFLOW_KEY.into(), 0.into()), (LABELS_KEY.into(), labels)]),
     };
     let request = Arc::new(CoordinationRequest::check(parts).unwrap());
     Record::Begin { request, owner: name(owner), epoch: 1, locks: Vec::new(), stores: Vec::new() }

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 
 from postgres_cluster import PostgresCluster
-from released import FIRST, LAST, released_python
+from released import FIRST, LAST, WITH_SAGA_RUNS, released_python
 from server_places import free_ports
 from suite import SUPPORT
 from unanimity import CoordinationRequest, CoordinationService, CoordinationType
@@ -42,7 +42,7 @@ STARTS_OF_0_1_0 = 5
 TABLE = "CREATE TABLE work (id text PRIMARY KEY)"
 
 
-@pytest.fixture(params=[FIRST, LAST])
+@pytest.fixture(params=[FIRST, WITH_SAGA_RUNS, LAST])
 def old(request: pytest.FixtureRequest) -> Path:
     """The interpreter of an earlier release."""
     return released_python(request.param)
@@ -440,7 +440,7 @@ def check_runs(shop: Shop) -> None:
 
 
 def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
-    old = released_python(LAST)
+    old = released_python(WITH_SAGA_RUNS)
     with contextlib.ExitStack() as running:
         last_old = running.enter_context(shop.start(old, prefix="Köln", **WORKFLOW))
         running.enter_context(shop.start(NEW, prefix="Łódź", **WORKFLOW))
@@ -489,7 +489,8 @@ def test_workflows_are_upgraded_node_after_node(server: PostgresCluster, tmp_pat
             return running.enter_context(shop.spawn(python, node=nodes[node], **WORKFLOW, **more))
 
         processes = {
-            node: spawn(released_python(LAST), node, prefix=f"Köln-{node}") for node in nodes
+            node: spawn(released_python(WITH_SAGA_RUNS), node, prefix=f"Köln-{node}")
+            for node in nodes
         }
         wait_for_runs(shop, "Köln")
         for node in nodes:

@@ -7,7 +7,7 @@ from pathlib import Path
 from suite import ROOT
 
 # By commit, as in the Makefile. The first one is version 0.1.0.
-FIRST, LAST = "1187f09f", "3d7cb57c"
+FIRST, WITH_SAGA_RUNS, LAST = "1187f09f", "3d7cb57c", "216b51ef"
 
 
 def released_python(commit: str) -> Path:

@@ -1,8 +1,9 @@
 //! A node's archive: a SQLite file that holds finished and suspended coordinations, and the latest
 //! checkpoint.
 //!
-//! `rows` reads and writes the tables, and `transfer` sends another node the rows that it is
-//! missing. The trait is defined in `protocol/replica`. Invariants:
+//! `rows` reads and writes the tables, `run_index` finds workflow runs, and `transfer` sends
+//! another node the rows that it is missing. The trait is defined in `protocol/replica`.
+//! Invariants:
 //! - A checkpoint is written in a single transaction, which is durable once committed.
 //! - A failed read stops the node, because its replica may have missed data.
 //! - Once a node is closed, its archive changes no file, although the connections may outlive it.
@@ -10,6 +11,7 @@
 //!   because the successor has read an earlier checkpoint and applies the log from there.
 
 mod rows;
+mod run_index;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -33,7 +35,7 @@ use crate::model::outcome::TransactionState;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::protocol::replica::{
-    Archive, Changes, Coordination, Ended, Owners, Replica, Sleeper, StandingDecision,
+    Archive, Changes, Coordination, Ended, Owners, Replica, RunKey, Sleeper, StandingDecision,
 };
 
 const NAME: &str = "archive.db";
@@ -128,6 +130,7 @@ impl NodeArchive {
         // Discard the leftovers of an interrupted transfer.
         writing.execute("DELETE FROM received", []).map_err(|error| failed(&error))?;
         let start = rows::count_start(&writing).map_err(|error| failed(&error))?;
+        run_index::open(&writing, start).map_err(|error| failed(&error))?;
         let (rows, lists) = (Mutex::new(reader()?), Mutex::new(reader()?));
         let (writing, failure) = (Mutex::new(writing), Arc::default());
         Ok(Self { path, start, writing, rows, lists, failure })
@@ -269,10 +272,14 @@ impl Archive for NodeArchive {
 
     fn visit_latest(
         &self,
+        key: Option<RunKey<'_>>,
         until: Option<Timestamp>,
         visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
     ) {
-        self.read(&self.lists, |tables| rows::visit_latest(tables, until, visit));
+        self.read(&self.lists, |tables| match key {
+            Some(key) => run_index::visit_latest(tables, key, until, visit),
+            None => rows::visit_latest(tables, until, visit),
+        });
     }
 
     fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>)) {

@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension, Row, Transaction, params};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Checkpoint;
+use super::{Checkpoint, run_index};
 use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
@@ -216,7 +216,7 @@ fn put_coordination(
         state.map_or("", TransactionState::as_str),
         json(&body)?,
     ])?;
-    Ok(())
+    run_index::add(tables, coordination)
 }
 
 fn put_event(tables: &Transaction<'_>, entry: i64, event: &StreamEvent) -> Result<()> {
@@ -227,7 +227,7 @@ fn put_event(tables: &Transaction<'_>, entry: i64, event: &StreamEvent) -> Resul
     tables.prepare_cached(sql)?.execute(row).map(drop)
 }
 
-fn coordination_in(row: &Row<'_>) -> Result<Arc<Coordination>> {
+pub(super) fn coordination_in(row: &Row<'_>) -> Result<Arc<Coordination>> {
     let Body { owner, epoch, order, events_through, records } = read(row, 0)?;
     let Some((_, Record::Begin { request, .. })) = records.first() else {
         return Err(invalid(std::io::Error::other("a coordination has no begin record")));

@@ -89,6 +89,11 @@ impl Node {
     /// Restarts the process, which replays the log from the last checkpoint.
     fn restart(&mut self) {
         let path = self.archive.path.parent().unwrap().to_owned();
+        if self.since.len() % 2 == 1 {
+            // As if an older release had written the rows.
+            let older = "DELETE FROM run_keys; UPDATE run_keys_maintained SET start = start - 1";
+            lock(&self.archive.writing).execute_batch(older).unwrap();
+        }
         let closed = std::mem::replace(&mut self.archive, open(&path));
         // A write that the closed node still had in progress arrives too late.
         let late = closed.write(&self.replica, &checkpoint_of(&self.replica), false);
@@ -127,7 +132,28 @@ impl Node {
     }
 }
 
-fn play(seed: u64) {
+/// Checks that each key finds exactly the archived runs that have it. Returns the number of runs.
+fn check_index(archive: &NodeArchive) -> usize {
+    let found = |key| {
+        let mut found = Vec::new();
+        archive.visit_latest(key, None, &mut |it| {
+            found.push(Arc::clone(&it.request));
+            true
+        });
+        found
+    };
+    let mut runs = found(None);
+    runs.retain(|request| request.is_workflow_run());
+    for run in &runs {
+        assert_eq!(found(Some(RunKey::Workflow(&run.stores[0]))), runs);
+        assert_eq!(found(Some(RunKey::Label("name", run.id.as_str()))), [Arc::clone(run)]);
+    }
+    runs.len()
+}
+
+/// Returns how many runs were looked up in an index.
+fn play(seed: u64) -> usize {
+    let mut indexed = 0;
     let folder = tempfile::tempdir().unwrap();
     let mut history = RandomHistory::new(seed);
     let mut plain = Replica::new();
@@ -152,6 +178,7 @@ fn play(seed: u64) {
                     follower.apply(position, &entry);
                 }
                 assert_eq!(follower.replica.snapshot(), plain.snapshot(), "seed {seed}, {index}");
+                indexed += check_index(&follower.archive).min(check_index(&node.archive));
             }
             _ => {}
         }
@@ -160,6 +187,7 @@ fn play(seed: u64) {
         }
     }
     assert_eq!(restored(&node.replica, folder.path()).snapshot(), plain.snapshot(), "seed {seed}");
+    indexed
 }
 
 /// Returns the replica of a node that was restored from a backup of `replica`.
@@ -167,6 +195,7 @@ fn restored(replica: &Replica, folder: &Path) -> Replica {
     let (archive, mut changes) = (open(folder), Changes::default());
     replica.visit_archived(&mut |archived| changes.add(archived));
     archive.fill(1, &changes).unwrap();
+    check_index(&archive);
     let mut restored = Replica::restore(&replica.open_state()).unwrap();
     restored.set_archive(archive);
     restored
@@ -174,9 +203,7 @@ fn restored(replica: &Replica, folder: &Path) -> Replica {
 
 #[test]
 fn an_archive_makes_no_difference_to_random_histories_with_restarts_and_transfers() {
-    for seed in 0..20 {
-        play(seed);
-    }
+    assert!((0..20).map(play).sum::<usize>() > 0);
 }
 
 #[test]

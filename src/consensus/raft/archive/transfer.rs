@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction, params, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use super::rows::{self, TABLES, signed};
-use super::{BUSY_TIMEOUT, Checkpoint, NodeArchive};
+use super::{BUSY_TIMEOUT, Checkpoint, NodeArchive, run_index};
 use crate::base::sync::lock;
 use crate::db::sqlite;
 
@@ -203,13 +203,18 @@ fn write_row(tables: &Connection, table: &str, cells: Vec<SentCell>) -> rusqlite
     {
         rows::delete(tables, *of, id)?;
     }
+    let coordination = match cells.first() {
+        Some(SentCell::Number(number)) if table == TABLES[1] => Some(*number),
+        _ => None,
+    };
     let places = vec!["?"; cells.len()].join(", ");
     let sql = format!("INSERT OR REPLACE INTO {table} VALUES ({places})");
     let cells = cells.into_iter().map(|cell| match cell {
         SentCell::Number(number) => Cell::Integer(number),
         SentCell::Text(text) => Cell::Text(text),
     });
-    tables.prepare_cached(&sql)?.execute(params_from_iter(cells)).map(drop)
+    tables.prepare_cached(&sql)?.execute(params_from_iter(cells))?;
+    coordination.map_or(Ok(()), |number| run_index::add_stored(tables, number, number))
 }
 
 impl SentCell {
