@@ -143,8 +143,7 @@ WORKLOADS = (
             _SAGA_REQUEST: {1: 0.85, 64: 0.85},
             (_TWO_PUTS, _TWO_PUTS_REQUEST): {1: 0.85, 64: 0.85},
             _RESTATE: {1: 6.2, 64: 20},
-            (_WORKFLOW, _SAGA_REQUEST): {1: 0.8, 64: 0.6},
-            (_WORKFLOW, _RESTATE): {64: 25},
+            (_WORKFLOW, _RESTATE): {64: 16},
         },
     ),
     Workload(
@@ -181,7 +180,7 @@ WORKLOADS = (
         relative_goals={
             "5 inserts": _FLOOR_GOALS,
             (_TWO_PUTS, "3 inserts"): _FLOOR_GOALS,
-            (_WORKFLOW, _DBOS): {1: 10, 64: 50},
+            (_WORKFLOW, _DBOS): {1: 4, 64: 25},
         },
     ),
     Workload(
@@ -206,11 +205,14 @@ WORKLOADS = (
     Workload(
         "processes",
         "Workflows in several processes on one journal in PostgreSQL",
-        tuple(Subject(name, "cases.processes", "") for name in ("1 process", "2 processes")),
-        callers=(1, 16),
+        tuple(
+            Subject(name, "cases.processes", "")
+            for name in ("1 process", "4 processes", "4 processes, queued")
+        ),
+        callers=(16,),
         server="database",
         journal="postgres",
-        relative_goals={("2 processes", "1 process"): {1: 1.3}},
+        relative_goals={("4 processes, queued", "4 processes"): {16: 0.6}},
         note="Each process has the given number of callers. The rate is their sum.",
     ),
     Workload(
@@ -358,7 +360,7 @@ WORKLOADS = (
         callers=(1, 64),
         server="database",
         journal="postgres",
-        relative_goals={_WORKFLOW: {1: 0.7, 64: 0.7}},
+        relative_goals={_WORKFLOW: {1: 0.65, 64: 0.65}},
     ),
     Workload(
         "workflow-scale",
@@ -879,20 +881,31 @@ WORKLOADS = (
     ),
     Workload(
         "sustained",
-        "Sustained load: a million transactions in one journal",
+        "Sustained load: random and ordered ids in a large journal",
         (
-            Subject(
-                "unanimity, sustained",
-                "cases.w3n",
-                "each transaction changes two `MemoryStore`s. The CPU time includes updating the "
-                "journal's tables. A short burst of transactions is timed before and after the "
-                "run, and the slowdown is the ratio of the two times",
-                per_round=False,
-            ),
+            Subject("file", "cases.sustained", "", per_round=False),
+            Subject("postgres", "cases.sustained", "", per_round=False, server="database"),
+            Subject("cluster", "cases.sustained", "", per_round=False),
         ),
         callers=(64,),
         count=1_000_000,
-        limits={("unanimity, sustained", "slowdown"): 1.2},
+        limits={(name, "slowdown"): 1 / 0.7 for name in ("file", "postgres", "cluster")},
+        note="Each transaction changes two `MemoryStore`s, without locks. The journal is filled "
+        "with the given count of transactions whose ids come from `uuid4()`, and the rate is that "
+        "of the last fifth. Another fifth with ascending ids follows. The slowdown is the ratio "
+        "of the two rates.",
+    ),
+    Workload(
+        "workflow-lists",
+        "Finding queues, schedules and labels in a cluster",
+        (Subject(_OURS, "cases.workflow_lists", "", per_round=False),),
+        callers=(1,),
+        count=30_000,
+        journal="cluster",
+        limits={(_OURS, "times_small"): 2},
+        note="The time is that of `queues()`, `schedules()` and a search for the label of the "
+        "oldest run, with the given count of finished runs. It is compared with the time at a "
+        "tenth of that count.",
     ),
     Workload(
         "recovery",

@@ -31,8 +31,7 @@ _RESULTS = _ROOT / "target" / "bench" / "results.jsonl"
 _COLUMNS = {
     "rate": ("per second", "{:,.0f}"),
     "settled_rate": ("settled /s", "{:,.0f}"),
-    "empty_rate": ("burst, empty /s", "{:,.0f}"),
-    "full_rate": ("burst, full /s", "{:,.0f}"),
+    "ordered_rate": ("ordered ids /s", "{:,.0f}"),
     "slowdown": ("slowdown", "{:.2f}x"),
     "seconds": ("seconds", "{:.2f}"),
     "start_seconds": ("in start() s", "{:.2f}"),
@@ -87,9 +86,12 @@ _TIMED = ("sustained", "recovery")
 _TOPICS = {
     "Transactions": ("w2", "w2-far-1", "w2-far-5", "w2-last", "request", "w3", "w3n", "outbox"),
     "Sagas and workflows": (
-        *("w1", "w1-postgres", "w1-cluster", "processes"),
+        *("w1", "w1-postgres", "w1-cluster", "processes", "workers"),
         *(f"workflow-{it}" for it in ("step", "replay", "message", "space", "asleep")),
-        *(f"workflow-{it}" for it in ("queue", "queue-postgres", "scale", "idle", "stream")),
+        *(
+            f"workflow-{it}"
+            for it in ("queue", "queue-postgres", "scale", "idle", "stream", "lists")
+        ),
     ),
     "Agent memory": ("turns", "turns-sqlite", "memory-graph"),
     "Consistent reads": ("reads", "searches", "writes-beside-reads"),

@@ -35,7 +35,7 @@ from server import DistantServer, NoServer, Server
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "target" / "bench" / "results.jsonl"
 PEERS_PYTHON = ROOT / "target" / "bench-peers-venv" / "bin" / "python"
-_CASE_SECONDS_MAX = 300
+_CASE_SECONDS_MAX = 1_200
 _ERROR = re.compile(r"[\w.]+(Error|Exception|Closed): ")
 Row = dict[str, Any]
 AnyServer = Server | LockDatabase | LockEnsemble | RestateServer | EtcdCluster

@@ -55,8 +55,6 @@ def cells_of(rows: Iterable[Row]) -> list[Cell]:
     for (callers, subject), group in groups.items():
         names = [name for name in group[0] if name not in _ABOUT]
         figures = {name: figure_of([row[name] for row in group]) for name in names}
-        if "full_rate" in figures:
-            figures["slowdown"] = figure_of([row["empty_rate"] / row["full_rate"] for row in group])
         cells.append(Cell(subject, callers, len(group), figures))
     return sorted(cells, key=lambda cell: cell.callers)
 

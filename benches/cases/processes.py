@@ -10,25 +10,34 @@ from multiprocessing import get_context
 
 from measure import Case, Row, main
 
-from cases.w1 import as_workflow
+from cases.w1 import as_workflow, in_queue
 
 # Long enough that the processes are measured at the same time, although they start separately.
 _SECONDS_MIN = 3.0
 
 
-def _measure(case: Case) -> Row:
-    return asyncio.run(as_workflow(case))
+def _measure(case: Case, processes: int, is_queued: bool) -> Row:
+    return asyncio.run(in_queue(case, processes) if is_queued else as_workflow(case))
 
 
-async def in_processes(count: int, case: Case) -> Row:
+async def in_processes(count: int, is_queued: bool, case: Case) -> Row:
     """Add up the rates of the processes."""
     each = replace(case, seconds=max(case.seconds, _SECONDS_MIN), postmaster=None)
     with ProcessPoolExecutor(count, get_context("spawn")) as pool:
         rows = await asyncio.gather(
-            *(asyncio.wrap_future(pool.submit(_measure, each)) for _ in range(count))
+            *(
+                asyncio.wrap_future(pool.submit(_measure, each, count, is_queued))
+                for _ in range(count)
+            )
         )
     return {"rate": sum(row["rate"] for row in rows), "p50_us": max(it["p50_us"] for it in rows)}
 
 
 if __name__ == "__main__":
-    main({"1 process": partial(in_processes, 1), "2 processes": partial(in_processes, 2)})
+    main(
+        {
+            "1 process": partial(in_processes, 1, False),
+            "4 processes": partial(in_processes, 4, False),
+            "4 processes, queued": partial(in_processes, 4, True),
+        }
+    )

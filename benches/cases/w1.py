@@ -134,10 +134,14 @@ async def as_workflow(case: Case, queue: durable.Queue | None = None) -> Row:
     return row
 
 
-async def in_queue(case: Case) -> Row:
+async def in_queue(case: Case, processes: int = 1) -> Row:
     """The same workflow in a queue with all three limits, none of which holds a caller back."""
     queue = durable.Queue(
-        "trips", max_running=case.callers, max_per_key=1, max_starts=100_000, per_seconds=1
+        "trips",
+        max_running=case.callers * processes,
+        max_per_key=processes,
+        max_starts=100_000,
+        per_seconds=1,
     )
     return await as_workflow(case, queue)
 
