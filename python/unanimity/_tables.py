@@ -31,7 +31,7 @@ class Table:
         self.is_postgres = isinstance(store, PostgresStore)
         self.bare_name = table.rpartition(".")[2]
         self.name = ".".join(map(self.quoted, table.split(".")))
-        self.id = self.quoted(column)
+        self.bare_id, self.id = column, self.quoted(column)
         collation = ' COLLATE "C"' if self.is_postgres else ""
         self.sorted_text = f"TEXT{collation}"
         """The type of a text column that is sorted by code point."""

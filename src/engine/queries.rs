@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::search::{Search, Traced, TracedEvent};
+use crate::journal::search::{Search, Traced, TracedEvent, erase_snapshots};
 use crate::journal::{
     HistoryFilter, Journal, JournalError, JournalStatus, Removable, StoredCoordination,
 };
-use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::time::Timestamp;
@@ -447,6 +447,14 @@ impl Coordinator {
     /// See [`Search::find`].
     pub fn find_traces(&self, search: Arc<Search>, names: Vec<String>, reply: Traces<Traced>) {
         self.search(reply, move |journal| async move { search.find(&*journal, names).await });
+    }
+
+    /// See [`erase_snapshots`].
+    pub fn erase_snapshots(&self, streams: Vec<StreamId>, reply: Traces<StreamId>) {
+        self.search(
+            reply,
+            move |journal| async move { erase_snapshots(&*journal, &streams).await },
+        );
     }
 
     /// See [`Search::read_with_parts`].

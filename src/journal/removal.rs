@@ -14,7 +14,7 @@ use super::{Journal, JournalError, Removable, StoredCoordination, Texts};
 use crate::base::failpoint;
 use crate::base::reply::answer_of;
 use crate::model::ids::CoordinationId;
-use crate::model::notes::{INCARNATION_KEY, RUN_KEY};
+use crate::model::notes::{ERASURE_NOTE_KEY, INCARNATION_KEY, RUN_KEY};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::value::Value;
 
@@ -23,7 +23,7 @@ const IDS_PER_REQUEST: usize = 200;
 /// Whether a request holds what an erasure has left to do. Without it, the next erasure would be
 /// complete, so retention and `gc` keep it.
 pub fn is_erasure_note(request: &CoordinationRequest) -> bool {
-    request.metadata.get("unanimity_erasure").is_some()
+    request.metadata.get(ERASURE_NOTE_KEY).is_some()
 }
 
 /// The run or the choreographed saga that a request is a part of.

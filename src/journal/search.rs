@@ -5,28 +5,33 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
+
 use super::removal::{whole_of, with_parts};
 use super::runs::{RunFilter, RunQuery};
+use super::streams::Streams;
 use super::{HistoryFilter, Journal, JournalError, StoredCoordination, Texts};
 use crate::base::reply::answer_of;
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
-use crate::model::stream::StreamEvent;
+use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::value::Value;
 use crate::protocol::footprint::{
-    Change, Footprint, Mention, Progress, Subject, Syntaxes, texts_in,
+    Change, Footprint, Ids, Mention, Progress, Subject, Syntaxes, texts_in,
 };
 use crate::protocol::workflow::History;
 use crate::protocol::workflow::dispatch::Schedule;
 
 const PAGE: usize = 200;
+const SNAPSHOTS_PER_PAGE: usize = 16;
 const EVENTS_PER_PAGE: usize = 1000;
 
 /// A coordination, a queue or a schedule, as an erasure sees it.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub struct Traced {
     /// The request.
     pub request: Arc<CoordinationRequest>,
@@ -38,6 +43,10 @@ pub struct Traced {
     pub is_sealed: bool,
     /// Whether its id or any of its records mentions the subject.
     pub mention: Mention,
+    /// Whether it has one of the person's ids outside of a statement.
+    pub has_id: bool,
+    /// The run to which it forwards its messages, if it is a debounced run.
+    pub joined: Option<CoordinationId>,
     /// Whether it is a schedule whose current definition may mention the subject.
     pub is_defined_by_subject: bool,
     /// The ids of the messages in its inbox.
@@ -46,13 +55,32 @@ pub struct Traced {
     pub changes: Vec<Change>,
 }
 
-/// An event that still has its data.
+/// What an erasure has found in an event stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamPart {
+    /// The data and metadata of an event.
+    Data,
+    /// The stream's snapshot.
+    Snapshot,
+    /// The id of the stream, the type of an event or the id of its coordination. These stay.
+    Names,
+}
+
+/// A part of an event stream that may be the person's.
 #[derive(Clone, Debug)]
 pub struct TracedEvent {
-    /// The event, without its data.
-    pub event: StreamEvent,
-    /// Whether its data or the id of its stream mentions the subject.
+    /// Which part it is.
+    pub part: StreamPart,
+    /// The stream.
+    pub stream: StreamId,
+    /// The version of the event, or of the snapshot.
+    pub version: u64,
+    /// The position of the event and the coordination that appended it, for [`StreamPart::Data`].
+    pub origin: Option<(u64, CoordinationId)>,
+    /// Whether the part, or the id of its stream, mentions the subject.
     pub mention: Mention,
+    /// Whether it has one of the person's ids.
+    pub has_id: bool,
 }
 
 /// A search for one person.
@@ -60,6 +88,8 @@ pub struct TracedEvent {
 pub struct Search {
     /// The person.
     pub subject: Subject,
+    /// The ids of the person's rows.
+    pub ids: Ids,
     /// The syntax of each store that runs statements.
     pub syntaxes: Syntaxes,
 }
@@ -72,7 +102,8 @@ impl Search {
         journal: &dyn Journal,
         names: Vec<String>,
     ) -> Result<Vec<Traced>, JournalError> {
-        let words = [self.subject.words(), names.clone()].concat();
+        let words =
+            [self.subject.words(), names.clone(), self.ids.texts().cloned().collect()].concat();
         let texts = Texts::with_fragments(&words, &self.subject.fragments());
         let names: HashSet<String> = names.into_iter().collect();
         let is_wanted = |traced: &Traced| {
@@ -81,6 +112,7 @@ impl Search {
                 all.any(|it| names.contains(it))
             };
             traced.mention != Mention::None
+                || traced.has_id
                 || traced.request.is_dispatcher()
                 || traced.changes.iter().any(has_name)
                 || texts_in(&traced.request.metadata).iter().any(|it| names.contains(it))
@@ -117,7 +149,8 @@ impl Search {
         Ok(found)
     }
 
-    /// Finds the events that mention the subject, and those of these streams.
+    /// Finds the events and snapshots that mention the subject or an id, and the events of these
+    /// streams.
     pub async fn find_events(
         &self,
         journal: &dyn Journal,
@@ -128,18 +161,66 @@ impl Search {
         let Some(port) = port else { return Ok(found) };
         loop {
             let page = answer_of(|reply| port.read_all(after, EVENTS_PER_PAGE, reply)).await?;
-            let Some(last) = page.last() else { return Ok(found) };
+            let Some(last) = page.last() else { break };
             after = last.position;
-            for mut event in page {
-                let values = [std::mem::take(&mut event.data), std::mem::take(&mut event.metadata)];
-                let is_empty = |value: &Value| matches!(value, Value::Map(it) if it.is_empty());
-                let [data, metadata] = values.each_ref().map(|it| self.subject.in_value(it));
-                let mention = data.max(metadata).max(self.subject.in_text(event.stream.as_str()));
-                let is_wanted = mention != Mention::None || streams.contains(event.stream.as_str());
-                if is_wanted && !values.iter().all(is_empty) {
-                    found.push(TracedEvent { event, mention });
-                }
+            for event in page {
+                self.trace_event(event, streams, &mut found);
             }
+        }
+        let snapshotted = answer_of(|reply| port.streams_with_snapshots(reply)).await?;
+        for some in snapshotted.chunks(SNAPSHOTS_PER_PAGE) {
+            for snapshot in load_snapshots(port, some).await? {
+                self.trace_snapshot(snapshot, &mut found);
+            }
+        }
+        Ok(found)
+    }
+
+    fn trace_event(
+        &self,
+        event: StreamEvent,
+        streams: &HashSet<String>,
+        found: &mut Vec<TracedEvent>,
+    ) {
+        let StreamEvent {
+            stream,
+            version,
+            kind,
+            data,
+            metadata,
+            position,
+            coordination,
+            recorded_at: _,
+        } = event;
+        let (subject, values) = (&self.subject, [data, metadata]);
+        let in_stream = subject.in_text(stream.as_str());
+        let in_names = subject.in_text(&kind).max(subject.in_id(coordination.as_str()));
+        if in_names != Mention::None || in_stream != Mention::None && version == 1 {
+            found.push(names_of(stream.clone(), version));
+        }
+        let [data, metadata] = values.each_ref().map(|it| subject.in_value(it));
+        let mention = data.max(metadata).max(in_stream).max(in_names.min(Mention::Possible));
+        let has_id = values.iter().any(|it| self.ids.occur_in("", it));
+        let is_wanted = mention != Mention::None || has_id || streams.contains(stream.as_str());
+        let is_empty = |value: &Value| matches!(value, Value::Map(it) if it.is_empty());
+        if is_wanted && !values.iter().all(is_empty) {
+            let (part, origin) = (StreamPart::Data, Some((position, coordination)));
+            found.push(TracedEvent { part, stream, version, origin, mention, has_id });
+        }
+    }
+
+    fn trace_snapshot(&self, snapshot: Snapshot, found: &mut Vec<TracedEvent>) {
+        let is_erased = snapshot.is_erased();
+        let Snapshot { stream, version, state, taken_at: _ } = snapshot;
+        let in_stream = self.subject.in_text(stream.as_str());
+        if in_stream != Mention::None {
+            found.push(names_of(stream.clone(), version));
+        }
+        let mention = self.subject.in_value(&state).max(in_stream);
+        let has_id = self.ids.occur_in("", &state);
+        if !is_erased && (mention != Mention::None || has_id) {
+            let part = StreamPart::Snapshot;
+            found.push(TracedEvent { part, stream, version, origin: None, mention, has_id });
         }
     }
 
@@ -163,23 +244,25 @@ impl Search {
         let (subject, request) = (&self.subject, Arc::clone(&stored.request));
         let (history, is_finished) = (History::of(&log), stored.completed_at.is_some());
         let (mut changes, mut is_defined_by_subject) = (Vec::new(), false);
-        let mut mention = Footprint::of_steps(&stored.steps).mention(subject);
+        let (mut mention, mut has_id) = self.findings(&Footprint::of_steps(&stored.steps));
         if request.is_dispatcher() {
             let schedule = Schedule::of(&log);
             let definition = schedule.state().definition.as_ref();
-            is_defined_by_subject =
-                definition.is_some_and(|it| it.footprint().mention(subject) != Mention::None);
+            is_defined_by_subject = definition
+                .is_some_and(|it| self.findings(&it.footprint()) != (Mention::None, false));
         } else {
             let is_aborted = stored.state == TransactionState::Aborted;
             let (request, steps, history) = (&*request, &stored.steps[..], &history);
             let progress = Progress { request, steps, history, is_aborted, is_finished };
             changes = progress.changes(&self.syntaxes, subject);
             mention = mention.max(subject.in_id(request.id.as_str()));
+            has_id |= self.ids.occur_in("", &request.id.as_str().into());
         }
         let messages = log.messages.iter().map(|message| message.id.to_string()).collect();
-        let is_sealed = log.summary.is_sealed;
+        let (is_sealed, joined) = (log.summary.is_sealed, stored.joined().cloned());
         for record in records_of(stored, log) {
-            mention = mention.max(record.footprint(&history).mention(subject));
+            let found = self.findings(&record.footprint(&history));
+            (mention, has_id) = (mention.max(found.0), has_id || found.1);
         }
         let whole = whole_of(&request);
         Traced {
@@ -188,11 +271,50 @@ impl Search {
             is_finished,
             is_sealed,
             mention,
+            has_id,
+            joined,
             is_defined_by_subject,
             messages,
             changes,
         }
     }
+
+    fn findings(&self, footprint: &Footprint<'_>) -> (Mention, bool) {
+        (footprint.mention(&self.subject), footprint.has_any(&self.ids))
+    }
+}
+
+fn names_of(stream: StreamId, version: u64) -> TracedEvent {
+    let (part, mention) = (StreamPart::Names, Mention::Possible);
+    TracedEvent { part, stream, version, origin: None, mention, has_id: false }
+}
+
+async fn load_snapshots(
+    port: &dyn Streams,
+    streams: &[StreamId],
+) -> Result<Vec<Snapshot>, JournalError> {
+    let loads =
+        streams.iter().map(|it| answer_of(move |reply| port.load_snapshot(it.clone(), reply)));
+    let found = try_join_all(loads.collect::<Vec<_>>()).await?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+/// Overwrites the snapshots of these streams. Returns the streams that got a newer one meanwhile.
+pub async fn erase_snapshots(
+    journal: &dyn Journal,
+    streams: &[StreamId],
+) -> Result<Vec<StreamId>, JournalError> {
+    let mut changed = Vec::new();
+    let Some(port) = journal.streams() else { return Ok(changed) };
+    for some in streams.chunks(SNAPSHOTS_PER_PAGE) {
+        for snapshot in load_snapshots(port, some).await? {
+            let stream = snapshot.stream.clone();
+            if !answer_of(|reply| port.save_snapshot(snapshot.erased(), reply)).await? {
+                changed.push(stream);
+            }
+        }
+    }
+    Ok(changed)
 }
 
 /// Rebuilds records that have all the data that a journal keeps of a coordination, except its

@@ -49,6 +49,9 @@ pub trait Streams: Send + Sync {
     /// Loads the snapshot of a stream.
     fn load_snapshot(&self, stream: StreamId, reply: JournalReply<Option<Snapshot>>);
 
+    /// Lists the streams that have a snapshot.
+    fn streams_with_snapshots(&self, reply: JournalReply<Vec<StreamId>>);
+
     /// Returns a counter that increases with new events, and all projections. If neither has
     /// changed since an earlier call, the caller has missed nothing.
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>);

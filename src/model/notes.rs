@@ -55,6 +55,9 @@ pub const HISTORY_KEY: &str = "unanimity.told";
 /// The `metadata` key for the return value of a transaction function.
 pub const RESULT_KEY: &str = "unanimity.answer";
 
+/// The `metadata` key for the note in which an erasure leaves its unfinished work.
+pub const ERASURE_NOTE_KEY: &str = "unanimity_erasure";
+
 /// The participant through which a transaction starts workflow runs and sends messages. It stages
 /// nothing: its commit reads the operations from the journal.
 pub const WORKFLOWS_STORE: &str = "workflows";

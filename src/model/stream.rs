@@ -45,6 +45,22 @@ pub struct Snapshot {
     pub taken_at: Timestamp,
 }
 
+/// The only key in the state that replaces that of an erased snapshot.
+const ERASED: &str = "unanimity.erased";
+
+impl Snapshot {
+    /// The snapshot that overwrites this one, and that readers treat as absent.
+    #[must_use]
+    pub fn erased(self) -> Self {
+        Self { state: Value::Map(vec![(ERASED.into(), Value::Bool(true))]), ..self }
+    }
+
+    /// Whether an erasure has removed the state.
+    pub fn is_erased(&self) -> bool {
+        self.state.get(ERASED).is_some()
+    }
+}
+
 /// The progress of a projection into one store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Projection {

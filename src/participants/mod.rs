@@ -476,6 +476,11 @@ pub trait Participant: Send + Sync {
         reply.send(Ok(()));
     }
 
+    /// Removes the keys and ids of finished transactions from the store's own log, if it has one.
+    fn purge(&self, reply: Reply<Result<(), ParticipantError>>) {
+        reply.send(Ok(()));
+    }
+
     /// Reads the committed value of a key.
     fn get(&self, _key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
         reply.send(Err(ParticipantError::new("this store does not support reading by key")));

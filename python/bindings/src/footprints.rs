@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use unanimity::journal::search::{self, Traced, TracedEvent};
+use unanimity::journal::search::{self, StreamPart, Traced, TracedEvent};
+use unanimity::model::ids::StreamId;
+use unanimity::model::notes::ERASURE_NOTE_KEY;
 use unanimity::model::sql::Syntax;
 use unanimity::model::value::Value;
-use unanimity::protocol::footprint::{self, Fate, Subject, Syntaxes};
+use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
 
 use crate::convert::{from_value, to_value};
 use crate::coordinator::{Coordinator, checked_id, reply_to_future};
@@ -28,6 +30,8 @@ struct Change {
     tables: Vec<Vec<String>>,
     names: Vec<String>,
     values: Vec<String>,
+    table: Vec<String>,
+    columns: Vec<(String, String)>,
     is_understood: bool,
     has_statement: bool,
     has_payload: bool,
@@ -51,6 +55,8 @@ impl From<footprint::Change> for Change {
             tables: change.writes.tables,
             names: change.names,
             values: change.values,
+            table: change.table,
+            columns: change.columns,
             is_understood: change.writes.is_understood,
             has_statement: change.has_statement,
             has_payload: change.has_payload,
@@ -77,6 +83,7 @@ struct Trace {
     id: String,
     kind: &'static str,
     whole: Option<String>,
+    joined: Option<String>,
     stores: Vec<String>,
     metadata: Py<PyAny>,
     messages: Vec<String>,
@@ -85,6 +92,7 @@ struct Trace {
     is_finished: bool,
     is_sealed: bool,
     is_defined_by_subject: bool,
+    has_id: bool,
     mention: u8,
 }
 
@@ -95,6 +103,7 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
         id: request.id.to_string(),
         kind: request.kind.as_str(),
         whole: traced.whole.as_ref().map(ToString::to_string),
+        joined: traced.joined.as_ref().map(ToString::to_string),
         stores: request.stores.iter().map(ToString::to_string).collect(),
         metadata: from_value(py, &request.metadata.clone().into_plain())?,
         messages: traced.messages.clone(),
@@ -103,15 +112,21 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
         is_finished: traced.is_finished,
         is_sealed: traced.is_sealed,
         is_defined_by_subject: traced.is_defined_by_subject,
+        has_id: traced.has_id,
         mention: traced.mention as u8,
     };
     Ok(Py::new(py, trace)?.into_any())
 }
 
 fn event(py: Python<'_>, traced: &TracedEvent) -> PyResult<Py<PyAny>> {
-    let TracedEvent { event, mention } = traced;
-    let (stream, coordination) = (event.stream.as_str(), event.coordination.as_str());
-    let row = (event.position, stream, event.version, coordination, *mention as u8);
+    let TracedEvent { part, stream, version, origin, mention, has_id } = traced;
+    let part = match part {
+        StreamPart::Data => "data",
+        StreamPart::Snapshot => "snapshot",
+        StreamPart::Names => "names",
+    };
+    let (position, coordination) = origin.as_ref().map_or((0, ""), |it| (it.0, it.1.as_str()));
+    let row = (part, position, stream.as_str(), *version, coordination, *mention as u8, *has_id);
     Ok(row.into_pyobject(py)?.into_any().unbind())
 }
 
@@ -124,13 +139,21 @@ impl Search {
     #[new]
     fn new(
         subject: &str,
-        is_integer: bool,
         fields: Vec<String>,
         syntaxes: BTreeMap<String, String>,
     ) -> PyResult<Self> {
-        let (subject, syntaxes) =
-            (Subject::new(subject, is_integer, &fields), syntaxes_of(syntaxes)?);
-        Ok(Self(Arc::new(search::Search { subject, syntaxes })))
+        let (subject, syntaxes) = (Subject::new(subject, &fields), syntaxes_of(syntaxes)?);
+        Ok(Self(Arc::new(search::Search { subject, ids: Ids::default(), syntaxes })))
+    }
+
+    /// Returns a search that also looks for the ids of the person's rows.
+    fn with_ids(&self, ids: Vec<String>, fields: Vec<String>) -> Self {
+        let ids = Ids::new(ids, &fields);
+        Self(Arc::new(search::Search { ids, ..search::Search::clone(&self.0) }))
+    }
+
+    fn has_id_in(&self, value: &Bound<'_, PyAny>) -> PyResult<bool> {
+        Ok(self.0.ids.occur_in("", &value_of(value)?))
     }
 
     #[getter]
@@ -181,6 +204,29 @@ impl Search {
     }
 }
 
+/// Overwrites the snapshots of streams. Completes the future with the number that changed first.
+#[pyfunction]
+fn erase_snapshots(
+    streams: Vec<String>,
+    service: &Bound<'_, Coordinator>,
+    future: Py<PyAny>,
+) -> PyResult<()> {
+    let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
+    let streams: Result<_, _> = streams.iter().map(|it| StreamId::new(it)).collect();
+    let streams = streams.map_err(|error| PyValueError::new_err(error.to_string()))?;
+    let reply = reply_to_future(bridge, future, |py, changed: Vec<StreamId>| {
+        Ok(changed.len().into_pyobject(py)?.into_any().unbind())
+    });
+    engine.erase_snapshots(streams, reply);
+    Ok(())
+}
+
+/// Whether an id is a number that may as well be a quantity, or the id of something else.
+#[pyfunction]
+fn is_short_number(id: &str) -> bool {
+    footprint::is_short_number(id)
+}
+
 /// The strings and keys in a value that are short enough to be ids.
 #[pyfunction]
 fn texts_in(value: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
@@ -218,6 +264,9 @@ fn syntaxes_of(names: BTreeMap<String, String>) -> PyResult<Syntaxes> {
 }
 
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("ERASURE_NOTE_KEY", ERASURE_NOTE_KEY)?;
+    module.add_function(wrap_pyfunction!(erase_snapshots, module)?)?;
+    module.add_function(wrap_pyfunction!(is_short_number, module)?)?;
     module.add_class::<Change>()?;
     module.add_class::<Search>()?;
     module.add_class::<Trace>()?;

@@ -222,6 +222,13 @@ impl NativeStore {
         Ok(())
     }
 
+    fn purge(&self, py: Python<'_>, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
+        self.open(py)?;
+        let reply = self.reply(bridge, future, |py, (): ()| Ok(py.None()));
+        py.detach(|| self.store.purge(reply));
+        Ok(())
+    }
+
     /// Lets `fetch` run without creating the store's own tables.
     fn skip_set_up(&self) {
         *self.attached.lock().unwrap_or_else(PoisonError::into_inner) = true;

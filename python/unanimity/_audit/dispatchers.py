@@ -46,7 +46,7 @@ class Dispatchers:
         traces = [it for it in traces if is_dispatcher(it.id)]
         for trace in traces:
             await Internals(self._service).call_engine(partial(_compact, trace.id, request_id))
-        ids = [it.id for it in traces if it.mention]
+        ids = [it.id for it in traces if it.mention or it.has_id]
         if not ids:
             return []
         deadline = monotonic() + (self._timeout_seconds if await self._may_have_owner() else 0)
@@ -59,7 +59,8 @@ class Dispatchers:
         traces = [
             it
             for it in traces
-            if it.mention == CERTAIN or (it.mention and not person.is_checked("journal", it.id))
+            if it.mention == CERTAIN
+            or ((it.mention or it.has_id) and not person.is_checked("journal", it.id))
         ]
         self.locations = [person.location("journal", it.id) for it in traces]
         return self._left(traces, request_id)

@@ -7,9 +7,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .._coordination.internals import Internals
+from .._engine import Change, is_short_number, values_from_json
 from .._exceptions import InvalidRequest, UnanimityError
 from .._tables import Operation
 from .draft_tables import SUBJECT, DraftTables, Name, draft_tables_of, topic_of
+from .keys import syntaxes_of
 from .person import CERTAIN, POSSIBLE, Person
 
 if TYPE_CHECKING:
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
 
     from .._coordination.service import ServiceCore
     from .._engine import Coordinator
+    from .id_mentions import IdMentions
 
 __all__ = ["DraftErasure"]
 
@@ -24,9 +27,9 @@ __all__ = ["DraftErasure"]
 class DraftErasure:
     """Voids a subject's drafts. The caller holds the erasure locks of `stores`."""
 
-    def __init__(self, service: ServiceCore, person: Person, first: str) -> None:
+    def __init__(self, service: ServiceCore, person: Person, first: str, ids: IdMentions) -> None:
         """`first` is the store that maps ids to subjects."""
-        self._service, self._person = service, person
+        self._service, self._person, self._id_mentions = service, person, ids
         self._candidates = sorted(draft_tables_of(service.stores), key=lambda it: it.store != first)
         self._tables: list[DraftTables] = []
         self.stores = [tables.store for tables in self._candidates]
@@ -65,10 +68,11 @@ class DraftErasure:
         person, operations = self._person, []
         subjects = {(SUBJECT, it) for it in person.spellings}
         # A number may also be a key or an id, so only its position in the content can tell.
-        certain = ids if person.is_integer else ids | subjects
+        certain = ids if person.is_short_number else ids | subjects
         mentions: dict[str, int] = {}
         async for id, names, content in tables.all_parts():
-            mention = CERTAIN if names & certain else self._mention_in(content)
+            mention = await self._mention_of(names & certain, content)
+            mention = mention if mention == CERTAIN else max(mention, self._mention_in(content))
             mention = max(mention, POSSIBLE * bool(names & subjects))
             mentions[id] = max(mention, mentions.get(id, 0))
         for row in await tables.select("1 = 1"):
@@ -93,6 +97,19 @@ class DraftErasure:
                 # Its next addition may contain data that was read before the erasure.
                 operations += tables.mark(row, certain)
         return operations
+
+    async def _mention_of(self, names: set[Name], content: str) -> int:
+        """Return how surely an addition that has these names is about them."""
+        if not names or not all(is_short_number(name) for _, name in names):
+            return CERTAIN * bool(names)
+        addition, syntaxes = values_from_json(content), syntaxes_of(self._service.stores)
+        changes = [Change(operation, syntaxes) for operation in addition["operations"]]
+        # A name that is not the value of a statement is that of a key or a fact.
+        if names - {(it.store, value) for it in changes for value in it.values}:
+            return CERTAIN
+        ids = {name for _, name in names}
+        mentions = [await self._id_mentions.in_change(it, ids) for it in changes]
+        return max(POSSIBLE * bool(addition["layers"]), *mentions)
 
     def _mention_in(self, content: str) -> int:
         if (mention := self._person.mention_in(content)) != CERTAIN:

@@ -36,18 +36,20 @@ from .._stores.staged_duties import StagedDuties
 from .._types import LockType
 from .._views.model import Facts, Table, View
 from .._views.viewed import Viewed
-from ..stores import SqlStore
+from ..stores import FileStore, SqlStore
 from .conversations import Conversations
 from .dispatchers import Dispatchers
 from .draft_erasure import DraftErasure
 from .fact_erasure import FactErasure
 from .free_space import files_of, overwrite_free_space
+from .id_mentions import IdMentions
 from .journal_erasure import ERASING, ERASING_IDS, JournalErasure
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of, syntaxes_of
-from .leftovers import Leftovers, Location, listed
+from .leftovers import REVIEW, Leftovers, Location, listed
 from .note import Note
 from .open_coordinations import OpenCoordinations
-from .person import CERTAIN, Person
+from .person import CERTAIN, POSSIBLE, Person
+from .store_records import purge_files
 from .uncovered import UncoveredChanges
 
 if TYPE_CHECKING:
@@ -163,10 +165,14 @@ class Eraser:
         self._note = Note(person, self._leftovers)
         self._deleted_ids = self._note.deleted_ids
         self._deleted = {store.name: 0 for store in stores}
-        self._journal = JournalErasure(service, person, self._note, stores, table)
+        self._id_mentions = IdMentions(service.stores, stores, table, column, person)
+        self._resolved: set[Location] = set()
+        self._journal = JournalErasure(
+            service, person, self._note, stores, table, self._id_mentions
+        )
         self._conversations = Conversations(service, table.name, person)
         self._facts = FactErasure(table._table, person)
-        self._drafts = DraftErasure(service, person, table.name)
+        self._drafts = DraftErasure(service, person, table.name, self._id_mentions)
 
     async def run(self) -> Erasure:
         """Delete the data, verify the deletion, and clean up the journal and the files."""
@@ -197,7 +203,9 @@ class Eraser:
             f"{replaced}, the journal from before a restore; delete it when you no longer need it"
             for replaced in await in_thread(_replaced_journals, self._service)
         ]
-        for store in self._service.stores.values():
+        for name, store in self._service.stores.items():
+            if isinstance(store, FileStore):
+                await purge_files(name, store, self._person, self._deleted_keys(name), receipt)
             for file in files_of(store):
                 receipt.left += filter(None, [await in_thread(overwrite_free_space, file)])
         return receipt
@@ -215,8 +223,7 @@ class Eraser:
         if drafts := [person.location("drafts", id) for id in sorted(self._drafts.uncertain)]:
             receipt.left.append(
                 f"{count_of(len(drafts), 'draft')} that may be about the person, or that the "
-                f"person's runs have made or the person must review: {listed(drafts)}. Add the "
-                "person's to confirmed=, and the others to checked=, and erase again"
+                f"person's runs have made or the person must review: {listed(drafts)}. {REVIEW}"
             )
             receipt.locations += drafts
 
@@ -318,7 +325,8 @@ class Eraser:
         written = set(leftovers.locations)
         await leftovers.check()
         reported = len(receipt.left)
-        await self._clean_traces(receipt, written - leftovers.locations)
+        self._resolved = written - leftovers.locations
+        await self._clean_traces(receipt)
         rewrites = self._plan_rewrite()
         if journal.has_work:
             await note.write(self._service, self._table, with_ids=True)
@@ -378,22 +386,27 @@ class Eraser:
             else:
                 return
 
-    async def _clean_traces(self, receipt: Erasure, resolved: set[Location]) -> None:
+    def _deleted_keys(self, name: str) -> list[str]:
+        """Return the person's keys in a store that this erasure has deleted or found gone."""
+        keys = next((it for it in self._stores if it.name == name), None)
+        deleted = sorted(self._deleted_ids) if keys is not None else []
+        if isinstance(keys, KeyValueKeys):
+            deleted = list(map(keys.key_of, deleted))
+        others = (it for it in self._resolved if it.store == name)
+        return deleted + [it.name for it in others if it.kind in ("key", "deleted")]
+
+    async def _clean_traces(self, receipt: Erasure) -> None:
         """Delete what stores retain for deleted keys, such as older versions."""
-        person, known = self._person, {it.name: it for it in self._stores}
+        person, known = self._person, {it.name for it in self._stores}
         for name, store in self._service.stores.items():
-            others = [it for it in resolved if it.store == name]
+            others = [it for it in self._resolved if it.store == name]
             is_used = name in known or others
             if not (
                 is_used and isinstance(store, StagedDuties) and hasattr(store, "_clean_traces")
             ):
                 continue
-            deleted = sorted(self._deleted_ids) if name in known else []
-            if isinstance(keys := known.get(name), KeyValueKeys):
-                deleted = list(map(keys.key_of, deleted))
-            deleted += [it.name for it in others if it.kind in ("key", "deleted")]
             with _reading(name, "everything was deleted except older versions of the data"):
-                left = await in_thread(store._clean_traces, deleted)
+                left = await in_thread(store._clean_traces, self._deleted_keys(name))
             if left and not person.is_checked("store", name, "traces"):
                 location = person.location("store", name, "traces")
                 hint = f"If it is still listed afterwards, add {location!r} to checked="
@@ -444,14 +457,15 @@ class Eraser:
     async def _delete_rejected(self, name: str, store: SqlStore) -> tuple[int, int]:
         """Delete the person's rejected requests. Count the pending ones, and the uncertain ones."""
         waiting = uncertain = 0
-        keys, syntaxes = {it.name: it for it in self._stores}, syntaxes_of(self._service.stores)
+        person, syntaxes = self._person, syntaxes_of(self._service.stores)
         rows = await read_intents(store)
         async with self._service.transaction() as transaction:
             for row in rows:
-                mention = self._person.mention_in([row["operations"], row["metadata"]])
+                values = [row["operations"], row["metadata"]]
+                mention = max(person.mention_in(values), POSSIBLE * person.has_id_in(values))
                 for change in changes_in(row["operations"], syntaxes):
-                    ids = keys[change.store].ids_in(change) if change.store in keys else ()
-                    mention = mention if self._note.journal_ids.isdisjoint(ids) else CERTAIN
+                    by_id = await self._id_mentions.in_change(change, self._note.journal_ids)
+                    mention = max(mention, by_id)
                 if not row["is_refused"]:
                     waiting += bool(mention)
                 elif mention == CERTAIN:

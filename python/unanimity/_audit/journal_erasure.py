@@ -7,25 +7,25 @@ reported, and never removed without the caller's confirmation.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
-from .._engine import RunHistory
+from .._engine import ERASURE_NOTE_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
 from .._facts.marks import NOTED_IDS
 from .._stores import own_method
+from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_NAMES, DRAFT_PREFIX
-from .keys import KeyValueKeys, StoreKeys, TableKeys, is_number
-from .leftovers import Location, listed
-from .note import NOTE_KEY, Note
-from .person import CERTAIN, Person, TracedEvent
+from .keys import KeyValueKeys, StoreKeys, TableKeys
+from .leftovers import REVIEW, Location, listed
+from .note import Note
+from .person import CERTAIN, POSSIBLE, Person
+from .stream_erasure import StreamErasure
 from .uncovered import is_of_known_people
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from .._engine import Change, Coordinator, Trace
     from .conversations import Conversations
     from .erasure import Erasure
+    from .id_mentions import IdMentions
 
 __all__ = ["ERASING", "ERASING_IDS", "JournalErasure"]
 
@@ -41,11 +42,9 @@ ERASING = "unanimity_erasing"
 ERASING_IDS = "unanimity_erasing_ids"
 """The metadata key of the ids that such a transaction keeps, but whose history must be removed."""
 
-_IDS_PER_BATCH = 200
 _POLL_SECONDS = 0.05
 _ATTEMPTS_MAX = 4
 _DRAFT_CREATION = "draft_create"
-_REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase again"
 
 
 class JournalErasure:
@@ -58,17 +57,18 @@ class JournalErasure:
         note: Note,
         stores: list[StoreKeys],
         table: TableKeys,
+        ids: IdMentions,
     ) -> None:
         """`table` says whose the ids in `stores` are."""
         self._service, self._person, self._note = service, person, note
-        self._stores, self._table = stores, table
+        self._stores, self._ids = stores, ids
+        self._streams = StreamErasure(service, person, note, table)
         self.found: list[Trace] = []
         """Everything that the search has returned, including queues and schedules."""
         self.traces: list[Trace] = []
         """The person's coordinations, with their parts."""
         self._uncertain: list[Trace] = []
-        self._events: list[TracedEvent] = []
-        self._uncertain_events: list[TracedEvent] = []
+        self._found_by_id: set[str] = set()
 
     async def find_ids(self) -> None:
         """Find the person's previously deleted ids, which now exist only in the journal."""
@@ -77,7 +77,7 @@ class JournalErasure:
         found = await self._person.find([self._person.digest])
         await self._find_drafts([it.id for it in found if it.is_run and it.mention == CERTAIN])
         for trace in found:
-            if NOTE_KEY in trace.metadata:
+            if ERASURE_NOTE_KEY in trace.metadata:
                 note.read(trace)
                 continue
             # An operation may have been rejected because its id belongs to someone else.
@@ -109,15 +109,18 @@ class JournalErasure:
         person, leftovers = self._person, self._note.leftovers
         names = set(self._names_of(self._note.journal_ids))
         drafted = {DRAFT_PREFIX + id for id in drafts}
+        person.look_for_ids(self._note.deleted_ids, self._ids.fields)
         self.found = await person.find([*names, *conversations.deleted, *drafted])
         ids = {it for it in leftovers.of_kind("run") if person.is_confirmed("journal", it)}
         for trace in self.found:
-            if NOTE_KEY in trace.metadata or is_dispatcher(trace.id):
+            if ERASURE_NOTE_KEY in trace.metadata or is_dispatcher(trace.id):
                 continue
-            if self._concerns(trace, names, drafted) or conversations.concerns(trace):
+            by_id = await self._mention_of_ids(trace, names)
+            if by_id == CERTAIN or self._concerns(trace, drafted) or conversations.concerns(trace):
                 ids.add(trace.id)
-            elif (trace.mention and not is_of_known_people(trace)) or self._refers_to_id(trace):
+            elif by_id or (trace.mention and not is_of_known_people(trace)):
                 self._uncertain.append(trace)
+                self._found_by_id.update([trace.id] * by_id)
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
         self.traces, deadline = await person.read(ids), monotonic() + timeout_seconds
         # The caller of a run gets its result just before the journal has its end.
@@ -127,8 +130,8 @@ class JournalErasure:
             await asyncio.sleep(_POLL_SECONDS)
             self.traces = await person.read(ids)
 
-    def _concerns(self, trace: Trace, names: set[str], drafted: set[str]) -> bool:
-        """Whether a coordination certainly contains the person's data."""
+    def _concerns(self, trace: Trace, drafted: set[str]) -> bool:
+        """Whether a coordination certainly names the person, or one of their drafts."""
         subjects = [
             trace.metadata.get(ERASING),
             *(it for _, it in trace.metadata.get(NOTED_IDS, ())),
@@ -137,27 +140,33 @@ class JournalErasure:
             trace.mention == CERTAIN
             or any(it in self._person.spellings for it in subjects)
             or any(it.listed_as in drafted for it in trace.changes)
-            # The draft itself may have been deleted.
-            or not names.isdisjoint(trace.metadata.get(DRAFT_NAMES, ()))
-            or not self._note.journal_ids.isdisjoint(_ids_in(trace, trace.changes, self._stores))
         )
 
-    def _refers_to_id(self, trace: Trace) -> bool:
-        """Whether a statement has stored one of the person's ids, as in a child table."""
-        stem = self._table._table.bare_name.lower().removesuffix("s")
-        # An equal number is common, so its column must be named after the table.
-        columns = {stem, f"{stem}_id", f"{stem}id"}
-        return NOTED_IDS not in trace.metadata and any(
-            not is_number(id) or not columns.isdisjoint(change.names)
-            for change in trace.changes
-            if change.is_applied and change.tables
-            for id in self._note.deleted_ids.intersection(change.values)
-        )
+    async def _mention_of_ids(self, trace: Trace, names: set[str]) -> int:
+        """Return how surely a coordination is about one of the person's ids, or their keys."""
+        note, metadata = self._note, trace.metadata
+        # The draft itself may have been deleted.
+        drafted = names.intersection(metadata.get(DRAFT_NAMES, ()))
+        noted = (id for id, _ in metadata.get(NOTED_IDS, ()))
+        if not (all(map(is_short_number, drafted)) and note.journal_ids.isdisjoint(noted)):
+            return CERTAIN
+        mentions = [await self._ids.in_change(it, note.journal_ids) for it in trace.changes]
+        if CERTAIN in mentions:
+            return CERTAIN
+        if NOTED_IDS in metadata or CHECKPOINT_NOTE in metadata:
+            # A memory says whose its changes are, but the caller may have added metadata.
+            added = {key: it for key, it in metadata.items() if not key.startswith("unanimity")}
+            return POSSIBLE * self._person.has_id_in(added)
+        if any(mentions):
+            # The other ids in the journal may be those of other people's rows.
+            mentions = [await self._ids.in_change(it, note.deleted_ids) for it in trace.changes]
+        return POSSIBLE * bool(drafted or trace.has_id or any(mentions))
 
     @property
     def is_uncertain_by_id(self) -> bool:
-        """Whether a reported coordination can only be found again by the person's ids."""
-        return any(not it.mention for it in self._uncertain if self._refers_to_id(it))
+        """Whether something that is reported can only be found again by the person's ids."""
+        is_any = any(it.id in self._found_by_id for it in self._uncertain)
+        return is_any or self._streams.is_uncertain_by_id
 
     def _names_of(self, ids: Collection[str]) -> Iterator[str]:
         """Yield the ids, and the keys derived from them, as they appear in operations."""
@@ -170,13 +179,17 @@ class JournalErasure:
         """Sort the events, and the runs that the person's transactions have passed values to."""
         person, leftovers = self._person, self._note.leftovers
         await self._find_events()
-        if self._events:
+        if self._streams.events:
             for name, store in self._service.stores.items():
                 if own_method(store, "apply_event") is not None:
                     leftovers.add(Location("projection", name, "projection"))
         own = {it.id for it in self.traces}
         runs = leftovers.of_kind("run")
-        passed_to = [it for it in await person.read(runs - own) if it.id in runs]
+        passed_to, level = list["Trace"](), runs - own
+        while level:
+            found = [it for it in await person.read(level) if it.id in level]
+            level = {it.joined for it in found if it.joined is not None} - runs - own
+            passed_to, runs = passed_to + found, runs | level
         uncertain = {it.id: it for it in (*self._uncertain, *passed_to) if it.id not in own}
         self._uncertain = [
             it for id, it in uncertain.items() if not person.is_checked("journal", id)
@@ -186,42 +199,20 @@ class JournalErasure:
         leftovers.keep_only("run", runs & {*open_ids, *(it.id for it in self._uncertain)})
 
     async def _find_events(self) -> None:
-        """An event is the person's if it mentions them, or if its stream is one of their ids."""
-        person, note = self._person, self._note
-        streams = note.leftovers.of_kind("stream") | note.journal_ids
-        events = await person.find_events(streams)
-        # The other events of an aggregate do not repeat whose it is.
-        naming = [
-            it
-            for it in events
-            if it.mention == CERTAIN or (it.mention and not person.is_checked(*it.path))
-        ]
-        if others := {it.stream for it in naming} - streams:
-            events = await person.find_events(streams | others)
-        own = {it.stream for it in events} & note.journal_ids
-        # The subject's rows are gone, so an id that still has a row belongs to someone else.
-        for some in batches(sorted(own - note.deleted_ids), _IDS_PER_BATCH):
-            own.difference_update(await self._table.present(some))
-        for event in events:
-            if event.mention == CERTAIN or event.stream in own or person.is_confirmed(*event.path):
-                self._events.append(event)
-            elif not person.is_checked(*event.path):
-                self._uncertain_events.append(event)
+        await self._streams.find()
         # The journal has a second copy of an event, in the request that appended it.
-        appending = {it.coordination_id for it in self._events} - {it.id for it in self.traces}
-        positions = {(it.coordination_id, it.stream) for it in self._events}
+        appended = {(it.coordination_id, it.stream) for it in self._streams.events}
+        appending = {id for id, _ in appended} - {it.id for it in self.traces}
         self.traces += [
             trace
-            for trace in await person.read(appending)
-            if any((trace.id, it.stream) in positions for it in trace.changes)
+            for trace in await self._person.read(appending)
+            if any((trace.id, it.stream) in appended for it in trace.changes)
         ]
-        linked = streams | {it.stream for it in self._events}
-        note.leftovers.keep_only("stream", {it.stream for it in self._uncertain_events} & linked)
 
     @property
     def has_work(self) -> bool:
         """Whether `remove` would remove anything."""
-        return bool(self._events or self.traces)
+        return bool(self._streams.events or self._streams.snapshots or self.traces)
 
     async def remove(self, receipt: Erasure, open_at_erasure: Collection[str]) -> None:
         """Remove the finished coordinations and the data of events, and report the others."""
@@ -236,10 +227,7 @@ class JournalErasure:
         kept: list[str] = []
         try:
             receipt.journal, kept = await self.remove_coordinations(finished)
-            if positions := sorted(it.position for it in self._events):
-                receipt.events = await Internals(self._service).call_engine(
-                    lambda engine, future: engine.remove_event_data(positions, future)
-                )
+            await self._streams.clear(receipt)
         except UnanimityError as error:
             receipt.left.append(
                 f"the journal, which keeps its records until every store responds: {error}. "
@@ -318,19 +306,10 @@ class JournalErasure:
                 "the subject is in a longer text or equals a number, or the record has an id or a "
                 f"value of the person's: {listed(locations)}"
                 + (f", with writes to {listed(written)}" if written else "")
-                + f". Review each with `{Internals(self._service).command('show')}`. {_REVIEW}"
+                + f". Review each with `{Internals(self._service).command('show')}`. {REVIEW}"
             )
             receipt.locations += locations
-        versions = defaultdict(list)
-        for event in self._uncertain_events:
-            versions[person.location("events", event.stream)].append(event.version)
-        if versions:
-            receipt.left.append(
-                f"events in {count_of(len(versions), 'stream')} that may be about the person, but "
-                f"do not say so for certain: {listed(versions)}. Review them with read_stream(). "
-                f"{_REVIEW}; append /VERSION to name one event"
-            )
-            receipt.locations += [f"{name}/{it}" for name in versions for it in versions[name]]
+        self._streams.report(receipt)
 
 
 def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) -> set[str]:

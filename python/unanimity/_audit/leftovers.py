@@ -6,31 +6,28 @@ checked it. A read that fails shows nothing.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
 from inspect import isawaitable
 from typing import TYPE_CHECKING, NamedTuple
 
 from .._base.batches import batches
 from .._base.formatting import count_of
 from .._stores import own_method
-from .._tables import Table
 from ..stores import SqlStore
-from .keys import KeyValueKeys, StoreKeys, TableKeys, as_text, is_number
+from .keys import KeyValueKeys, StoreKeys, TableKeys
+from .written_rows import Mark, Scan, WrittenRows
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
     from .._engine import Change
     from .person import Person
 
-__all__ = ["Leftovers", "Location", "listed"]
+__all__ = ["REVIEW", "Leftovers", "Location", "listed"]
+
+REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase again"
 
 _IDS_PER_BATCH = 200
-# SQLite limits the depth of an expression to 1,000.
-_TESTS_MAX = 500
-_ESCAPABLE = re.compile(r"[^A-Za-z0-9 @.-]+")
 _NAMED_MAX = 10
 
 
@@ -45,18 +42,6 @@ class Location(NamedTuple):
     store: str
     name: str
     table: tuple[str, ...] = ()
-
-
-@dataclass
-class _Rows:
-    """What is known about the rows that the person's statements wrote to one table."""
-
-    links: set[str] | None = field(default_factory=set)
-    """Forms of the subject, and ids of the person. Each row has one. None if that is not known."""
-    values: set[str] | None = field(default_factory=set)
-    """The strings that were written. None if a statement may have copied others."""
-    were_seen: bool = False
-    """Whether a read has found rows by these links."""
 
 
 class Leftovers:
@@ -77,7 +62,7 @@ class Leftovers:
         self.ids: Collection[str] = ()
         """The person's ids."""
         self.locations: set[Location] = set()
-        self._rows: dict[Location, _Rows] = {}
+        self._rows: dict[Location, WrittenRows] = {}
         self._errors: dict[str, str] = {}
 
     def add(self, location: Location, change: Change | None = None) -> None:
@@ -85,22 +70,27 @@ class Leftovers:
         self.locations.add(location)
         if location.kind != "table" or change is None:
             return
-        rows, values = self._rows.setdefault(location, _Rows()), set(change.values)
+        rows, values = self._rows.setdefault(location, WrittenRows()), set(change.values)
         links = values.intersection(self._person.spellings) or values.intersection(self.ids)
         rows.were_seen &= rows.links is not None and links <= rows.links
         rows.links = rows.links | links if links and rows.links is not None else None
         is_plain = rows.values is not None and "select" not in change.names
         rows.values = values.union(rows.values or ()) if is_plain else None
 
-    def restore(self, location: Location, links: set[str]) -> None:
-        """Add a location that an earlier erasure has listed, with the result of `links_of`."""
+    def restore(self, location: Location, links: set[str], marks: dict[Mark, int]) -> None:
+        """Add a location that an earlier erasure has listed, with the result of `seen_in`."""
         self.locations.add(location)
-        self._rows[location] = _Rows(links or None, None, were_seen=True)
+        known = self._rows.setdefault(location, WrittenRows(were_seen=True))
+        # An interrupted erasure leaves several notes.
+        known.links = known.links | links if links and known.links is not None else None
+        known.marks |= marks
 
-    def links_of(self, location: Location) -> list[str]:
-        """Return the values by which the person's rows in a table were found."""
+    def seen_in(self, location: Location) -> tuple[list[str], dict[Mark, int]]:
+        """Return the values by which the person's rows in a table were found, and their marks."""
         rows = self._rows.get(location)
-        return sorted(rows.links) if rows and rows.links and rows.were_seen else []
+        return (
+            (sorted(rows.links), rows.marks) if rows and rows.links and rows.were_seen else ([], {})
+        )
 
     def of_kind(self, kind: str) -> set[str]:
         """Return the names of the locations of one kind."""
@@ -151,37 +141,11 @@ class Leftovers:
 
     async def _has_rows(self, store: SqlStore, location: Location) -> bool:
         """Whether a table may still have a row that the person's statements wrote."""
-        table, rows = Table(store, "table.id", "the table"), self._rows[location]
-        select = f"SELECT * FROM {'.'.join(map(table.quoted, location.table))} WHERE 1 = 1"
-        is_first = location.store == self._table.name and await self._table.is_own(location.table)
-        if is_first:
+        scan = Scan(store, location.table, self._person.digest)
+        if location.store == self._table.name and await self._table.is_own(location.table):
             # The person's rows are deleted, and the others are someone else's.
-            select += f" AND {table.quoted(self._column)} IS NULL"
-        if not (first := await store.fetch(f"{select} LIMIT 1")):
-            return False
-        columns = [as_text(table, table.quoted(it)) for it in first[0]]
-
-        async def has_any(test: str, values: Collection[str]) -> bool:
-            for some in batches(sorted(values), max(1, _TESTS_MAX // len(columns))):
-                condition = " OR ".join(test.format(it) for it in columns for _ in some)
-                query = f"{select} AND ({condition}) LIMIT 1"
-                if await table.fetch(query, *some * len(columns)):
-                    return True
-            return False
-
-        if rows.links is None:
-            return True
-        if await has_any("{} = ?", rows.links):
-            rows.were_seen = True
-            return True
-        if rows.were_seen:
-            return False
-        # A row may have lost its link, as by ON DELETE SET NULL, or have it inside a longer value.
-        texts = {it for it in rows.values or () if not is_number(it)}
-        if not is_first and texts <= rows.links:
-            return True
-        patterns = {f"%{_ESCAPABLE.sub('%', it.lower())}%" for it in texts | rows.links}
-        return await has_any("lower({}) LIKE ?", patterns)
+            scan.only_without(self._column)
+        return await self._rows[location].may_remain(scan)
 
     def _name_of(self, location: Location) -> str:
         keys = self._keys.get(location.store)
@@ -233,9 +197,10 @@ class Leftovers:
                 f"steps or statements on an enlisted connection, were {together}. Delete the "
                 "person's data there"
             )
+        advice = "entire rows" if kind == "table" else "data"
         return (
             f"{data}: {count_of(count, kind)} that keys= does not cover, {together}: {names}. "
-            "Delete the person's data there"
+            f"Delete the person's {advice} there"
         )
 
 

@@ -2,13 +2,14 @@
 
 An erasure removes the records from which it has learned the person's ids, and where else their data
 went. Without a note, a second erasure would find nothing, and call that complete. Invariants: the
-note is durable before any such record is removed; it has only a digest of the subject.
+note is durable before any such record is removed; it has only digests of the subject and of values.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from .._engine import ERASURE_NOTE_KEY
 from .._exceptions import StoreError
 from .leftovers import Leftovers, Location
 
@@ -18,9 +19,8 @@ if TYPE_CHECKING:
     from .keys import TableKeys
     from .person import Person
 
-__all__ = ["NOTE_KEY", "Note"]
+__all__ = ["Note"]
 
-NOTE_KEY = "unanimity_erasure"
 _FORMAT = 1
 
 
@@ -40,7 +40,7 @@ class Note:
 
     def read(self, trace: Trace) -> None:
         """Add the note in a coordination, if it is about this person."""
-        note, name = trace.metadata[NOTE_KEY], self._person.with_subject
+        note, name = trace.metadata[ERASURE_NOTE_KEY], self._person.with_subject
         if note["subject"] != self._person.digest:
             return
         if note["format"] > _FORMAT:
@@ -51,16 +51,19 @@ class Note:
         self.stored.append(trace.id)
         self.deleted_ids.update(map(name, note["deleted_ids"]))
         self.journal_ids.update(map(name, note["journal_ids"]))
-        for kind, store, own, table, links in note["locations"]:
+        for kind, store, own, table, links, marks in note["locations"]:
             location = Location(kind, store, name(own), tuple(map(name, table)))
-            self.leftovers.restore(location, set(map(name, links)))
+            counts = {(column, digest): count for column, digest, count in marks}
+            self.leftovers.restore(location, set(map(name, links)), counts)
 
     async def write(self, service: ServiceCore, table: TableKeys, *, with_ids: bool) -> None:
         """Store the note in a new coordination, which makes the others obsolete."""
         stored, locations = self._person.without_subject, list[Any]()
         for it in sorted(self.leftovers.locations):
-            links = [stored(link) for link in self.leftovers.links_of(it)]
-            locations.append([it.kind, it.store, stored(it.name), [*map(stored, it.table)], links])
+            links, marks = self.leftovers.seen_in(it)
+            names = [stored(it.name), [*map(stored, it.table)], [*map(stored, links)]]
+            counts = [[*mark, count] for mark, count in sorted(marks.items())]
+            locations.append([it.kind, it.store, *names, counts])
         note = {
             "format": _FORMAT,
             "subject": self._person.digest,
@@ -70,7 +73,7 @@ class Note:
             ),
             "locations": locations,
         }
-        async with service.transaction(metadata={NOTE_KEY: note}) as tx:
+        async with service.transaction(metadata={ERASURE_NOTE_KEY: note}) as tx:
             # The journal does not sync a transaction that only reads.
             tx.add(table.name, "execute", statement=f"DELETE FROM {table._table.name} WHERE 1 = 0")
         self.stored.append(tx.coordination_id)

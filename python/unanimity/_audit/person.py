@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from .._coordination.internals import Internals
-from .._engine import Search, Trace
+from .._engine import Search, Trace, is_short_number
 from .._exceptions import InvalidRequest
 from .keys import syntaxes_of
 
@@ -32,18 +32,20 @@ _ERASABLE = ("journal", "events", "drafts", "space")
 
 
 class TracedEvent(NamedTuple):
-    """An event that still has its data."""
+    """A part of an event stream: the "data" of an event, its "snapshot", or its "names"."""
 
+    part: str
     position: int
     stream: str
     version: int
     coordination_id: str
     mention: int
+    has_id: bool
 
     @property
     def path(self) -> tuple[str, str, str]:
         """The parts of its location."""
-        return "events", self.stream, str(self.version)
+        return "events", self.stream, str(self.version) if self.part == "data" else self.part
 
 
 class Person:
@@ -63,10 +65,10 @@ class Person:
                 f"subject must be a non-empty str, a UUID or an int, got {subject!r}"
             )
         self._service = service
-        self.is_integer = isinstance(subject, int)
         # The `str` of an enum's member is its name.
         self.text = str(getattr(subject, "value", subject))
-        self._search = Search(self.text, self.is_integer, fields, syntaxes_of(service.stores))
+        self.is_short_number = is_short_number(self.text)
+        self._search = Search(self.text, fields, syntaxes_of(service.stores))
         self.spellings = self._search.spellings
         self.digest = sha256(min(self.spellings).encode()).hexdigest()
         self._checked, self._confirmed = _names("checked", checked), _names("confirmed", confirmed)
@@ -86,6 +88,14 @@ class Person:
         """Return how surely a value, or the JSON in its strings, refers to the person."""
         return self._search.mention_in(value)
 
+    def look_for_ids(self, ids: Iterable[str], fields: list[str]) -> None:
+        """Make searches return what has one of these ids. A short one counts only in `fields`."""
+        self._search = self._search.with_ids(list(ids), fields)
+
+    def has_id_in(self, value: Any) -> bool:
+        """Whether a value has one of the ids that searches look for."""
+        return self._search.has_id_in(value)
+
     async def find(self, names: Iterable[str] = ()) -> list[Trace]:
         """Find the coordinations that mention the person, or one of these ids, keys or tables."""
         return await self._rows(partial(self._search.find, list(names)))
@@ -95,7 +105,7 @@ class Person:
         return await self._rows(partial(self._search.read, list(ids)))
 
     async def find_events(self, streams: set[str]) -> list[TracedEvent]:
-        """Find the events that mention the person, and those of these streams."""
+        """Find the parts of streams that may be the person's, and the events of these streams."""
         rows = await self._rows(partial(self._search.find_events, streams))
         return [TracedEvent(*row) for row in rows]
 

@@ -44,6 +44,9 @@ class UncoveredChanges:
         for trace in traces:
             if trace.kind == "saga_choreography":
                 leftovers.add(Location("bus", "", ""))
+            # Messages to a debounced run end up in the run that it has joined.
+            if trace.joined is not None:
+                leftovers.add(Location("run", "", trace.joined))
             # The erasure deletes or reports conversations separately.
             if CHECKPOINT_NOTE in trace.metadata:
                 continue

@@ -31,8 +31,8 @@ class DraftLayer(Protocol):
     store: str
     """The SQL store that should keep the drafts."""
 
-    def for_name(self, name: str) -> DraftLayer | None:
-        """Return a layer for the records of an earlier configuration, if this one succeeds it."""
+    def successor_for(self, record: Any) -> DraftLayer | None:
+        """Return a layer for a record of an earlier configuration, if this one succeeds it."""
 
     async def start(self) -> None:
         """Prepare for use."""
@@ -79,14 +79,14 @@ class Content:
         known: Mapping[str, DraftLayer] = Internals(self._service).draft_layers
         layers = []
         for name in dict.fromkeys(self._all("layers")):
-            successors = filter(None, (it.for_name(name) for it in known.values()))
+            records = [it["layers"][name] for it in self._additions if name in it["layers"]]
+            successors = filter(None, (it.successor_for(records[0]) for it in known.values()))
             if (layer := known.get(name) or next(successors, None)) is None:
                 raise InvalidUse(
                     f"the draft changes a {name}, which this service does not have; create it "
                     "with service=, and use the draft again"
                 )
             await layer.start()
-            records = [it["layers"][name] for it in self._additions if name in it["layers"]]
             layers.append((layer, records))
         return layers
 

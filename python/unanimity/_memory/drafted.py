@@ -62,17 +62,19 @@ class MemoryDrafts:
         self.store = stores.names["rows"]
         keys = json.dumps(stores.keys, sort_keys=True)
         self.name = f"Memory({keys}, history={stores.history is not None})"
+        vectors = stores.names.get("vectors")
+        self.layout = {
+            "keys": {store: it for store, it in stores.keys.items() if store != vectors},
+            "has_vectors": vectors is not None,
+            "has_history": stores.history is not None,
+        }
+        """What a draft needs of the memory that applies it. The embeddings may have moved."""
         self._is_for_other_vectors = False
 
-    def for_name(self, name: str) -> MemoryDrafts | None:
-        """Return a layer for the drafts that this memory had with other vectors, if they match."""
-        stores, prefix = self._stores, "Memory("
-        keys, separator, end = name.removeprefix(prefix).rpartition(", history=")
-        if not (name.startswith(prefix) and self.name.endswith(separator + end)):
-            return None
-        old, vectors = json.loads(keys), stores.names.get("vectors")
-        kept = {store: it for store, it in stores.keys.items() if store != vectors}
-        if self.store not in kept or len(old) != len(stores.keys) or kept.items() - old.items():
+    def successor_for(self, record: Any) -> MemoryDrafts | None:
+        """Return a layer for a record that this memory made when it had other vectors."""
+        stores = self._stores
+        if record.get("layout") != self.layout or stores.names.get("vectors") == self.store:
             return None
         layer = MemoryDrafts(stores)
         layer._is_for_other_vectors = True
@@ -191,6 +193,7 @@ class DraftedChanges(JoinedTransaction):
             changes.append(KeyChange(self._layer.store, id, *sides))
         notes = {id: _digest(self.before[id]) for id in sorted(self._noted)}
         record = {"entries": entries, "notes": notes, "documents": self._documents}
+        record["layout"] = self._layer.layout
         return Contribution(record, changes, set(self._names()))
 
     def _names(self) -> Iterator[Name]:

@@ -32,6 +32,11 @@ class ReadsRows:
         """
         return await self._fetch(statement, parameters, typed_rows)
 
+    async def _column_types(self, statement: str) -> dict[str, str]:
+        """Return the server's type for each column of a query, in order."""
+        [types] = await self._fetch(statement, (), lambda _, types: [types])
+        return types
+
     async def _fetch(
         self,
         statement: str,

@@ -18,11 +18,13 @@ from collections import Counter
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
+from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, RUN_KEY, workflows_in
 from .._coordination.internals import Internals
+from .._engine import ERASURE_NOTE_KEY
 from .._history.export import pages
 from .._history.records import history_filter
 from .journal import existing_journal, open_journal
@@ -44,10 +46,11 @@ _WITHOUT_STEPS = ("two_phase_commit", "event_sourcing")
 
 @dataclass(frozen=True)
 class _Removal:
-    """The number of coordinations removed (or removable), and kept because stores remember them."""
+    """The number of coordinations removed (or removable), and kept. The kept include `notes`."""
 
     removed_count: int
     kept: int
+    notes: int
     status: dict[str, Any]
     bytes_given_back: int = 0
 
@@ -77,8 +80,13 @@ def gc_verb(arguments: Namespace) -> int:
         return 0
     verb = "would remove" if arguments.dry_run else "removed"
     say(pairs({"finished, older than": _format_age(age), verb: removal.removed_count}))
-    if removal.kept:
-        _print_kept(removal.kept, is_clustered=is_clustered)
+    if removal.kept > removal.notes:
+        _print_kept(removal.kept - removal.notes, is_clustered=is_clustered)
+    if removal.notes:
+        say(
+            f"kept {count_of(removal.notes, 'note')} of an incomplete erasure; run `unanimity "
+            "erase` again until its receipt is complete"
+        )
     _print_space(status["bytes"], status["bytes_free"], given_back)
     if arguments.shrink and status["bytes"] is None:
         engine = "a cluster compacts its log" if is_clustered else ("autovacuum reclaims the space")
@@ -101,7 +109,6 @@ def _print_kept(kept: int, *, is_clustered: bool) -> None:
             )
         )
     )
-    say("the note of an incomplete erasure is kept until `unanimity erase` completes")
 
 
 def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
@@ -123,7 +130,8 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
             _remove(reader, age, arguments.batch, began)
             kept = reader.count_ended(age + time.monotonic() - began, True)
             given_back = reader.shrink() if arguments.shrink else 0
-        return _Removal(max(0, old - kept), kept, reader.status(), given_back)
+        notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
+        return _Removal(max(0, old - kept), kept, notes, reader.status(), given_back)
 
 
 def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
@@ -139,15 +147,21 @@ def _remove_from_cluster(arguments: Namespace, age: float) -> _Removal:
         for service in services:
             service.work("remove_old", age=age + time.monotonic() - began)
         kept = reader.count_ended(age + time.monotonic() - began, True)
-    return _Removal(max(0, old - kept), kept, reader.status())
+    notes = _count_notes(reader, age + time.monotonic() - began) if kept else 0
+    return _Removal(max(0, old - kept), kept, notes, reader.status())
+
+
+def _count_notes(reader: Reader, age: float) -> int:
+    """Count the old coordinations in which an erasure has left its unfinished work."""
+    until = datetime.fromtimestamp(max(0, time.time() - age), timezone.utc)
+    chosen = history_filter(None, "two_phase_commit", None, None, 1, until=until)
+    return sum(ERASURE_NOTE_KEY in row["metadata"] for row in pages(reader, chosen))
 
 
 def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) -> int:
     """Count the coordinations that must be kept because no one set in `stores` has all their
     stores.
     """
-    from .._audit.note import NOTE_KEY
-
     before, count, held = (time.time() - age) * 1e6, 0, Counter[str]()
     # Parts are newer than their run, so they come first.
     for row in pages(reader, history_filter(None, None, None, None, 1)):
@@ -160,7 +174,7 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
         needed = {it for it in names if it != INBOX_STORE and not workflows_in([it])}
         is_remembered = run is not None or row["coordination_type"] not in _WITHOUT_STEPS
         is_clear = not is_remembered or any(known >= needed for known in stores)
-        if not is_clear or row["coordination_id"] in held or NOTE_KEY in row["metadata"]:
+        if not is_clear or row["coordination_id"] in held or ERASURE_NOTE_KEY in row["metadata"]:
             count += 1
             held[run] += 1
     return count

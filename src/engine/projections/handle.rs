@@ -52,6 +52,9 @@ impl Coordinator {
 
     /// Loads a stream's latest snapshot.
     pub fn load_snapshot(&self, stream: StreamId, reply: EngineReply<Option<Snapshot>>) {
+        let reply = reply.from_answer(|found: Result<Option<Snapshot>, EngineError>| {
+            Ok(found?.filter(|snapshot| !snapshot.is_erased()))
+        });
         self.query_streams(reply, |streams, reply| streams.load_snapshot(stream, reply));
     }
 

@@ -154,6 +154,12 @@ pub(super) async fn load_snapshot(
     snapshot.map_err(|error| in_row(error, "coordination_event_snapshots", stream.as_str()))
 }
 
+/// Lists the streams that have a snapshot.
+pub(super) async fn streams_with_snapshots(connection: &Connection) -> Result<Vec<StreamId>> {
+    let rows = connection.query("SELECT stream_id FROM coordination_event_snapshots", &[]).await?;
+    rows.iter().map(|row| name("stream_id", row, 0, StreamId::new)).collect()
+}
+
 /// Lists all projections, ordered by name.
 pub(super) async fn projections(connection: &Connection) -> Result<Vec<Projection>> {
     let rows = connection.query_prepared(PROJECTIONS, &[]).await?;

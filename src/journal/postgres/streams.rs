@@ -115,6 +115,12 @@ impl Streams for PostgresJournal {
         });
     }
 
+    fn streams_with_snapshots(&self, reply: JournalReply<Vec<StreamId>>) {
+        self.query_streams(reply, async |connection: &Connection, _: &Inner| {
+            event_table::streams_with_snapshots(connection).await
+        });
+    }
+
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>) {
         self.query_streams(reply, async |connection: &Connection, _: &Inner| {
             event_table::progress(connection).await

@@ -128,6 +128,10 @@ impl Streams for ReplicatedJournal {
         });
     }
 
+    fn streams_with_snapshots(&self, reply: JournalReply<Vec<StreamId>>) {
+        self.query(reply, Replica::streams_with_snapshots);
+    }
+
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>) {
         self.query_local(reply, |replica| {
             (replica.last_event(), replica.projections().cloned().collect())

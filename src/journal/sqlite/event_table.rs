@@ -211,6 +211,14 @@ pub(super) fn load_snapshot(
     read().map(Some).map_err(|error| in_row(error, "event_snapshots", stream.as_str()))
 }
 
+/// Lists the streams that have a snapshot.
+pub(super) fn streams_with_snapshots(connection: &Connection) -> Result<Vec<StreamId>> {
+    let mut statement = connection.prepare_cached("SELECT stream_id FROM event_snapshots")?;
+    let names = statement.query_map([], |row| row.get::<_, String>(0))?;
+    let corrupt = |error| StorageError::Corrupt(format!("event_snapshots.stream_id: {error}"));
+    names.map(|name| StreamId::new(&name?).map_err(corrupt)).collect()
+}
+
 const PROJECTION: &str = "SELECT store_name, position, generation, owner, parked_position, \
     parked_attempts, parked_message, parked_at, updated_at, parked_coordination, \
     parked_event_type FROM projections";

@@ -72,6 +72,12 @@ impl Streams for SqliteJournal {
         });
     }
 
+    fn streams_with_snapshots(&self, reply: JournalReply<Vec<StreamId>>) {
+        self.submit_streams(reply, |writer, reply| {
+            writer.query(reply, event_table::streams_with_snapshots);
+        });
+    }
+
     fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>) {
         self.submit_streams(reply, |writer, reply| {
             let last = writer.view.events().last_position();

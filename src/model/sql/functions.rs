@@ -1,5 +1,6 @@
 //! Tells the functions that have no effects from all others, which may notify, lock or write.
 
+use super::writes::{MODIFIERS, at};
 use super::{Kind, Token};
 
 /// Words that may precede an opening parenthesis: keywords, type names and pure functions.
@@ -161,6 +162,99 @@ const PURE_WORDS: &[&str] = &[
     "width_bucket",
     "with",
 ];
+
+/// Further words that store none of their arguments, although some have other effects.
+const WORDS_THAT_STORE_NOTHING: &[&str] = &[
+    "array_append",
+    "array_cat",
+    "array_remove",
+    "bin_to_uuid",
+    "binary",
+    "clock_timestamp",
+    "conflict",
+    "convert",
+    "curdate",
+    "current_timestamp",
+    "currval",
+    "date_add",
+    "date_format",
+    "date_sub",
+    "datediff",
+    "datetime",
+    "decode",
+    "from_unixtime",
+    "gen_random_uuid",
+    "group_concat",
+    "hex",
+    "if",
+    "ifnull",
+    "insert",
+    "json_array",
+    "json_build_array",
+    "json_contains",
+    "json_extract",
+    "json_merge_patch",
+    "json_object",
+    "json_remove",
+    "json_set",
+    "json_unquote",
+    "jsonb_insert",
+    "jsonb_strip_nulls",
+    "last_insert_id",
+    "lastval",
+    "lateral",
+    "materialized",
+    "nextval",
+    "pg_advisory_xact_lock",
+    "pg_advisory_xact_lock_shared",
+    "plainto_tsquery",
+    "rand",
+    "random",
+    "returning",
+    "setweight",
+    "sha2",
+    "sha256",
+    "statement_timestamp",
+    "timezone",
+    "to_regclass",
+    "to_tsquery",
+    "to_tsvector",
+    "unhex",
+    "unix_timestamp",
+    "utc_timestamp",
+    "uuid",
+    "uuid_generate_v4",
+    "uuid_to_bin",
+    "uuidv4",
+    "uuidv7",
+    "value",
+    "vec_fromtext",
+];
+
+/// Whether a statement calls a function that may store data in some table.
+pub(super) fn may_store_through_a_call(all: &[Token<'_>]) -> bool {
+    let is_name = |token: Token<'_>| matches!(token.kind, Kind::Word | Kind::QuotedName);
+    (0..all.len()).filter(|index| is_name(all[*index])).any(|index| {
+        if !at(all, index + 1).is(&["("]) {
+            return false;
+        }
+        let mut start = index;
+        while start > 1 && all[start - 1].is(&["."]) {
+            start -= 2;
+        }
+        // The parentheses after a table, an alias or a type have no arguments.
+        let before = start.checked_sub(1).map_or(Token::EDGE, |before| all[before]);
+        let is_table = before.is(&["insert", "replace", "as", "::", ")"]) || before.is(MODIFIERS);
+        let mut rest = all[index..].iter().skip_while(|token| !token.is(&[")"])).skip(1);
+        let is_common_table = before.is(&["with", "recursive", ","])
+            && rest.next().is_some_and(|token| token.is(&["as"]))
+            && rest.next().is_some_and(|token| token.is(&["(", "materialized", "not"]));
+        let word = all[index].text.to_ascii_lowercase();
+        let is_built_in = (start == index || all[start].is(&["pg_catalog"]))
+            && [PURE_WORDS, WORDS_THAT_STORE_NOTHING].iter().any(|it| it.contains(&word.as_str()));
+        !(is_table || is_common_table || is_built_in)
+    })
+}
 
 /// Checks each name that precedes an opening parenthesis.
 pub fn calls_only_pure_functions(tokens: &[Token<'_>]) -> bool {

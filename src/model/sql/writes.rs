@@ -3,7 +3,8 @@
 //! Invariant: a statement whose form is not known here is never reported as understood. The text
 //! does not show what triggers, rules and views do.
 
-use super::{Kind, Syntax, Token, calls_only_pure_functions, tokens};
+use super::functions::may_store_through_a_call;
+use super::{Kind, Syntax, Token, tokens};
 
 /// The parts of a qualified name, as the database resolves them. In a graph, a label.
 pub type TableName = Vec<String>;
@@ -24,8 +25,9 @@ const CHANGES: &[&str] = &["insert", "replace", "update", "merge"];
 const WITHOUT_VALUES: &[&str] =
     &["delete", "drop", "truncate", "lock", "set", "analyze", "reindex"];
 /// After these, a word such as `UPDATE` is part of a clause, or a name.
-const BEFORE_CLAUSE: &[&str] = &["do", "key", "for", "then", "on", "or", "as", "."];
-const MODIFIERS: &[&str] = &["into", "only", "ignore", "low_priority", "high_priority", "delayed"];
+pub(super) const BEFORE_CLAUSE: &[&str] = &["do", "key", "for", "then", "on", "or", "as", "."];
+pub(super) const MODIFIERS: &[&str] =
+    &["into", "only", "ignore", "low_priority", "high_priority", "delayed"];
 
 impl Writes {
     /// Reads a statement.
@@ -48,11 +50,11 @@ impl Writes {
                 !(is_table && (has(&["select"]) || all.windows(2).any(is_query)));
         } else if verb.is(QUERIES) || verb.is(CHANGES) || verb.is(WITHOUT_VALUES) {
             writes.read_changes(all, syntax);
-            if (verb.is(QUERIES) || verb.is(&["delete"])) && writes.tables.is_empty() {
-                // A function in SQLite cannot write.
-                let is_pure = syntax == Syntax::Sqlite || calls_only_pure_functions(all);
-                writes.is_understood &= is_pure && !has(&["into"]);
+            // A function in SQLite cannot write.
+            if syntax != Syntax::Sqlite && !verb.is(&["drop", "analyze"]) {
+                writes.is_understood &= !may_store_through_a_call(all);
             }
+            writes.is_understood &= !writes.tables.is_empty() || !has(&["into"]);
             writes.is_understood &= !all.windows(2).any(|pair| pair[0].is(&[";"]));
         } else {
             writes.is_understood = false;
@@ -125,12 +127,12 @@ impl Writes {
     }
 }
 
-fn at<'a>(all: &[Token<'a>], index: usize) -> Token<'a> {
+pub(super) fn at<'a>(all: &[Token<'a>], index: usize) -> Token<'a> {
     all.get(index).copied().unwrap_or(Token::EDGE)
 }
 
 /// Reads the name that the tokens start with. It is empty if they start with something else.
-fn table_name(all: &[Token<'_>], syntax: Syntax) -> TableName {
+pub(super) fn table_name(all: &[Token<'_>], syntax: Syntax) -> TableName {
     let mut name = Vec::new();
     for pair in all.chunks(2) {
         name.push(match pair[0].kind {
@@ -175,6 +177,14 @@ mod tests {
             (Postgres, "WITH x AS (DELETE FROM a RETURNING *) INSERT INTO b TABLE x", "b"),
             (Postgres, "MERGE INTO a USING b ON true WHEN MATCHED THEN UPDATE SET c = 1", "a"),
             (Postgres, r#"SELECT count(*) FROM "a" FOR NO KEY UPDATE"#, ""),
+            (
+                Postgres,
+                "INSERT INTO s.a (b) VALUES (nextval('c')) ON CONFLICT (b) DO NOTHING",
+                "s.a",
+            ),
+            (Postgres, "WITH x (b) AS (VALUES (1)), y (b) AS (TABLE x) INSERT INTO a TABLE y", "a"),
+            (Postgres, "UPDATE a SET b = v.b::vector(3) FROM (VALUES (1)) v (b)", "a"),
+            (Mysql, "REPLACE a (b) VALUE (if(?, uuid(), json_object()))", "a"),
             (Mysql, "INSERT IGNORE a SET b = 1 ON DUPLICATE KEY UPDATE b = 2", "a"),
             (Cypher, "MATCH (a:A)-[:R]->(b:B) DETACH DELETE a", ""),
             (Cypher, "MERGE (a:A {b: f(c)}) CREATE (a)-[:R {d: 1}]->(:`A B`)", "A A B"),
@@ -194,6 +204,11 @@ mod tests {
             (Postgres, "DO $$ BEGIN INSERT INTO a VALUES (1); END $$"),
             (Postgres, "DELETE FROM a; CALL b()"),
             (Postgres, "DELETE FROM a WHERE archive($1)"),
+            (Postgres, "WITH x AS (UPDATE a SET b = 1) SELECT save_address($1)"),
+            (Postgres, "INSERT INTO a (b) VALUES (1), (archive($1))"),
+            (Postgres, "UPDATE a SET b = own.lower($1)"),
+            (Mysql, "SET @a = archive(?)"),
+            (Mysql, "INSERT INTO a VALUES (1) ON DUPLICATE KEY UPDATE b = archive(?)"),
             (Mysql, "CALL a(?)"),
             (Mysql, "UPDATE a JOIN b USING (id) SET b.c = ?"),
             (Cypher, "CREATE (a:A)-[:R]->({b: 1})"),

@@ -70,6 +70,7 @@ pub(super) enum Request {
     Step { call: ExecuteCall, reply: Reply<StepAnswer> },
     List { reply: Reply<Result<Vec<CoordinationId>, ParticipantError>> },
     Forget { ids: Vec<CoordinationId> },
+    Purge { reply: Reply<Result<(), ParticipantError>> },
 }
 
 /// The store's state while it is attached to a service.
@@ -332,6 +333,12 @@ impl GroupCommitter {
                 defer_response(answers, reply, answer);
             }
             Request::List { reply } => defer_response(answers, reply, self.list(log)),
+            Request::Purge { reply } => {
+                self.finish(guard, log, std::mem::take(batch), answers);
+                let purged = guard.check().and_then(|()| log.purge()).and_then(|()| guard.check());
+                let explain = |error: io::Error| ParticipantError::new(error.to_string());
+                defer_response(answers, reply, purged.map_err(explain));
+            }
             Request::Forget { ids } => {
                 failpoint::hit("store_forget", self.area.store_name());
                 // No sync is needed, because a stale marker is harmless.
@@ -553,6 +560,7 @@ impl Request {
             }
             Self::Step { reply, .. } => reply.send(barrier::retryable_failure(message)),
             Self::List { reply } => reply.send(Err(ParticipantError::new(message))),
+            Self::Purge { reply } => reply.send(Err(ParticipantError::new(message))),
             Self::Forget { .. } => {}
         }
     }

@@ -247,20 +247,31 @@ impl Log {
         {
             return;
         }
+        if let Err(error) = self.replace_through(before) {
+            let folder = self.folder.display();
+            tracing::warn!(%folder, %error, "could not compact the file store's log");
+        }
+    }
+
+    /// Removes every entry that is no longer needed, because entries have keys in them.
+    pub(super) fn purge(&mut self) -> io::Result<()> {
+        self.append()?;
+        let Some(segments) = &mut self.segments else { return Err(closed()) };
+        let before = segments.tail();
+        segments.renew().map_err(|error| self.fail(error))?;
+        self.replace_through(before)
+    }
+
+    /// Writes a snapshot, and removes the segments that end at or before a position.
+    fn replace_through(&mut self, position: i64) -> io::Result<()> {
         for entry in self.ledger.snapshot() {
             self.write(entry);
         }
         self.written = 0;
         let synced = self.append().and_then(|()| self.sync());
         self.snapshot_bytes = std::mem::take(&mut self.written);
-        let removed = synced.and_then(|()| match &mut self.segments {
-            Some(segments) => segments.remove_through(before),
-            None => Ok(()),
-        });
-        if let Err(error) = removed {
-            let folder = self.folder.display();
-            tracing::warn!(%folder, %error, "could not compact the file store's log");
-        }
+        synced?;
+        self.segments.as_mut().map_or(Ok(()), |segments| segments.remove_through(position))
     }
 
     /// Drops the in-memory state. The next [`Log::catch_up`] rereads the entire log.
@@ -363,6 +374,27 @@ mod tests {
         }
         root.write(&mut idle, [committed("last")]);
         assert_eq!(root.state(&mut busy, &name("last")), TransactionState::Committed);
+    }
+
+    #[test]
+    fn a_purged_log_has_only_the_state_and_an_idle_process_finds_it() {
+        let root = Root::new();
+        let (mut busy, mut idle) = (root.log(), root.log());
+        root.write(&mut idle, [committed("first"), committed("secret")]);
+        for _ in 0..3 {
+            root.write(&mut busy, [Entry::Forgotten { names: vec![name("secret")] }]);
+            let guard = root.area.lock().unwrap();
+            busy.catch_up(&guard).and_then(|()| busy.purge()).unwrap();
+            busy.unlock();
+        }
+        for file in std::fs::read_dir(&busy.folder).unwrap() {
+            let bytes = std::fs::read(file.unwrap().path()).unwrap();
+            assert!(!String::from_utf8_lossy(&bytes).contains("secret"));
+        }
+        for log in [&mut busy, &mut idle, &mut root.log()] {
+            assert_eq!(root.state(log, &name("first")), TransactionState::Committed);
+            assert_eq!(root.state(log, &name("secret")), TransactionState::None);
+        }
     }
 
     #[test]

@@ -242,6 +242,13 @@ impl Participant for FileStore {
         });
     }
 
+    fn purge(&self, reply: Reply<Result<(), ParticipantError>>) {
+        let Some(committer) = self.committer() else {
+            return reply.send(Err(ParticipantError::new(NOT_OPEN)));
+        };
+        committer.submit(Request::Purge { reply });
+    }
+
     /// The value is always bytes.
     fn get(&self, key: String, reply: Reply<Result<Option<Value>, ParticipantError>>) {
         let root = self.root.clone();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::subject::{Mention, Subject};
 use crate::model::history::{CallKind, Completion};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::sql::{Kind, Syntax, Token, Writes, tokens};
+use crate::model::sql::{Bindings, Kind, Source, Syntax, TableName, Token, Writes, tokens};
 use crate::model::step::{StepState, StepSummary};
 use crate::model::value::Value;
 use crate::protocol::workflow::History;
@@ -42,6 +42,10 @@ pub struct Change {
     pub names: Vec<String>,
     /// The parameters and then the literals that may be ids, as text.
     pub values: Vec<String>,
+    /// The table of a statement that uses exactly one.
+    pub table: TableName,
+    /// The columns of `values`, as in [`Bindings`], each with its value.
+    pub columns: Vec<(String, String)>,
     /// Whether it has a statement, even if the journal has only the digest.
     pub has_statement: bool,
     /// Whether it passes a value or arguments.
@@ -60,6 +64,7 @@ impl Change {
         let text = |field: &str| operation.get(field).and_then(Value::as_text);
         let mention = subject.map_or(Mention::None, |subject| subject.in_value(operation));
         let (mut writes, mut names, mut values) = (Writes::default(), Vec::new(), Vec::new());
+        let mut bindings = Bindings::default();
         if let Some(parameters) = operation.get("parameters") {
             add_scalars(parameters, &mut values);
         }
@@ -71,6 +76,9 @@ impl Change {
                 let is_name = |it: &Token<'_>| matches!(it.kind, Kind::Word | Kind::QuotedName);
                 let all = tokens(statement, *syntax).filter(is_name);
                 names = all.map(|name| name.content(*syntax).to_lowercase()).collect();
+                if *syntax != Syntax::Cypher {
+                    bindings = Bindings::of(statement, *syntax);
+                }
             }
         }
         let has_statement = operation.get("statement").is_some();
@@ -94,6 +102,8 @@ impl Change {
             writes,
             names,
             values,
+            columns: columns_of(&bindings, operation),
+            table: bindings.table,
             has_statement,
             has_payload,
             stores_nothing,
@@ -184,6 +194,28 @@ impl Progress<'_> {
             _ => Fate::Lasting,
         }
     }
+}
+
+/// Pairs each column with the values that an operation passes for it.
+fn columns_of(bindings: &Bindings, operation: &Value) -> Vec<(String, String)> {
+    let parameters = operation.get("parameters").map(std::slice::from_ref).unwrap_or_default();
+    let rows = match (operation.get("many"), parameters) {
+        (Some(Value::Bool(true)), [Value::List(rows)]) => rows.as_slice(),
+        _ => parameters,
+    };
+    let mut found = Vec::new();
+    for (column, source) in &bindings.values {
+        let mut values = Vec::new();
+        match source {
+            Source::Literal(text) => add_scalars(&text.as_str().into(), &mut values),
+            Source::Parameter(index) => {
+                let passed = rows.iter().filter_map(|row| row.as_list()?.get(*index));
+                passed.for_each(|value| add_scalars(value, &mut values));
+            }
+        }
+        found.extend(values.into_iter().map(|value| (column.clone(), value)));
+    }
+    found
 }
 
 /// The literals of a statement by the rules of every syntax, because a record does not name one.

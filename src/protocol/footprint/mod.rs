@@ -1,24 +1,26 @@
 //! The application's data in each record of a journal, so that an erasure overlooks none of it.
 //!
-//! `subject` decides whether a value mentions a person, and `changes` says where an operation has
-//! written.
+//! `subject` decides whether a value mentions a person, `ids` whether it has one of their ids, and
+//! `changes` says where an operation has written.
 //!
 //! Invariant: the patterns in this file have no `..` and no catch-all arm. A new record, entry,
 //! message or field therefore does not compile until it is added here. Bind it to `_` only if it
 //! cannot hold data that the application has chosen at run time.
 
 mod changes;
+mod ids;
 mod subject;
 
 use std::borrow::Cow;
 
 pub use changes::{Change, Fate, Progress, Syntaxes, texts_in};
-pub use subject::{Mention, Subject};
+pub use ids::Ids;
+pub use subject::{Mention, Subject, is_short_number};
 
 use self::subject::strongest;
 use super::workflow::History;
 use crate::model::history::{
-    Completion, Definition, Entry, Event, Generation, Publication, Scheduled, Stored,
+    Completion, Definition, Entry, Event, Generation, Publication, Scheduled, Stored, Target,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{
@@ -125,6 +127,12 @@ impl<'a> Footprint<'a> {
         strongest(values.chain(texts).chain(ids))
     }
 
+    /// Whether a value outside of a statement, or an id, is one of these.
+    pub fn has_any(&self, ids: &Ids) -> bool {
+        self.values.iter().any(|(field, value)| ids.occur_in(field, value))
+            || self.ids.iter().any(|id| ids.occur_in_text("", id))
+    }
+
     fn value(&mut self, value: &'a Value) {
         self.values.push(("", Cow::Borrowed(value)));
     }
@@ -149,9 +157,11 @@ impl<'a> Footprint<'a> {
             consistency: _,
             root: _,
         } = request;
-        for Operation { id, body, store: _, kind: _ } in operations {
+        for (position, Operation { id, body, store: _, kind: _ }) in operations.iter().enumerate() {
             self.value(body);
-            self.ids.extend((!id.starts_with(request.id.as_str())).then_some(id.as_str()));
+            let index = id.strip_prefix(request.id.as_str()).and_then(|it| it.strip_prefix(':'));
+            let is_generated = index.and_then(|it| it.parse().ok()) == Some(position);
+            self.ids.extend((!is_generated).then_some(id.as_str()));
         }
         self.metadata(metadata);
     }
@@ -174,7 +184,19 @@ impl<'a> Footprint<'a> {
             operations_failed: _,
         } = outcome;
         self.texts.extend(message.as_deref());
-        self.texts.extend(stores.iter().filter_map(|store| store.note.as_deref()));
+        for store in stores {
+            let StoreSummary {
+                note,
+                store: _,
+                vote: _,
+                prepare_asked_at: _,
+                voted_at: _,
+                delivery_asked_at: _,
+                acknowledged_at: _,
+                attempts: _,
+            } = store;
+            self.texts.extend(note.as_deref());
+        }
         self.steps(steps);
     }
 
@@ -201,8 +223,23 @@ impl<'a> Footprint<'a> {
 
     /// The other fields of a status repeat the history.
     fn status(&mut self, status: &'a RunStatus) {
-        self.texts.extend(status.message.as_deref());
-        self.texts.extend(status.topics.iter().map(|topic| &**topic));
+        let RunStatus {
+            message,
+            topics,
+            state: _,
+            calls: _,
+            due: _,
+            is_stuck: _,
+            parked: _,
+            buffered: _,
+            unread: _,
+            queue: _,
+            joined: _,
+            kept: _,
+            load: _,
+        } = status;
+        self.texts.extend(message.as_deref());
+        self.texts.extend(topics.iter().map(|topic| &**topic));
     }
 
     fn entry(&mut self, entry: &'a Entry, history: &History) {
@@ -224,7 +261,16 @@ impl<'a> Footprint<'a> {
                 is_after_pivot: _,
             }) => {
                 undoing.iter().chain([arguments]).for_each(|it| self.stored(it, history));
-                self.ids.extend(target.id.iter().map(CoordinationId::as_str));
+                let Target {
+                    id,
+                    name: _,
+                    module: _,
+                    kind: _,
+                    is_read_only: _,
+                    is_pivot: _,
+                    is_compensable: _,
+                } = &**target;
+                self.ids.extend(id.iter().map(CoordinationId::as_str));
             }
             Entry::Completed { completion, call: _, at: _, attempts: _ } => {
                 if let Some(result) = self.completion(completion) {

@@ -14,7 +14,7 @@ const DISTINCTIVE_DIGITS: usize = 9;
 /// Shorter strings occur in any binary data.
 const BINARY_BYTES_MIN: usize = 3;
 /// The fields of an operation that hold no data of the application.
-const STRUCTURAL_FIELDS: [&str; 9] = [
+pub(super) const STRUCTURAL_FIELDS: [&str; 9] = [
     "store",
     "type",
     "operation_id",
@@ -44,16 +44,14 @@ pub struct Subject {
     spellings: Vec<String>,
     number: Option<i64>,
     uuid: Option<[u8; 16]>,
-    is_integer: bool,
     fields: Vec<String>,
     /// What a journal that omits large values stores instead.
     placeholders: Vec<Value>,
 }
 
 impl Subject {
-    /// `is_integer` says whether the caller passed a number. A small number is the subject only in
-    /// one of the `fields`.
-    pub fn new(text: &str, is_integer: bool, fields: &[String]) -> Self {
+    /// A short number is the subject only in one of the `fields`, as a string or as a number.
+    pub fn new(text: &str, fields: &[String]) -> Self {
         let (mut spellings, uuid) = (vec![text.to_owned()], parse_uuid(text));
         let mut values = vec![Value::from(text)];
         if uuid.is_some() {
@@ -67,7 +65,6 @@ impl Subject {
             spellings,
             number: text.parse().ok().filter(|number: &i64| number.to_string() == text),
             uuid,
-            is_integer,
             fields: fields.iter().map(|field| normalized(field)).collect(),
             placeholders: values.iter().map(|value| value.omitting(0)).collect(),
         }
@@ -139,7 +136,7 @@ impl Subject {
 
     pub(super) fn in_field(&self, field: &str, value: &Value) -> Mention {
         match value {
-            Value::Int(number) if self.number == Some(*number) => self.as_number(field),
+            Value::Int(number) if self.number == Some(*number) => self.as_equal(field),
             Value::Null | Value::Bool(_) | Value::Int(_) | Value::Float(_) => Mention::None,
             Value::Text(text) => self.in_string(field, text),
             Value::Bytes(bytes) => self.in_bytes(field, bytes),
@@ -174,7 +171,7 @@ impl Subject {
 
     fn in_string(&self, field: &str, text: &str) -> Mention {
         if self.spellings.iter().any(|spelling| spelling == text) {
-            return if self.is_integer { self.as_number(field) } else { Mention::Certain };
+            return self.as_equal(field);
         }
         let has_word = self.spellings.iter().any(|spelling| has_word(text, spelling));
         let may_be_encoded = text.contains('\\') || text.contains("$bytes");
@@ -202,7 +199,7 @@ impl Subject {
         }
     }
 
-    fn as_number(&self, field: &str) -> Mention {
+    fn as_equal(&self, field: &str) -> Mention {
         let is_certain = !self.is_ambiguous() || self.fields.contains(&normalized(field));
         if is_certain { Mention::Certain } else { Mention::Possible }
     }
@@ -212,12 +209,17 @@ impl Subject {
     }
 }
 
+/// Whether an id is a number that may as well be a quantity, or the id of something else.
+pub fn is_short_number(text: &str) -> bool {
+    text.len() < DISTINCTIVE_DIGITS && text.parse::<i64>().is_ok_and(|it| it.to_string() == text)
+}
+
 pub(super) fn strongest(mentions: impl Iterator<Item = Mention>) -> Mention {
     mentions.max().unwrap_or_default()
 }
 
 /// Makes `user_id`, `userId` and `user_ids` equal.
-fn normalized(field: &str) -> String {
+pub(super) fn normalized(field: &str) -> String {
     field.replace('_', "").to_lowercase().trim_end_matches('s').to_owned()
 }
 
@@ -267,15 +269,14 @@ mod tests {
             ),
             ("1234567890", "[1234567890]", Certain),
         ] {
-            let subject =
-                Subject::new(subject, subject.parse::<i64>().is_ok(), &["user_id".into()]);
+            let subject = Subject::new(subject, &["user_id".into()]);
             assert_eq!(subject.in_value(&Value::from_json(json).unwrap()), expected, "{json}");
         }
     }
 
     #[test]
     fn only_the_chosen_part_of_an_id_names_a_person() {
-        let find = |subject, id| Subject::new(subject, false, &[]).in_id(id);
+        let find = |subject, id| Subject::new(subject, &[]).in_id(id);
         assert_eq!(find("ann", "tidy_ann@2030-01-12T00:00:00Z//3"), Possible);
         assert_eq!(find("ann", "planning"), None);
         assert_eq!(find("12", "tidy@2030-12-01T00:00:00Z//12"), None);
@@ -285,7 +286,7 @@ mod tests {
     #[test]
     fn bytes_contain_a_fragment_at_every_offset() {
         for subject in ["7", "ann", "anna", "annie"] {
-            let fragments = Subject::new(subject, false, &[]).fragments();
+            let fragments = Subject::new(subject, &[]).fragments();
             for offset in 0..6 {
                 let json = Value::Bytes([&[255; 6][..offset], subject.as_bytes(), &[255]].concat());
                 assert!(fragments.iter().any(|it| json.to_json().contains(it)), "{subject}");

@@ -402,6 +402,13 @@ impl Replica {
         self.events.snapshot(stream)
     }
 
+    /// The streams that have a snapshot.
+    pub fn streams_with_snapshots(&self) -> Vec<StreamId> {
+        let mut streams = Vec::new();
+        self.events.visit_snapshots(&mut |snapshot| streams.push(snapshot.stream.clone()));
+        streams
+    }
+
     /// All projections, sorted by store name.
     pub fn projections(&self) -> impl Iterator<Item = &Projection> {
         self.events.projections()

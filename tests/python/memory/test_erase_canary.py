@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 import canary
-from canary import MEMORY_WAYS, SHOP_WAYS, Person, World, add_agents, new_person
+from canary import MEMORY_WAYS, SHOP_WAYS, Person, World, new_person
 from server_places import free_ports
 from suite import python_path, seed, sized
 
@@ -51,17 +51,16 @@ def markers_of(people: list[Person], found: dict[str, set[str]]) -> dict[str, se
 
 def assert_listed(person: Person, receipt, found, stored) -> None:
     left, about = markers_of([person], found), (person.subject, person.ways, receipt.left)
+    locations = [it.replace("{subject}", str(person.subject)) for it in receipt.locations]
     # Whatever an unconfirmed record has written is listed with that record.
-    listed = [markers for name, markers in left.items() if name in receipt.locations]
-    ids = [it.removeprefix("journal/") for it in receipt.locations if it.startswith("journal/")]
+    listed = [markers for name, markers in left.items() if name in locations]
+    ids = [it.removeprefix("journal/") for it in locations if it.startswith("journal/")]
     is_record = ("journal/", "events/", "drafts/")
-    in_records = set().union(
-        *(left.get(it, ()) for it in receipt.locations if it.startswith(is_record))
-    )
+    in_records = set().union(*(left.get(it, ()) for it in locations if it.startswith(is_record)))
     for name, markers in left.items():
         is_stale = name.startswith(("store/facts/", "journal/")) and "stale" in str(receipt.left)
         is_part = any(name.startswith(f"journal/{id}") for id in ids)
-        assert name in receipt.locations or markers <= in_records or is_stale or is_part, (
+        assert name in locations or markers <= in_records or is_stale or is_part, (
             name,
             about,
         )
@@ -69,22 +68,23 @@ def assert_listed(person: Person, receipt, found, stored) -> None:
     readable = set().union(*left.values())
     for file, markers in markers_of([person], stored).items():
         is_bus = "bus" in file
-        is_listed = is_bus and ("bus" in receipt.locations or ids)
+        is_listed = is_bus and ("bus" in locations or ids)
         assert markers <= readable or is_listed, (file, markers, about)
 
 
 async def assert_advice_completes(world: World, receipts: dict[int, object], people) -> None:
     for person in people:
         receipt = receipts[person.number]
-        for _ in range(5):
+        for _ in range(8):
             if not receipt.is_complete:
                 await world.follow_advice(person, receipt)
                 receipt = await world.erase(person)
         assert receipt.is_complete, (person.subject, person.ways, receipt.left)
     about = [(it.number, it.subject, it.ways) for it in people]
     assert markers_of(people, await world.markers()) == {}, about
-    stored = world.stored_markers()
+    stored, keys = world.stored_markers(), world.logged_keys()
     for person in people:
+        assert f"/h{person.number}n" not in keys
         files = set(markers_of([person], stored))
         # The operator has vouched for the bus.
         files -= {it for it in files if "bus" in it and "bus" in person.checked}
@@ -93,13 +93,13 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
 
 @pytest.mark.parametrize("has_agents", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_every_marker_is_gone_or_listed(place, has_agents: bool) -> None:
-    for batch in range((ERASED if has_agents else HISTORIES) // ERASED):
+    batches = HISTORIES // ERASED
+    # A tenth of the histories uses the agent frameworks, which are slow.
+    for batch in range(max(1, batches // 10) if has_agents else batches - batches // 10):
         print("seed", seed(), "batch", batch)
-        random = Random(f"{seed()} {batch}")
+        random = Random(f"{seed()} {batch} {has_agents}")
         everyone = [new_person(it, random, has_agents or None) for it in range(ERASED + BYSTANDERS)]
-        async with World(*place()) as world:
-            if has_agents:
-                add_agents(world, {})
+        async with World(*place(), has_agents=has_agents) as world:
             for person in everyone:
                 await world.live(person)
                 # The bytes in a draft are encoded, which would leave a person without a marker.

@@ -19,6 +19,7 @@ from unanimity import (
     FileStore,
     InvalidRequest,
     MySqlStore,
+    PostgresLockManager,
     PostgresStore,
     SqliteStore,
     durable,
@@ -30,6 +31,7 @@ from unanimity._control.source import Source
 from unanimity._runtime.http_server import Request
 from unanimity.cli.journal import open_reader
 from unanimity.memory import Memory
+from unanimity.testing import skip_time
 
 KEYS = {"rows": "customer.id"}
 USER = UUID("0f8fad5b-d9cb-469f-a165-70867728950e")
@@ -66,6 +68,16 @@ async def propose(user: str, text: str) -> None:
     await draft.apply()
 
 
+@durable.workflow(debounce_seconds=30)
+async def digest(user: str) -> None:
+    pass
+
+
+class Ledger:
+    def apply_event(self, event) -> None:
+        pass
+
+
 @pytest.fixture
 async def service(tmp_path):
     with closing(sqlite3.connect(tmp_path / "rows.db")) as rows, rows:
@@ -73,7 +85,7 @@ async def service(tmp_path):
             rows.execute(statement)
     stores = {"rows": SqliteStore(tmp_path / "rows.db"), "files": FileStore(tmp_path / "files")}
     async with CoordinationService(
-        stores, journal=tmp_path / "j.db", workflows=[onboard, propose]
+        stores, journal=tmp_path / "j.db", workflows=[onboard, propose, digest]
     ) as it:
         yield it
 
@@ -272,14 +284,15 @@ async def test_a_draft_of_an_earlier_release_is_searched_by_its_content(service)
 
 
 async def test_a_note_of_format_1_stays_readable(service):
+    mark = sha256(f"{sha256(b'ann').hexdigest()}50".encode()).hexdigest()[:16]
     note = {
         "format": 1,
         "subject": sha256(b"ann").hexdigest(),
         "deleted_ids": [["7"]],
         "journal_ids": [],
         "locations": [
-            ["key", "files", ["people/", 0, ".txt"], [], []],
-            ["table", "rows", ["stock"], [["stock"]], [["100"]]],
+            ["key", "files", ["people/", 0, ".txt"], [], [], []],
+            ["table", "rows", ["stock"], [["stock"]], [["7"]], [["count", mark, 0]]],
         ],
     }
     async with service.transaction(metadata={"unanimity_erasure": note}) as tx:
@@ -314,7 +327,10 @@ async def test_a_subject_is_found_in_mysql(mariadb):
         )
         receipt = await service.erase(USER, KEYS)
         assert (receipt.stores[0].deleted, receipt.locations) == (1, ["store/rows/address"])
-        await execute(service, ("UPDATE address SET owner = NULL, street = NULL",))
+        await execute(service, ("UPDATE address SET owner = NULL",))
+        receipt = await service.erase(USER, KEYS)
+        assert receipt.locations == ["store/rows/address"] and "could not" not in str(receipt)
+        await execute(service, ("UPDATE address SET street = NULL",))
         assert (await service.erase(USER, KEYS)).is_complete
 
 
@@ -340,7 +356,9 @@ async def test_a_computed_value_is_listed_even_after_gc(service, tmp_path, state
     gc = "gc", "--older-than", "0s", "--journal", str(tmp_path / "j.db")
     for more in ([], ["--store", f"rows=sqlite:{tmp_path / 'rows.db'}"], []):
         assert (await service.erase("ann", KEYS)).locations == [f"store/rows/{table}"]
-        assert (await asyncio.to_thread(run_command, *gc, *more)).returncode == 0
+        done = await asyncio.to_thread(run_command, *gc, *more)
+        assert done.returncode == 0 and "kept 1 note of an incomplete erasure" in done.stdout
+        assert "were not specified" not in done.stdout
 
 
 async def test_a_row_that_a_compensation_has_only_marked_is_listed(service):
@@ -381,3 +399,178 @@ async def test_names_that_are_masked_alike_can_be_confirmed_separately(service):
     first, _ = (await service.erase("ann lee", KEYS)).locations
     await service.erase("ann lee", KEYS, confirmed=[first])
     assert len([it async for it in service.list_workflows()]) == 1
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.parametrize("key", ["n int PRIMARY KEY", "n int"])
+async def test_a_row_is_still_listed_after_its_link_is_cleared(request, tmp_path, kind, key):
+    if kind == "postgres":
+        rows = PostgresStore(request.getfixturevalue("postgres").database_with("SELECT 1"))
+    else:
+        rows = SqliteStore(tmp_path / "rows.db")
+    async with CoordinationService({"rows": rows}, journal="memory:") as service:
+        await execute(
+            service,
+            ("CREATE TABLE customer (id integer PRIMARY KEY, subject text)",),
+            (f"CREATE TABLE address ({key}, owner text, street text)",),
+            ("INSERT INTO address VALUES (1, 'bob', 'Elm Road')",),
+        )
+        number = 2 if "KEY" in key else 1
+        await execute(service, (f"INSERT INTO address VALUES ({number}, 'ann', 'Elm Road')",))
+        for change in ("UPDATE address SET owner = NULL WHERE owner <> 'bob'", "SELECT 1"):
+            for _ in range(2):
+                receipt = await service.erase("ann", KEYS)
+                assert receipt.locations == ["store/rows/address"], receipt
+                assert "could not be checked" not in str(receipt)
+            await execute(service, (change,))
+        await execute(service, ("DELETE FROM address WHERE owner IS NULL",))
+        assert (await service.erase("ann", KEYS)).locations == []
+
+
+async def test_a_row_that_lost_its_link_is_not_hidden_by_one_that_has_it(service):
+    insert = "INSERT INTO customer_address VALUES (?, 'ann', ?)"
+    await add_ann(service, (insert, 1, "Elm Road"), (insert, 2, "Oak Road"))
+    await execute(service, ("UPDATE customer_address SET owner = NULL WHERE id = 2",))
+    await service.erase("ann", KEYS)
+    await execute(service, ("DELETE FROM customer_address WHERE id = 1",))
+    assert (await service.erase("ann", KEYS)).locations == ["store/rows/customer_address"]
+
+
+@pytest.fixture
+async def ledger(service, tmp_path):
+    stores = {"rows": SqliteStore(tmp_path / "rows.db"), "ledger": Ledger()}
+    async with CoordinationService(stores, journal=tmp_path / "events.db") as it:
+        yield it
+
+
+async def append(service, stream, id=None, **data):
+    async with service.transaction(id, coordination_type=CoordinationType.EVENT_SOURCING) as tx:
+        tx.add("ledger", "noted", stream=stream, data=data)
+
+
+@pytest.mark.parametrize("version", [0, 1])
+async def test_a_snapshot_that_alone_names_the_person_is_removed(ledger, tmp_path, version):
+    if version:
+        await append(ledger, "cart", item="lamp")
+    assert await ledger.save_snapshot("cart", version, {"owner": "ann", "note": "a secret"})
+    for _ in range(2):
+        assert (await ledger.erase("ann", KEYS)).locations == ["events/cart/1"] * version
+    assert await ledger.load_snapshot("cart") is None
+    assert (await ledger.erase("ann", KEYS, checked=["events"])).is_complete
+    assert [it.data for it in await ledger.read_stream("cart")] == [{"item": "lamp"}] * version
+    assert await ledger.save_snapshot("cart", version, {"items": 1})
+    assert (await ledger.load_snapshot("cart")).state == {"items": 1}
+    await ledger.close()
+    assert b"a secret" not in (tmp_path / "events.db").read_bytes()
+
+
+@pytest.mark.parametrize(("stream", "id"), [(f"user-{USER}", None), ("cart", f"buy-{USER}")])
+async def test_the_subject_in_the_names_of_an_event_is_listed(ledger, stream, id):
+    await append(ledger, stream, id, owner=str(USER))
+    checked = ["store/ledger"]
+    for _ in range(2):
+        [location] = (await ledger.erase(USER, KEYS, checked=checked)).locations
+        assert location == f"streams/{stream.replace(str(USER), '{subject}')}"
+    assert (await ledger.erase(USER, KEYS, checked=[*checked, location])).is_complete
+
+
+async def test_the_runs_that_a_debounced_run_has_joined_are_listed(service):
+    runs = [await service.start_workflow(digest, it, id=f"run-{n}") for n, it in enumerate("abc")]
+    await runs[0].send("news", "a secret")
+    await skip_time(service, 60)
+    await runs[0].result()
+    for _ in range(2):
+        locations = (await service.erase("a", KEYS)).locations
+        assert sorted(locations) == ["journal/run-1", "journal/run-2"]
+    assert (await service.erase("a", KEYS, confirmed=locations)).is_complete
+
+
+async def test_deleted_keys_leave_the_log_and_the_folders_of_a_file_store(service, tmp_path):
+    async with service.transaction() as tx:
+        tx.on("rows").execute("CREATE TABLE doc (id TEXT PRIMARY KEY, subject) WITHOUT ROWID")
+        tx.on("rows").execute("INSERT INTO doc VALUES (?, 'ann')", ["ann/diagnosis"])
+        tx.on("files").put("docs/ann/diagnosis", "a text")
+    assert (await service.erase("ann", {"rows": "doc.id", "files": "docs/{}"})).is_complete
+    files = list((tmp_path / "files").rglob("*"))
+    assert not any(it.name == "ann" for it in files)
+    assert not any(b"diagnosis" in it.read_bytes() for it in files if it.is_file())
+
+
+async def test_the_subject_in_the_fencing_tokens_of_a_file_store_is_listed(service, postgres):
+    locks = PostgresLockManager(postgres.database_with("SELECT 1"))
+    stores = {name: type(it)(it._path) for name, it in service.stores.items()}
+    async with locks, CoordinationService(stores, journal="memory:", lock_manager=locks) as other:
+        async with other.transaction(consistency_level="strong") as tx:
+            tx.on("files").delete("people/ann")
+        receipt = await other.erase("ann", KEYS, confirmed=["journal"])
+    assert receipt.locations == ["store/files/fencing_tokens.log"]
+
+
+@pytest.mark.parametrize("id", [7, 7_000_000_000])
+async def test_a_record_that_has_only_the_persons_id_is_listed(service, id):
+    await execute(service, ("INSERT INTO customer VALUES (?, 'ann', NULL)", id))
+    async with service.transaction("metadata", metadata={"customerId": id}) as tx:
+        tx.on("files").put("letter", "a secret")
+    await run(service, "arguments", user={"customer": str(id)})
+    await run(service, "quantity", quantity=id)
+    expected = {"journal/metadata", "journal/arguments", *["journal/quantity"] * (id > 7)}
+    for _ in range(2):
+        assert set((await service.erase("ann", KEYS)).locations) == expected
+
+
+async def test_a_function_in_a_writing_statement_is_listed(postgres):
+    database = postgres.database_with(
+        "CREATE TABLE customer (id serial PRIMARY KEY, subject text); CREATE TABLE log (t text); "
+        "CREATE FUNCTION keep(text) RETURNS text LANGUAGE sql AS "
+        "'INSERT INTO log VALUES ($1) RETURNING t'"
+    )
+    async with CoordinationService({"rows": PostgresStore(database)}, journal="memory:") as service:
+        await execute(service, ("INSERT INTO customer (subject) VALUES (keep($1))", "ann"))
+        await execute(service, ("INSERT INTO customer (subject) VALUES (lower($1))", "bob"))
+        assert (await service.erase("ann", KEYS)).locations == ["store/rows/unknown"]
+        assert (await service.erase("bob", KEYS)).is_complete
+
+
+@pytest.mark.parametrize(
+    ("statement", "locations"),
+    [
+        ("INSERT INTO customer VALUES (8, 'bob', ?)", []),
+        ("INSERT INTO customer (user_id, subject, id) VALUES (?, 'bob', 8)", []),
+        ("UPDATE customer SET user_id = user_id + ? WHERE id = 8", []),
+        (
+            "UPDATE stock SET count = (SELECT count(*) FROM customer) WHERE id = ?",
+            ["journal/other"],
+        ),
+        ("INSERT OR IGNORE INTO customer VALUES (?, 'bob', NULL)", ["journal/other"]),
+    ],
+)
+async def test_a_number_that_equals_the_persons_id_removes_nothing(service, statement, locations):
+    await add_ann(service)
+    async with service.transaction("own") as tx:
+        tx.on("rows").executemany("UPDATE customer SET user_id = ? WHERE id = ?", [[1, 7]])
+    async with service.transaction("other") as tx:
+        tx.on("rows").execute(statement, [7])
+    assert (await service.erase("ann", KEYS)).locations == locations
+    assert await service.describe("other") and not await service.describe("own")
+
+
+async def test_a_draft_with_a_number_that_equals_the_persons_id_is_kept(service):
+    await add_ann(service)
+    for title, values in (("other", [7, 8]), ("own", [8, 7])):
+        draft, update = service.draft(title), "UPDATE customer SET user_id = ? WHERE id = ?"
+        await draft.add(lambda tx, values=values: tx.on("rows").execute(update, values))  # noqa: B023
+        await draft.propose("editors")
+    await service.erase("ann", KEYS)
+    assert [it.title for it in await service.drafts("editors")] == ["other"]
+
+
+@pytest.mark.parametrize("subject", [77, "77"])
+async def test_a_short_number_is_as_ambiguous_in_a_string(service, subject):
+    await run(service, "other", user={"room": "77"})
+    assert (await service.erase(subject, KEYS)).locations == ["journal/other"]
+
+
+async def test_an_operation_id_that_starts_with_the_requests_id_is_searched(service):
+    async with service.transaction("order") as tx:
+        tx.on("files").put("letter", "a secret", operation_id="order-for-ann")
+    assert (await service.erase("ann", KEYS)).locations == ["journal/order"]

@@ -27,6 +27,8 @@ from unanimity import (
     CoordinationService,
     CoordinationType,
     FileStore,
+    Participant,
+    Saga,
     SqliteStore,
     durable,
 )
@@ -56,6 +58,8 @@ class Person:
     ways: list[str] = field(default_factory=list)
     checked: set[str] = field(default_factory=set)
     confirmed: set[str] = field(default_factory=set)
+    unlinked: set[str] = field(default_factory=set)
+    rows: int = 0
 
     def marker(self) -> str:
         self.pieces += 1
@@ -67,6 +71,11 @@ class Person:
     def new_id(self) -> str:
         self.pieces += 1
         return f"h{self.number}n{self.pieces}"
+
+    def new_row_id(self) -> str:
+        """Half of the ids are short numbers, which other people have as quantities."""
+        self.rows += 1
+        return self.random.choice([self.new_id(), str(1000 + 20 * self.number + self.rows)])
 
     def scalar(self) -> Any:
         """The subject in a form that SQLite can store."""
@@ -85,7 +94,7 @@ class Person:
 def new_person(number: int, random: Random, has_memory: bool | None = None) -> Person:
     has_memory = random.random() < 0.3 if has_memory is None else has_memory
     subjects: list[Any] = [f"user{number}", f"p{number}@example.org", f"Zo\u00eb{number}O'Neil"]
-    subjects.append(UUID(int=random.getrandbits(128)))
+    subjects += [UUID(int=random.getrandbits(128)), str(70_000 + number)]
     if not has_memory:
         subjects += [70_000 + number, 10**12 + number]
     return Person(number, random.choice(subjects), random, has_memory)
@@ -126,6 +135,34 @@ async def echo(value: Any) -> Any:
 _UNRECORDED: dict[str, Any] = {}
 
 
+def _fail_with_cause(token: str) -> None:
+    """Only the traceback has the message."""
+    try:
+        raise LookupError(_UNRECORDED.pop(token))
+    except LookupError as error:
+        raise RuntimeError("the lookup failed") from error
+
+
+@durable.step(max_retries=1)
+async def fail_once(token: str) -> None:
+    if token in _UNRECORDED:
+        _fail_with_cause(token)
+
+
+@durable.workflow(key="key", debounce_seconds=0.2)
+async def digest(key: str, who: Any) -> None:
+    pass
+
+
+async def _write_letter(tx: Any, text: str) -> None:
+    tx.on("files").put(f"letters/{text[6:-1]}", text)
+
+
+@durable.workflow
+async def ask_agent(token: str, who: Any) -> None:
+    await _UNRECORDED["agent"].run(_UNRECORDED[token])
+
+
 @durable.workflow
 async def child(text: str, depth: int) -> None:
     if depth:
@@ -136,7 +173,7 @@ async def child(text: str, depth: int) -> None:
 
 
 @durable.workflow
-async def visit(where: str, token: str, secret: str, who: Any = None) -> None:
+async def visit(where: str, token: str, secret: str, who: Any = None, customer: Any = None) -> None:
     """Put the subject into one part of a history. Only `who` puts it into the arguments."""
     value = _UNRECORDED.get(token)
     if where == "step":
@@ -151,6 +188,14 @@ async def visit(where: str, token: str, secret: str, who: Any = None) -> None:
             await fail(value)
     elif where == "error":
         raise LookupError(value)
+    elif where == "traceback of an error":
+        _fail_with_cause(token)
+    elif where == "traceback of a retried error":
+        await fail_once(token)
+    elif where == "draft":
+        draft = durable.Draft("A letter")
+        await draft.add(_write_letter, secret)
+        await draft.apply()
     elif where == "message":
         await durable.receive("go")
     elif where == "children":
@@ -164,27 +209,47 @@ async def remind(at: datetime, who: Any, text: str) -> None:
     pass
 
 
+async def _look_up(request: Any) -> None:
+    if request.transaction_id in _UNRECORDED:
+        _fail_with_cause(request.transaction_id)
+
+
+def _embed(texts: list[str]) -> list[list[float]]:
+    return [[1.0, len(text)] for text in texts]
+
+
 class World:
     """A service with a shop and a memory."""
 
-    def __init__(self, folder: Path, journal: str | int, postgres: Any = None) -> None:
+    def __init__(
+        self, folder: Path, journal: str | int, postgres: Any = None, has_agents: bool = False
+    ) -> None:
         """`journal` is an address, or the port of a cluster's node."""
         self.folder, self.journal, self._postgres = folder, journal, postgres
         with closing(sqlite3.connect(folder / "rows.db")) as rows:
             create = "CREATE TABLE IF NOT EXISTS"
-            rows.execute(f"{create} customer (id TEXT PRIMARY KEY, subject, text) WITHOUT ROWID")
+            columns = "id TEXT PRIMARY KEY, subject, text, visits"
+            rows.execute(f"{create} customer ({columns}) WITHOUT ROWID")
             for table in TABLES:
                 rows.execute(f'{create} "{table}" (n INTEGER PRIMARY KEY, owner, text)')
         self.rows, self.facts = SqliteStore(folder / "rows.db"), SqliteStore(folder / "facts.db")
         self.ledger = Ledger(folder / "ledger")
         stores = {"rows": self.rows, "facts": self.facts, "files": FileStore(folder / "files")}
-        stores["ledger"], more = self.ledger, {"workflows": [visit, child, remind]}
+        stores["ledger"], more = (
+            self.ledger,
+            {"workflows": [visit, child, remind, digest, ask_agent]},
+        )
+        stores["desk"] = desk = Participant("desk")
+        desk.operation("look up")(_look_up)
+        if has_agents:
+            stores["vectors"] = SqliteStore(folder / "vectors.db")
         if isinstance(journal, int):
             self.service: CoordinationService = ClusterService(stores, folder, journal, **more)
         else:
             self.service = CoordinationService(stores, journal=journal, **more)
-        self.memory = Memory(self.facts, service=self.service, history=True, graph=True)
-        self.agents: Any = None
+        more = {"vectors": stores["vectors"], "embed": _embed} if has_agents else {}
+        self.memory = Memory(self.facts, service=self.service, history=True, graph=True, **more)
+        self.agents = _agents_of(self.memory) if has_agents else None
 
     async def __aenter__(self) -> World:
         await self.service.start()
@@ -220,8 +285,8 @@ class World:
         row = await call(lambda engine, future: engine.describe(id, future))
         return f"{row} {row and await call(lambda engine, future: engine.runs().read(id, future))}"
 
-    async def markers(self) -> dict[str, set[str]]:
-        """Return the markers in each location, named as in a receipt."""
+    async def rows_by_location(self) -> dict[str, str]:
+        """Return the rows of each table, and of each draft."""
         texts: dict[str, str] = defaultdict(str)
         for name, store in (("rows", self.rows), ("facts", self.facts)):
             for table in await store.fetch("SELECT name FROM sqlite_master WHERE type = 'table'"):
@@ -230,6 +295,11 @@ class World:
                     if "draft" in table["name"]:
                         location = f"drafts/{row.get('draft') or row['id']}"
                     texts[location] += repr(row)
+        return texts
+
+    async def markers(self) -> dict[str, set[str]]:
+        """Return the markers in each location, named as in a receipt."""
+        texts = await self.rows_by_location()
         for path in (self.folder / "files").rglob("*"):
             key = path.relative_to(self.folder / "files").as_posix()
             if path.is_file() and not key.startswith(".unanimity"):
@@ -238,6 +308,8 @@ class World:
             texts["store/ledger/projection"] += path.read_text(encoding="utf-8")
             for it in await self.service.read_stream(path.name):
                 texts[f"events/{path.name}/{it.version}"] = repr(it.data)
+            if snapshot := await self.service.load_snapshot(path.name):
+                texts[f"events/{path.name}/snapshot"] = repr(snapshot.state)
         for it in await self.service.history(limit=100_000):
             texts[f"journal/{it.coordination_id}"] = await self.record(it.coordination_id)
         for it in await self.service.schedules():
@@ -267,6 +339,11 @@ class World:
                 found[f"postgres {table}"] = set(re.findall(MARKER, str(content)))
         return found
 
+    def logged_keys(self) -> str:
+        """Return the content of the file store's log."""
+        log = self.folder / "files" / ".unanimity" / "transactions.log"
+        return "".join(it.read_bytes().strip(b"\0").decode("latin-1") for it in log.glob("*.log"))
+
     async def follow_advice(self, person: Person, receipt: Any) -> None:
         """Do what an operator would do with each location of a receipt."""
         for location in receipt.locations:
@@ -282,8 +359,12 @@ class World:
             elif kind == "events":
                 is_own = rest.startswith(f"h{person.number}n")
             elif kind == "drafts":
-                select = "SELECT content FROM unanimity_draft_parts WHERE draft = ?"
-                is_own = person.owns(str(await self.facts.fetch(select, [rest])))
+                found = await self.rows_by_location()
+                is_own = person.owns(str(found.get(location)))
+            elif kind == "streams":
+                is_own = False
+            elif store == "facts" and name.endswith("-node"):
+                await self.memory.forget(name)
             elif store == "facts":
                 await self.memory.revise(name, "A menu", derived_from=["common"])
             elif store == "ledger":
@@ -296,10 +377,15 @@ class World:
             elif store == "rows" and name in TABLES:
                 with closing(sqlite3.connect(self.folder / "rows.db")) as rows, rows:
                     pattern = f"canary{person.number}x%"
-                    done = rows.execute(f'DELETE FROM "{name}" WHERE text LIKE ?', [pattern])
+                    change = f'DELETE FROM "{name}"'
+                    if name not in person.unlinked and person.random.random() < 0.5:
+                        # This is not enough, so the next receipt must list the table again.
+                        change = f'UPDATE "{name}" SET owner = NULL'
+                    person.unlinked.add(name)
+                    done = rows.execute(f"{change} WHERE text LIKE ?", [pattern])
                 is_own = None if done.rowcount else False
             else:
-                assert location == "bus", receipt.left
+                assert location in ("bus", "store/desk/unknown"), receipt.left
                 is_own = False
             if is_own is not None:
                 (person.confirmed if is_own else person.checked).add(location)
@@ -343,19 +429,39 @@ async def _coordinate(
     await world.service.coordinate_transaction(request)
 
 
-async def customer(world: World, person: Person) -> None:
-    id, subject = person.new_id(), person.subject
+async def customer(world: World, person: Person) -> str:
+    id, subject, random = person.new_row_id(), person.subject, person.random
     if isinstance(subject, UUID):
-        subject = person.random.choice([subject, subject.hex, subject.bytes])
+        subject = random.choice([subject, subject.hex, subject.bytes])
+    visits = 1001 + 20 * random.randrange(20)
     async with world.service.transaction(person.new_id()) as tx:
-        tx.on("rows").execute(
-            "INSERT INTO customer VALUES (?, ?, ?)", [id, subject, person.marker()]
-        )
+        names = random.choice(["", "(id, subject, text, visits)"])
+        insert = f"INSERT INTO customer {names} VALUES (?, ?, ?, ?)"
+        tx.on("rows").execute(insert, [id, subject, person.marker(), visits])
         tx.on("files").put(f"customers/{id}.txt", person.marker())
-        if person.random.random() < 0.5:
+        if random.random() < 0.5:
             tx.add(**_other_write(person, id))
     async with world.service.transaction(person.new_id()) as tx:
-        tx.on("rows").execute(f"UPDATE customer SET text = '{person.marker()}' WHERE id = '{id}'")
+        changes = f"text = '{person.marker()}', visits = visits + {visits}"
+        tx.on("rows").execute(f"UPDATE customer SET {changes} WHERE id = '{id}'")
+    return id
+
+
+async def reference(world: World, person: Person) -> None:
+    """A record that has only the id of the person's row."""
+    id, service, own = await customer(world, person), world.service, person.new_id()
+    value = {"customer_id": int(id) if id.isdecimal() else id, "note": person.marker()}
+    where = person.random.choice(["metadata", "arguments", "event"])
+    if where == "metadata":
+        operations = [_other_write(person, None)]
+        await _coordinate(world, person, "two_phase_commit", operations, metadata=value)
+    elif where == "arguments":
+        run = await service.start_workflow(
+            visit, "nowhere", own, person.marker(), customer=id, id=own
+        )
+        await run.result(PATIENCE)
+    else:
+        await _append(world, person, own, value)
 
 
 async def coordination(world: World, person: Person) -> None:
@@ -368,8 +474,18 @@ async def coordination(world: World, person: Person) -> None:
     else:
         operations.append(_other_write(person, person.scalar()))
     if kind != "eventual_consistency" and random.random() < 0.3:
-        operations.append(_execute("INSERT INTO customer VALUES (NULL, NULL, ?)", person.marker()))
+        operations.append(
+            _execute("INSERT INTO customer VALUES (NULL, NULL, ?, 0)", person.marker())
+        )
     await _coordinate(world, person, kind, operations, metadata=metadata)
+
+
+async def saga(world: World, person: Person) -> None:
+    """Only the traceback of a step's first attempt names the person."""
+    _UNRECORDED[id := person.new_id()] = f"no account for {person.subject}: {person.marker()}"
+    steps = Saga(id)
+    steps.step("desk", "look up", {"note": person.marker()}, compensation=None)
+    await steps.run(world.service)
 
 
 async def purchase(world: World, person: Person) -> None:
@@ -382,12 +498,13 @@ async def purchase(world: World, person: Person) -> None:
 
 async def run(world: World, person: Person) -> None:
     places = ["step", "large value", "stream", "caught error", "error", "message", "generation"]
-    where, id = person.random.choice([*places, "children", "arguments", "label"]), person.new_id()
+    in_arguments = ["children", "arguments", "draft"]
+    where, id = person.random.choice([*places, *in_arguments, "label"]), person.new_id()
     is_error = "error" in where
     _UNRECORDED[id] = (
         f"no account for {person.subject}: {person.marker()}" if is_error else person.value()
     )
-    who = person.value() if where in ("children", "arguments") else None
+    who = person.value() if where in in_arguments else None
     labels = {"user": str(person.subject)} if where == "label" else {}
     workflow = visit.options(labels=labels | {"note": person.marker()})
     started = await world.service.start_workflow(workflow, where, id, person.marker(), who, id=id)
@@ -405,16 +522,35 @@ async def passed_on(world: World, person: Person) -> None:
     await world.service.get_workflow(id).result(PATIENCE)
 
 
+async def debounced(world: World, person: Person) -> None:
+    """The message is forwarded to a run that does not name the person."""
+    start, key = world.service.start_workflow, person.new_id()
+    first = await start(digest, key, [person.value(), person.marker()], id=person.new_id())
+    await first.send("news", person.marker())
+    await start(digest, key, None, id=person.new_id())
+    await first.send("news", person.marker())
+
+
 async def schedule(world: World, person: Person) -> None:
     arguments = person.value(), person.marker()
     await world.service.schedule(remind, *arguments, id=person.new_id(), every_seconds=86_400)
 
 
+async def _append(world: World, person: Person, stream: str, data: dict[str, Any]) -> None:
+    kind = CoordinationType.EVENT_SOURCING
+    async with world.service.transaction(person.new_id(), coordination_type=kind) as tx:
+        tx.add("ledger", "noted", stream=stream, data=data)
+
+
 async def events(world: World, person: Person) -> None:
-    kind, stream = CoordinationType.EVENT_SOURCING, person.new_id()
-    for data in ({"by": person.value(), "text": person.marker()}, {"text": person.marker()}):
-        async with world.service.transaction(person.new_id(), coordination_type=kind) as tx:
-            tx.add("ledger", "noted", stream=stream, data=data)
+    where, stream = person.random.choice(["event", "snapshot", "id"]), person.new_id()
+    stream += f"-{person.subject}" * (where == "id")
+    first = {"by": person.value()} if where == "event" else {}
+    for data in (first, {}):
+        await _append(world, person, stream, {**data, "text": person.marker()})
+    if where == "snapshot":
+        state = {"by": str(person.subject), "text": person.marker()}
+        await world.service.save_snapshot(stream, 2, state)
 
 
 async def aggregate(world: World, person: Person) -> None:
@@ -430,13 +566,27 @@ async def draft(world: World, person: Person) -> None:
     await _decide(world, person, write)
 
 
-async def _decide(world: World, person: Person, function: Any) -> None:
+async def reverted_draft(world: World, person: Person) -> None:
+    key, value = f"notes/{person.new_id()}", json.dumps([str(person.subject), person.marker()])
+
+    async def write(tx: Any) -> None:
+        tx.on("files").put(key, value)
+
+    await _decide(world, person, write, ["reverting", "reverted"])
+
+
+async def _decide(world: World, person: Person, function: Any, states: Any = None) -> None:
     draft = world.service.draft("A change")
     await draft.add(function)
-    if (state := person.random.choice(["collecting", "pending", "applied"])) != "collecting":
+    state = person.random.choice(states or ["collecting", "pending", "applied"])
+    if state != "collecting":
         proposal = await draft.propose("editors")
-        if state == "applied":
+        if state != "pending":
             await proposal.approve(by="an editor")
+        if state.startswith("revert"):
+            inverse = await proposal.revert("editors")
+            if state == "reverted":
+                await inverse.approve(by="an editor")
 
 
 async def fact(world: World, person: Person) -> str:
@@ -471,20 +621,33 @@ async def drafted_fact(world: World, person: Person) -> None:
     async def revise(tx: Any) -> None:
         await world.memory.revise(id, person.marker(), tx=tx)
 
-    await _decide(world, person, revise)
+    await _decide(world, person, revise, ["collecting", "pending", "applied", "reverted"])
+
+
+async def document(world: World, person: Person) -> None:
+    source, kept = person.new_id(), person.marker()
+    for _ in range(2):
+        await world.memory.put_document(
+            source, [kept, person.marker()], subject=str(person.subject)
+        )
 
 
 class State(TypedDict):
     says: str
 
 
-def add_agents(world: World, subjects: dict[str, str]) -> None:
-    """Give the world a LangGraph agent. `subjects` has the subject of each thread."""
+def _agents_of(memory: Memory) -> tuple[Any, dict[str, str]]:
+    """Return a LangGraph agent, and the subject of each of its threads."""
     from langgraph.graph import START, StateGraph
+    from pydantic_ai import Agent
 
     from unanimity.contrib.langgraph import LangGraphCheckpointer, LangGraphStore
+    from unanimity.contrib.pydantic_ai import UnanimityDurability
 
-    store = LangGraphStore(world.memory, subject=lambda namespace: subjects[namespace[1]])
+    if "agent" not in _UNRECORDED:
+        _UNRECORDED["agent"] = Agent("test", name="canary", capabilities=[UnanimityDurability()])
+    subjects: dict[str, str] = {}
+    store = LangGraphStore(memory, subject=lambda namespace: subjects[namespace[1]])
 
     async def talk(state: State, config: Any) -> State:
         await store.aput(("users", config["configurable"]["thread_id"]), "said", dict(state))
@@ -492,8 +655,8 @@ def add_agents(world: World, subjects: dict[str, str]) -> None:
 
     talk.__annotations__ = {}
     graph = StateGraph(State).add_node("talk", talk).add_edge(START, "talk")
-    checkpointer = LangGraphCheckpointer(world.memory, subject=subjects.get)
-    world.agents = graph.compile(checkpointer=checkpointer, store=store), subjects
+    checkpointer = LangGraphCheckpointer(memory, subject=subjects.get)
+    return graph.compile(checkpointer=checkpointer, store=store), subjects
 
 
 async def conversation(world: World, person: Person) -> None:
@@ -509,20 +672,38 @@ async def session(world: World, person: Person) -> None:
     await session.add_items([{"role": "user", "content": person.marker()}])
 
 
+async def langchain(world: World, person: Person) -> None:
+    from unanimity.contrib.langchain import LangChainStore
+
+    store, subject = LangChainStore(world.memory), str(person.subject)
+    await store.aadd_texts([person.marker()], [{"note": person.marker()}], subject=subject)
+
+
+async def llama_index(world: World, person: Person) -> None:
+    """A node has no subject, so only its metadata says whose it is."""
+    from llama_index.core.schema import TextNode
+
+    from unanimity.contrib.llama_index import LlamaIndexStore
+
+    fields = {"text": person.marker(), "metadata": {"subject": str(person.subject)}}
+    node = TextNode(id_=f"{person.new_id()}-node", embedding=[1.0, 2.0], **fields)
+    await LlamaIndexStore(world.memory).async_add([node])
+
+
+async def pydantic_ai(world: World, person: Person) -> None:
+    _UNRECORDED[id := person.new_id()] = person.marker()
+    run = await world.service.start_workflow(
+        ask_agent, id, [person.value(), person.marker()], id=id
+    )
+    await run.result(PATIENCE)
+
+
 SHOP_WAYS = [
-    customer,
-    coordination,
-    purchase,
-    run,
-    run,
-    passed_on,
-    schedule,
-    events,
-    aggregate,
-    draft,
+    *(customer, reference, coordination, purchase, run, run, run, passed_on, debounced),
+    *(schedule, events, aggregate, draft, reverted_draft),
 ]
-MEMORY_WAYS = [fact, forgotten_fact, derived_fact, drafted_fact, run]
-AGENT_WAYS = [conversation, session]
+MEMORY_WAYS = [fact, forgotten_fact, derived_fact, drafted_fact, document, run]
+AGENT_WAYS = [conversation, session, langchain, llama_index, pydantic_ai]
 
 
 async def main(folder: str, journal: str, subject: str, has_memory: str) -> None:

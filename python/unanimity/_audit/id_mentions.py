@@ -1,0 +1,103 @@
+"""Decides whether an operation is about one of the person's rows or keys.
+
+Invariant: a short number is certainly an id only where a statement on that table alone binds it to
+the id column. Anywhere else, it may be a quantity or the id of another row.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+from typing import Any
+
+from .._engine import Change, is_short_number
+from .._exceptions import StoreError
+from .._tables import Table
+from ..stores import SqlStore
+from .keys import StoreKeys, TableKeys
+from .person import CERTAIN, POSSIBLE, Person
+
+__all__ = ["IdMentions"]
+
+_UNKNOWN = ""
+
+
+class IdMentions:
+    """Looks for ids in the operations of a service."""
+
+    def __init__(
+        self,
+        stores: Mapping[str, Any],
+        keys: list[StoreKeys],
+        table: TableKeys,
+        column: str,
+        person: Person,
+    ) -> None:
+        """`column` of `table` says whose the ids in `keys` are."""
+        self._stores, self._keys = stores, {it.name: it for it in keys}
+        self._table, self._column, self._person = table, column.lower(), person
+        self._columns: dict[tuple[str, ...], list[str]] = {}
+        stem = table._table.bare_name.lower().removesuffix("s")
+        self.fields = [stem, f"{stem}_id", f"{stem}id"]
+        """The names under which other tables and values refer to a row."""
+
+    async def in_change(self, change: Change, ids: AbstractSet[str]) -> int:
+        """Return how surely an operation is about one of these ids."""
+        keys = self._keys.get(change.store)
+        own = ids & set(keys.ids_in(change)) if keys is not None else set()
+        if not change.has_statement:
+            return CERTAIN * bool(own)
+        if not (found := ids & set(change.values)):
+            return 0
+        bound, mention = await self._values_by_column(change), 0
+        for id in found:
+            columns = {name for name, values in bound.items() if id in values} or {_UNKNOWN}
+            others = set(change.names).difference(it.lower() for it in change.table)
+            names = columns | others if _UNKNOWN in columns else columns
+            is_reference = not is_short_number(id) or not names.isdisjoint(self.fields)
+            if is_reference and not change.stores_nothing:
+                mention = max(mention, POSSIBLE)
+            if id in own:
+                mention = max(mention, self._in_own_table(keys, change, id, bound))
+        return mention
+
+    def _in_own_table(
+        self, keys: StoreKeys | None, change: Change, id: str, bound: dict[str, set[str]]
+    ) -> int:
+        """Judge a statement that names the table, or the label, under which the ids are kept."""
+        guess = POSSIBLE if is_short_number(id) else CERTAIN
+        if not isinstance(keys, TableKeys) or not change.table:
+            return guess
+        if change.table[-1].lower() != keys._table.bare_name.lower():
+            return 0 if is_short_number(id) else CERTAIN
+        rows = bound[keys._table.bare_id.lower()]
+        if id in rows:
+            # The database may have given the id to the person after deleting this row.
+            owners = bound[self._column] if keys is self._table else set()
+            return guess if owners and owners.isdisjoint(self._person.spellings) else CERTAIN
+        is_explained = id not in bound[_UNKNOWN] and any(id in it for it in bound.values())
+        return 0 if rows or is_explained else guess
+
+    async def _values_by_column(self, change: Change) -> dict[str, set[str]]:
+        bound = defaultdict(set)
+        for column, value in change.columns:
+            name = _UNKNOWN if column == "rowid" else column
+            if column.isdecimal():
+                names = await self._columns_of(change)
+                name = names[int(column)] if int(column) < len(names) else _UNKNOWN
+            bound[name].add(value)
+        return bound
+
+    async def _columns_of(self, change: Change) -> list[str]:
+        """Return the columns of a statement's table in order, or none if they cannot be read."""
+        store, key = self._stores.get(change.store), (change.store, *change.table)
+        if key not in self._columns and change.table and isinstance(store, SqlStore):
+            name = ".".join(map(Table(store, "table.id", "the table").quoted, change.table))
+            try:
+                types = await store._column_types(f"SELECT * FROM {name} WHERE 1 = 0")
+            except StoreError:
+                # The table may have been dropped. A value without a column is judged cautiously.
+                types = {}
+            self._columns[key] = [it.lower() for it in types]
+        return self._columns.get(key, [])

@@ -1,0 +1,188 @@
+"""Finds the rows that a person's statements wrote to a table that the erasure's keys do not cover.
+
+A row is first found by its link: the subject, or one of the person's ids. Its other values are then
+remembered as digests. Invariant: clearing the link does not hide a row that was once seen.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from contextlib import closing
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any
+
+from .._base.batches import batches
+from .._runtime.bridge import in_thread
+from .._tables import Table
+from ..stores import SqliteStore, SqlStore
+from .keys import as_text, is_number
+
+__all__ = ["Scan", "WrittenRows"]
+
+# SQLite limits the depth of an expression to 1,000.
+_TESTS_MAX = 500
+# A table with more of the person's rows is listed until the caller has checked it.
+_ROWS_MAX = 2000
+_DIGEST_LENGTH = 16
+_SQLITE_SECONDS = 30
+_SQLITE_FUNCTION = "unanimity_digest"
+_ESCAPABLE = re.compile(r"[^A-Za-z0-9 @.-]+")
+
+Mark = tuple[str, str]
+"""A column, and the digest of a value in it."""
+
+
+@dataclass
+class WrittenRows:
+    """What is known about the rows that the person's statements wrote to one table."""
+
+    links: set[str] | None = field(default_factory=set)
+    """Forms of the subject, and ids of the person. Each row has one. None if that is not known."""
+    values: set[str] | None = field(default_factory=set)
+    """The strings that this erasure has seen written. None if a statement may have copied some."""
+    were_seen: bool = False
+    """Whether a read has found rows by these links."""
+    marks: dict[Mark, int] = field(default_factory=dict)
+    """Values of the rows that were seen, each with the number of other rows that had it."""
+
+    async def may_remain(self, scan: Scan) -> bool:
+        """Whether the table may still have one of the rows."""
+        if not await scan.read_columns():
+            return False
+        if self.links is None:
+            return True
+        texts = {it for it in self.values or () if not is_number(it)} - self.links
+        if rows := await scan.linked_rows(self.links):
+            shown = "\n".join(str(it) for row in rows for it in row.values()).lower()
+            missing = {it for it in texts if it.lower() not in shown}
+            if len(rows) > _ROWS_MAX or await scan.has_like(missing):
+                self.links = None
+            else:
+                self.marks = await scan.marks_of(self.links) | self.marks
+                self.were_seen = True
+            return True
+        # A row may have lost its link, as by ON DELETE SET NULL, or have it inside a longer value.
+        if self.were_seen:
+            is_untraced = await scan.has_like(texts)
+        else:
+            is_untraced = not (texts or scan.condition) or await scan.has_like(texts | self.links)
+        self.were_seen &= not is_untraced
+        return is_untraced or await scan.has_more_than(self.marks)
+
+
+class Scan:
+    """Queries on all columns of a table."""
+
+    def __init__(self, store: SqlStore, name: tuple[str, ...], salt: str) -> None:
+        """`salt` consists of hexadecimal digits."""
+        self._table, self._salt = Table(store, "table.id", "the table"), salt
+        self._name = ".".join(map(self._table.quoted, name))
+        self._texts: dict[str, str] = {}
+        self.condition = ""
+        """Excludes the rows that are known to be someone else's."""
+
+    def only_without(self, column: str) -> None:
+        """Ignore the rows that have a value in this column."""
+        self.condition = f"{self._table.quoted(column)} IS NULL AND "
+
+    def _select(self, what: str, condition: str) -> str:
+        return f"SELECT {what} FROM {self._name} WHERE {self.condition}({condition})"
+
+    async def read_columns(self) -> bool:
+        """Read the names of the columns. Returns whether the table has a row."""
+        table = self._table
+        rows = await table.fetch(f"{self._select('*', '1 = 1')} LIMIT 1")
+        self._texts = {it: as_text(table, table.quoted(it)) for row in rows for it in row}
+        return bool(rows)
+
+    async def _matching(
+        self, what: str, test: str, values: Collection[str], limit: int
+    ) -> list[dict[str, Any]]:
+        """Select from the rows in which some column passes a test with some value."""
+        rows: list[dict[str, Any]] = []
+        for some in batches(sorted(values), max(1, _TESTS_MAX // len(self._texts))):
+            condition = " OR ".join(test.format(it) for it in self._texts.values() for _ in some)
+            query = f"{self._select(what, condition)} LIMIT {limit}"
+            rows += await self._fetch(query, some * len(self._texts))
+            if len(rows) >= limit:
+                break
+        return rows
+
+    async def linked_rows(self, links: Collection[str]) -> list[dict[str, Any]]:
+        """Return the rows that have one of these values."""
+        return await self._matching("*", "{} = ?", links, _ROWS_MAX + 1)
+
+    async def has_like(self, texts: Collection[str]) -> bool:
+        """Whether a value contains one of these strings, in any case and with any escapes."""
+        patterns = {f"%{_ESCAPABLE.sub('%', it.lower())}%" for it in texts}
+        return bool(await self._matching("1 AS found", "lower({}) LIKE ?", patterns, 1))
+
+    async def marks_of(self, links: Collection[str]) -> dict[Mark, int]:
+        """Return the values that best tell the linked rows from all others."""
+        digests = ", ".join(f"{self._digest(it)} AS {self._table.quoted(it)}" for it in self._texts)
+        of_links = {_digest(self._salt, it.encode()) for it in links}
+        rows = [
+            [(column, it) for column, it in row.items() if it is not None and it not in of_links]
+            for row in await self._matching(digests, "{} = ?", links, 2 * _ROWS_MAX)
+        ]
+        own = Counter(mark for row in rows for mark in row)
+        counts, marks = await self._count(own), {}
+        for row in filter(None, rows):
+            others = {mark: max(0, counts[mark] - own[mark]) for mark in row}
+            rarest = [it for it in row if not others[it]] or [min(row, key=others.__getitem__)]
+            marks |= {mark: others[mark] for mark in rarest}
+        return marks
+
+    async def has_more_than(self, marks: dict[Mark, int]) -> bool:
+        """Whether more rows have one of these values than can be someone else's."""
+        if any(column not in self._texts for column, _ in marks):
+            # The column may have been renamed.
+            return True
+        counts = await self._count(marks)
+        return any(counts[mark] > others for mark, others in marks.items())
+
+    async def _count(self, marks: Collection[Mark]) -> Counter[Mark]:
+        by_column, counts = defaultdict(list), Counter[Mark]()
+        for column, digest in marks:
+            by_column[column].append(digest)
+        for column, digests in by_column.items():
+            digest = self._digest(column)
+            for some in batches(digests, _ROWS_MAX):
+                condition = f"{digest} IN ({', '.join('?' * len(some))})"
+                query = self._select(f"{digest} AS digest, count(*) AS n", condition)
+                for row in await self._fetch(f"{query} GROUP BY 1", some):
+                    counts[column, row["digest"]] = row["n"]
+        return counts
+
+    def _digest(self, column: str) -> str:
+        """Return an expression for the digest of a column, so that no table leaves its server."""
+        table, salt, text = self._table, f"'{self._salt}'", self._texts[column]
+        if isinstance(table.store, SqliteStore):
+            return f"{_SQLITE_FUNCTION}({salt}, CAST({text} AS BLOB))"
+        if table.is_postgres:
+            digest = f"encode(sha256(convert_to({salt} || {text}, 'UTF8')), 'hex')"
+        else:
+            digest = f"sha2(concat({salt}, {table.quoted(column)}), 256)"
+        return f"left({digest}, {_DIGEST_LENGTH})"
+
+    async def _fetch(self, query: str, parameters: list[str]) -> list[dict[str, Any]]:
+        store = self._table.store
+        if isinstance(store, SqliteStore) and _SQLITE_FUNCTION in query:
+            return await in_thread(_fetch_with_digests, store._path, query, parameters)
+        return await self._table.fetch(query, *parameters)
+
+
+def _digest(salt: str, value: bytes | None) -> str | None:
+    return None if value is None else sha256(salt.encode() + value).hexdigest()[:_DIGEST_LENGTH]
+
+
+def _fetch_with_digests(path: str, query: str, parameters: list[str]) -> list[dict[str, Any]]:
+    """SQLite has no hash function, so this query needs a connection that defines one."""
+    with closing(sqlite3.connect(path, timeout=_SQLITE_SECONDS)) as connection:
+        connection.create_function(_SQLITE_FUNCTION, 2, _digest, deterministic=True)
+        connection.row_factory = sqlite3.Row
+        return [dict(row) for row in connection.execute(query, parameters)]
