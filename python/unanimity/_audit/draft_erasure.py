@@ -32,6 +32,7 @@ class DraftErasure:
         self._service, self._person, self._id_mentions = service, person, ids
         self._candidates = sorted(draft_tables_of(service.stores), key=lambda it: it.store != first)
         self._tables: list[DraftTables] = []
+        self._stored: set[str] = set()
         self.stores = [tables.store for tables in self._candidates]
         self.ids: set[str] = set()
         """The erased drafts, whose titles and reasons the journal may still contain."""
@@ -47,6 +48,8 @@ class DraftErasure:
             try:
                 self._tables += [tables] * await tables.exists()
             except UnanimityError as error:
+                self._stored |= self.of_runs
+                self.uncertain |= self.of_runs
                 left.append(
                     f"the drafts in '{tables.store}', if it has any: {error}; erase again once "
                     "the store is available"
@@ -76,7 +79,7 @@ class DraftErasure:
             mention = max(mention, POSSIBLE * bool(names & subjects))
             mentions[id] = max(mention, mentions.get(id, 0))
         for row in await tables.select("1 = 1"):
-            id = row["id"]
+            self._stored.add(id := row["id"])
             is_reviewer, reason = row["reviewers"] in person.spellings, row["reason"]
             is_awaited = is_reviewer and row["state"] == "pending"
             cleared = ["reviewers"] * (is_reviewer and not is_awaited)
@@ -120,8 +123,16 @@ class DraftErasure:
         others = json.dumps([addition["operations"], addition["result"], changes])
         return max(POSSIBLE, self._person.mention_in(others))
 
+    def add_unreviewed(self, of_runs: set[str]) -> None:
+        """Add the drafts of runs that were found to be the person's only after the deletion."""
+        new = of_runs - self.of_runs - self.ids
+        self.uncertain |= {id for id in new if not self._person.is_checked("drafts", id)}
+        self.of_runs |= new
+
     async def notify_runs(self) -> None:
         """Wake the runs that wait for a decision on an erased draft. This is idempotent."""
+        # Only the journal still has the content of a deleted draft.
+        self.ids |= self.of_runs - self._stored
         for tables in self._tables:
             for row in await tables.select("state = 'erased'"):
                 self.ids.add(row["id"])

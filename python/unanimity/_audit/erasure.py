@@ -195,8 +195,6 @@ class Eraser:
         finally:
             locks.close()
         await self._drafts.notify_runs()
-        self._leftovers.keep_only("draft", self._drafts.of_runs & self._drafts.uncertain)
-        self._report_facts_and_drafts(receipt)
         await self._clean_history(receipt, open_at_erasure)
         await self._count_parked_events(receipt)
         receipt.left += [
@@ -322,6 +320,9 @@ class Eraser:
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()
+        self._drafts.add_unreviewed(await journal.drafts_of(journal.traces))
+        leftovers.keep_only("draft", self._drafts.of_runs & self._drafts.uncertain)
+        self._report_facts_and_drafts(receipt)
         written = set(leftovers.locations)
         await leftovers.check()
         reported = len(receipt.left)

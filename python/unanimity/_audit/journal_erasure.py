@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
+from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING
 
@@ -75,7 +76,9 @@ class JournalErasure:
         note, spellings = self._note, self._person.spellings
         key_values = [it for it in self._stores if not isinstance(it, TableKeys)]
         found = await self._person.find([self._person.digest])
-        await self._find_drafts([it.id for it in found if it.is_run and it.mention == CERTAIN])
+        runs = [it.id for it in found if it.is_run and it.mention == CERTAIN]
+        for id in await self.drafts_of(await self._person.read(runs) if runs else ()):
+            note.leftovers.add(Location("draft", "", id))
         for trace in found:
             if ERASURE_NOTE_KEY in trace.metadata:
                 note.read(trace)
@@ -93,14 +96,14 @@ class JournalErasure:
             if is_certain and len(_ids_in(trace, trace.changes, key_values)) == 1:
                 note.journal_ids.update(_ids_in(trace, applied, key_values))
 
-    async def _find_drafts(self, run_ids: list[str]) -> None:
-        """Find the drafts that these runs have created, which need not name the person."""
-        for trace in await self._person.read(run_ids) if run_ids else ():
-            read = partial(_read_run, trace.id)
-            records = await Internals(self._service).call_engine(read) if trace.is_run else None
-            for call in RunHistory(records).calls() if records else ():
-                if call.name == _DRAFT_CREATION:
-                    self._note.leftovers.add(Location("draft", "", call.arguments()["id"]))
+    async def drafts_of(self, traces: Iterable[Trace]) -> set[str]:
+        """Return the drafts that these runs have created, which need not name the person."""
+        ids = set()
+        for trace in filter(attrgetter("is_run"), traces):
+            records = await Internals(self._service).call_engine(partial(_read_run, trace.id))
+            calls = RunHistory(records).calls() if records else ()
+            ids |= {it.arguments()["id"] for it in calls if it.name == _DRAFT_CREATION}
+        return ids
 
     async def find(
         self, conversations: Conversations, drafts: Collection[str], timeout_seconds: float
@@ -185,6 +188,9 @@ class JournalErasure:
                     leftovers.add(Location("projection", name, "projection"))
         own = {it.id for it in self.traces}
         runs = leftovers.of_kind("run")
+        # A message to a debounced run ends up in the last run of the chain that it has joined.
+        unchecked = (it for it in self._uncertain if not person.is_checked("journal", it.id))
+        runs |= {it.joined for it in unchecked if it.joined is not None}
         passed_to, level = list["Trace"](), runs - own
         while level:
             found = [it for it in await person.read(level) if it.id in level]

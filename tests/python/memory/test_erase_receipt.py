@@ -574,3 +574,16 @@ async def test_an_operation_id_that_starts_with_the_requests_id_is_searched(serv
     async with service.transaction("order") as tx:
         tx.on("files").put("letter", "a secret", operation_id="order-for-ann")
     assert (await service.erase("ann", KEYS)).locations == ["journal/order"]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_draft_of_a_confirmed_run_is_listed(service, is_deleted):
+    await (await service.start_workflow(propose, "for ann", "a secret", id="run")).result()
+    if is_deleted:
+        await execute(
+            service, *[(f"DELETE FROM unanimity_{it}",) for it in ("drafts", "draft_parts")]
+        )
+    [location] = (await service.erase("ann", KEYS, confirmed=["journal/run"])).locations
+    receipt = await service.erase("ann", KEYS, confirmed=[location])
+    assert receipt.locations == ["store/files/letter"]
+    assert "a secret" not in (await service.history()).to_json()
