@@ -131,6 +131,7 @@ fn summary(number: u32) -> StepSummary {
         compensated_at: None,
         parked_at: None,
         redrives: Vec::new(),
+        tracebacks: Vec::new(),
     }
 }
 

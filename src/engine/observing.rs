@@ -73,7 +73,7 @@ impl Core {
             TaskAnswer::Failed { message, is_outage: true, .. } => ("outage", message),
             TaskAnswer::Failed { message, .. }
             | TaskAnswer::Completed(Completion::Raised { message, .. }, _) => ("error", message),
-            TaskAnswer::NeedsCode { message, is_bug: true } => ("bug", message),
+            TaskAnswer::NeedsCode { message, is_bug: true, .. } => ("bug", message),
             _ => return,
         };
         let ending = Ending::Refused { code: "store.refused", message };

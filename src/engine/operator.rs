@@ -228,6 +228,7 @@ fn records_for_steps(
             is_unknown: false,
             is_final: gives_up,
             is_passing: false,
+            traceback: None,
         });
         if !gives_up {
             records.push(Record::StepDone { step: index, work, result: Arc::default() });

@@ -180,16 +180,19 @@ impl EngineState {
         input: &Input,
     ) -> Option<(StoreName, Option<String>)> {
         let error = match input {
-            Input::Acknowledged { answer: Acknowledgement::Unknown { message }, .. }
-            | Input::StepAnswered {
-                answer:
-                    StepAnswer::Transient { message, cause: Unreachable | Paused | ConnectionLost },
-                ..
-            } => Some(message),
+            Input::Acknowledged { answer: Acknowledgement::Unknown { message }, .. } => {
+                Some(message)
+            }
+            Input::StepAnswered { answer, .. } => match answer.plain() {
+                StepAnswer::Transient { message, cause: Unreachable | Paused | ConnectionLost } => {
+                    Some(message)
+                }
+                _ => None,
+            },
             Input::Voted { vote: Vote::Unreachable { reason }, .. } => Some(reason),
             // This does not reveal whether the store has an outage.
             Input::Voted { vote: Vote::Unknown { .. }, .. } => return None,
-            Input::Acknowledged { .. } | Input::StepAnswered { .. } | Input::Voted { .. } => None,
+            Input::Acknowledged { .. } | Input::Voted { .. } => None,
             _ => return None,
         };
         if error.is_none() && self.outages.0.is_empty() {

@@ -17,6 +17,7 @@ use crate::model::run::MessageBody;
 use crate::model::sleep::WOKEN;
 use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
+use crate::model::traceback::StepTraceback;
 
 /// Returns the initial state for a begin record, or `None` for any other record.
 pub(super) fn from_begin(at: Timestamp, record: &Record) -> Option<StoredCoordination> {
@@ -166,6 +167,7 @@ fn new_steps(request: &CoordinationRequest) -> Vec<StepSummary> {
         compensated_at: None,
         parked_at: None,
         redrives: Vec::new(),
+        tracebacks: Vec::new(),
     };
     request.operations.iter().map(pending).collect()
 }
@@ -191,12 +193,20 @@ fn apply_to_step(stored: &mut StoredCoordination, at: Timestamp, record: &Record
                 }
             });
         }
-        Record::StepFailed { step, work, message, is_unknown, is_final, .. } => {
+        Record::StepFailed { step, work, message, is_unknown, is_final, traceback, .. } => {
             update_step(stored, *step, |summary| {
                 if *work == Work::Execute {
                     count_first_attempt(summary, began_at);
                 }
                 summary.note = Some(message.clone());
+                if let Some(text) = traceback {
+                    let attempt = match work {
+                        Work::Execute => summary.attempts,
+                        Work::Compensate => summary.compensation_attempts,
+                    };
+                    StepTraceback { work: *work, attempt, text: text.to_string() }
+                        .add_to(&mut summary.tracebacks);
+                }
                 if *is_final && !is_unknown && *work == Work::Execute {
                     summary.state = StepState::Failed;
                     summary.completed_at = Some(at);

@@ -298,7 +298,11 @@ impl HistoryFilter {
             return found;
         }
         let request = Arc::new(found.request.outline());
-        let steps = found.steps.into_iter().map(|step| StepSummary { result: None, ..step });
+        let steps = found.steps.into_iter().map(|step| StepSummary {
+            result: None,
+            tracebacks: Vec::new(),
+            ..step
+        });
         StoredCoordination { request, steps: steps.collect(), ..found }
     }
 }

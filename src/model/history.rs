@@ -14,6 +14,7 @@ use super::queue::{QueueEntry, RunOptions, Stage, Ticket, TicketNumber};
 use super::run::Message;
 use super::schedule::{ScheduleCommand, ScheduleState};
 use super::time::Timestamp;
+use super::traceback::{Lines, TRACEBACK_KEY, new_lines};
 use super::value::{Text, Value};
 
 /// The version of this format. It also versions the behaviour of a replay.
@@ -23,6 +24,10 @@ pub const HISTORY_VERSION_REMOTE: u32 = 3;
 
 /// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
 pub type CallNumber = u32;
+
+/// Stands for the workflow function in [`Entry::AttemptFailed`]. No call has this number, so
+/// earlier releases ignore the entry.
+pub const FUNCTION: CallNumber = CallNumber::MAX;
 
 /// Identifies a shared value within its run: the position of its [`Entry::Value`] among all such
 /// entries.
@@ -187,6 +192,14 @@ impl<V> Completion<V> {
         })
     }
 
+    /// The traceback, if the function raised an error.
+    pub fn traceback(&self) -> Option<&str> {
+        match self {
+            Self::Raised { error, .. } => error.get(TRACEBACK_KEY)?.as_text(),
+            Self::Returned(_) | Self::Stopped { .. } => None,
+        }
+    }
+
     /// The error message, unless the function returned.
     pub fn error_message(&self) -> Option<&str> {
         match self {
@@ -308,6 +321,9 @@ pub enum Entry {
         /// Whether this attempt or an earlier one may have succeeded.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_in_doubt: bool,
+        /// The traceback, as its difference from the previous one of the call.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        traceback: Vec<Lines>,
     },
     /// A call that must succeed, or a pivot that is in doubt, has run out of attempts.
     Parked {
@@ -419,7 +435,9 @@ impl Entry {
             Self::Completed { completion: Completion::Raised { error, .. }, .. } => {
                 2 * error.json_size_bound()
             }
-            Self::AttemptFailed { message, .. } => 6 * message.len(),
+            Self::AttemptFailed { message, traceback, .. } => {
+                6 * message.len() + new_lines(traceback).map(|it| 6 * it.len() + 32).sum::<usize>()
+            }
             Self::Imported(message) => message.json_size_bound(),
             Self::Published(it) | Self::Carried(it) => it.value.json_size_bound(),
             Self::Continued(generation) => {

@@ -23,4 +23,5 @@ pub mod step;
 pub mod stream;
 pub mod time;
 pub mod trace;
+pub mod traceback;
 pub mod value;

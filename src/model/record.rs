@@ -14,6 +14,7 @@ use super::request::CoordinationRequest;
 use super::run::{Kept, Message, RunStatus};
 use super::step::{StepSummary, Work};
 use super::time::Timestamp;
+use super::traceback::Traceback;
 use super::value::Value;
 
 /// How durable a record must be before subsequent effects may leave the process.
@@ -130,6 +131,9 @@ pub enum Record {
         /// Whether the failure was transient, in which case the attempt is not counted.
         #[serde(default, skip_serializing_if = "is_false")]
         is_passing: bool,
+        /// The traceback, unless it is omitted because the step keeps failing.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        traceback: Option<Traceback>,
     },
     /// A step or its compensation has run out of attempts and needs an operator.
     Parked {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::time::Timestamp;
+use super::traceback::{StepTraceback, Traceback};
 use super::value::Value;
 
 /// The work that a participant does for one operation.
@@ -63,6 +64,18 @@ pub enum StepAnswer {
         /// The cause.
         cause: TransientCause,
     },
+    /// One of the failures above, for which the application's code has raised an exception.
+    Raised(Box<(StepAnswer, Traceback)>),
+}
+
+impl StepAnswer {
+    /// The response without its traceback.
+    pub fn plain(&self) -> &Self {
+        match self {
+            Self::Raised(raised) => raised.0.plain(),
+            other => other,
+        }
+    }
 }
 
 /// The cause of a transient failure.
@@ -222,6 +235,9 @@ pub struct StepSummary {
     /// last one, as the note.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redrives: Vec<String>,
+    /// The first and the latest traceback of the step, and those of its compensation.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tracebacks: Vec<StepTraceback>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -220,6 +220,7 @@ impl<'a> From<&'a StepAnswer> for Ending<'a> {
     fn from(answer: &'a StepAnswer) -> Self {
         match answer {
             StepAnswer::Done { .. } => Self::Done,
+            StepAnswer::Raised(raised) => Self::from(&raised.0),
             StepAnswer::Failed { message, .. } => Self::Refused { code: REFUSED, message },
             StepAnswer::Unusable { message }
             | StepAnswer::Unknown { message }

@@ -20,6 +20,7 @@ use crate::model::record::{Durability, Record};
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepAnswer, StepState, StepSummary, TransientCause, Work};
 use crate::model::time::Timestamp;
+use crate::model::traceback::{StepTraceback, Traceback};
 use crate::model::value::Value;
 
 use super::Effect;
@@ -62,6 +63,7 @@ pub(super) fn retry_now(
 pub(super) struct Failure {
     pub(super) message: String,
     pub(super) kind: FailureKind,
+    traceback: Option<Traceback>,
 }
 
 /// The kind of failure, which determines whether a retry can succeed.
@@ -89,8 +91,16 @@ impl Failure {
             StepAnswer::Unusable { message } => (message, FailureKind::Unusable),
             StepAnswer::Unknown { message } => (message, FailureKind::Unknown),
             StepAnswer::Transient { message, cause } => (message, FailureKind::Transient(cause)),
+            StepAnswer::Raised(raised) => {
+                let (answer, traceback) = *raised;
+                return Self::from_answer(answer).map_err(|it| it.with(Some(traceback)));
+            }
         };
-        Err(Self { message, kind })
+        Err(Self { message, kind, traceback: None })
+    }
+
+    fn with(self, traceback: Option<Traceback>) -> Self {
+        Self { traceback, ..self }
     }
 
     /// In a new coordination, an unsupported operation is the caller's error. In an older one, the
@@ -105,7 +115,7 @@ impl Failure {
     /// Rebuilds a failure from its record.
     pub(super) fn recorded(message: &str, is_unknown: bool) -> Self {
         let kind = if is_unknown { FailureKind::Unknown } else { FailureKind::Failed };
-        Self { message: message.to_owned(), kind }
+        Self { message: message.to_owned(), kind, traceback: None }
     }
 
     pub(super) fn is_unknown(&self) -> bool {
@@ -167,6 +177,9 @@ impl Retries {
 /// retries it as soon as it takes over.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// After this many consecutive failures, a traceback is recorded only when their number has doubled.
+const TRACEBACKS_UNLIMITED: u32 = 20;
+
 /// The progress of one operation in a coordination.
 #[derive(Clone, Debug)]
 pub(super) struct StepProgress {
@@ -192,6 +205,7 @@ pub(super) struct StepProgress {
     compensated_at: Option<Timestamp>,
     /// The reasons that operators gave for each redrive.
     redrives: Vec<String>,
+    tracebacks: Vec<StepTraceback>,
 }
 
 impl StepProgress {
@@ -212,6 +226,7 @@ impl StepProgress {
             compensation_started_at: None,
             compensated_at: None,
             redrives: Vec::new(),
+            tracebacks: Vec::new(),
         }
     }
 
@@ -309,6 +324,23 @@ impl StepProgress {
         !self.repeats_attempt
     }
 
+    /// Keeps the traceback of the current attempt.
+    pub(super) fn keep_traceback(&mut self, work: Work, traceback: Option<&Traceback>) {
+        if let Some(text) = traceback {
+            let attempt = self.attempts_of(work).max(1);
+            StepTraceback { work, attempt, text: text.to_string() }.add_to(&mut self.tracebacks);
+        }
+    }
+
+    /// Keeps the traceback of a new failure, and returns the failure as it must be recorded.
+    pub(super) fn note_traceback(&mut self, work: Work, failure: Failure) -> Failure {
+        self.keep_traceback(work, failure.traceback.as_ref());
+        let count = self.failures.saturating_add(self.transient_failures).saturating_add(1);
+        let is_kept =
+            count <= TRACEBACKS_UNLIMITED || count.is_power_of_two() || failure.is_final();
+        if is_kept { failure } else { failure.with(None) }
+    }
+
     /// Whether to alert an operator that no process supports the operation. Returns true only once.
     pub(super) fn needs_unsupported_alert(&mut self, failure: &Failure) -> bool {
         failure.is_unsupported() && !std::mem::replace(&mut self.is_held, true)
@@ -397,6 +429,7 @@ impl StepProgress {
             compensated_at: self.compensated_at,
             parked_at: None,
             redrives: self.redrives.clone(),
+            tracebacks: self.tracebacks.clone(),
         }
     }
 
@@ -674,6 +707,7 @@ pub(super) fn failed(step: usize, work: Work, failure: &Failure, ending: Attempt
         is_unknown: failure.is_unknown(),
         is_final: ending == AttemptEnd::Final,
         is_passing: ending == AttemptEnd::RetryUncounted,
+        traceback: failure.traceback.clone(),
     })
 }
 

@@ -18,6 +18,7 @@ use unanimity::consensus::{DecisionStatus, Proposal};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
+use unanimity::model::request::CoordinationRequest;
 use unanimity::model::step::{StepAnswer, TransientCause, Work};
 use unanimity::model::stream::StreamEvent;
 use unanimity::model::value::Value;
@@ -36,7 +37,7 @@ pub(crate) struct Caller {
     pub(crate) context: Py<PyAny>,
     /// The operations, as the caller's original objects.
     pub(crate) operations: Vec<Py<PyAny>>,
-    /// The first exception raised by a store.
+    /// The latest exception raised by a step, or else the first one raised by a store.
     pub(crate) cause: Mutex<Option<Py<PyAny>>>,
     /// The results of the operations' statements.
     pub(crate) results: Mutex<BTreeMap<String, Value>>,
@@ -160,11 +161,23 @@ pub(crate) struct PendingCalls {
 /// A call that has started.
 pub(crate) struct PendingCall {
     method: Arc<Method>,
-    /// The coordination that the call is for, if any.
-    about: Option<CoordinationId>,
+    about: About,
+    /// The context with the call's span, if it is traced.
+    traced: Option<Py<PyAny>>,
     attachment: Option<Attachment>,
     reply: CallReply,
 }
+
+/// What a call is for.
+enum About {
+    Nothing,
+    Coordination(CoordinationId),
+    /// The request, the index of the operation, and the attempt.
+    Step(Arc<CoordinationRequest>, usize, u32),
+}
+
+/// Whether an exception is probably a bug, its class with its message, and its traceback.
+type Reported = (bool, String, String);
 
 impl PendingCalls {
     fn put(&mut self, pending_call: PendingCall) -> u64 {
@@ -200,11 +213,12 @@ impl Call {
     ) -> PyResult<Option<Bound<'py, PyTuple>>> {
         let context = Caller::of(self.attachment.as_ref()).map(|caller| caller.context.bind(py));
         let context = context.cloned().unwrap_or_else(|| py.None().into_bound(py));
-        let about = self.argument.about().cloned();
+        let about = self.argument.about();
         let (context, trace, argument) = self.argument.in_trace(context)?;
         let arguments = argument.make(py, self.attachment.as_ref(), trace.as_ref());
         let (method, attachment, reply) = (self.method, self.attachment, self.reply);
-        let pending_call = PendingCall { method, about, attachment, reply };
+        let traced = trace.map(|_| context.clone().unbind());
+        let pending_call = PendingCall { method, about, traced, attachment, reply };
         match arguments {
             Err(error) => {
                 pending_call.raised(error.value(py).as_any());
@@ -228,15 +242,14 @@ impl Call {
 type Arguments<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, PyDict>>);
 
 impl Argument {
-    /// The coordination that the argument belongs to.
-    fn about(&self) -> Option<&CoordinationId> {
+    fn about(&self) -> About {
         match self {
-            Self::Prepare(call) => Some(call.id()),
-            Self::Execute(call) => Some(call.id()),
-            Self::Event(event) => Some(&event.coordination),
-            Self::Id(id) | Self::Proposal { id, .. } => Some(id),
+            Self::Prepare(call) => About::Coordination(call.id().clone()),
+            Self::Execute(call) => About::Step(Arc::clone(&call.request), call.step, call.attempt),
+            Self::Event(event) => About::Coordination(event.coordination.clone()),
+            Self::Id(id) | Self::Proposal { id, .. } => About::Coordination(id.clone()),
             Self::Traced(inner) => inner.1.about(),
-            Self::Nothing | Self::Map(_) | Self::Keywords(_) | Self::Made(_) => None,
+            Self::Nothing | Self::Map(_) | Self::Keywords(_) | Self::Made(_) => About::Nothing,
         }
     }
 
@@ -420,28 +433,49 @@ impl PendingCall {
         Ok(())
     }
 
-    /// Logs the exception and its traceback through Python. Returns whether it is probably a bug in
-    /// the store's code.
-    fn log(&self, error: &Bound<'_, PyAny>) -> bool {
-        static LOG: Class = Class::new("unanimity._stores.errors", "log_store_error");
-        let about = self.about.as_ref().map(CoordinationId::as_str);
-        let arguments = (self.method.owner.as_str(), self.method.name, about, error);
-        let logged = LOG.get(error.py()).and_then(|log| log.call1(arguments)?.is_truthy());
-        logged.unwrap_or_else(|log_error| {
-            tracing::warn!("could not log a store's error: {log_error}");
-            false
-        })
+    /// Logs and traces the exception through Python.
+    fn report(&self, error: &Bound<'_, PyAny>) -> Option<Reported> {
+        static REPORT: Class = Class::new("unanimity._stores.errors", "report_store_error");
+        let (id, step) = match &self.about {
+            About::Nothing => (None, None),
+            About::Coordination(id) => (Some(id.as_str()), None),
+            About::Step(request, step, attempt) => {
+                let operation = &request.operations[*step];
+                (
+                    Some(request.id.as_str()),
+                    Some((operation.id.as_str(), operation.kind.as_str(), *attempt)),
+                )
+            }
+        };
+        let (owner, traced) = (self.method.owner.as_str(), self.traced.as_ref());
+        let arguments = (owner, self.method.name, id, error, step, traced);
+        let reported = REPORT.get(error.py()).and_then(|it| it.call1(arguments)?.extract());
+        reported
+            .inspect_err(|problem| tracing::warn!("could not log a store's error: {problem}"))
+            .ok()
     }
 
     pub(crate) fn raised(self, error: &Bound<'_, PyAny>) {
-        let kind = error.get_type().name().map_or_else(|_| "error".into(), |n| n.to_string());
-        let text = error.str().map_or_else(|_| String::new(), |text| text.to_string());
-        let message = format!("{} raised {kind}: {text}", self.origin());
         let is_users = self.reply.is_from_store() || self.method.name == HANDLER;
-        let is_store_bug = is_users && self.log(error);
+        let reported = is_users.then(|| self.report(error)).flatten();
+        let (is_store_bug, described, traceback) = reported.unwrap_or_else(|| {
+            let kind = error.get_type().name().map_or_else(|_| "error".into(), |n| n.to_string());
+            let text = error.str().map_or_else(|_| String::new(), |text| text.to_string());
+            (false, format!("{kind}: {text}"), String::new())
+        });
+        let message = format!("{} raised {described}", self.origin());
         if let Some(caller) = Caller::of(self.attachment.as_ref()) {
             let mut cause = caller.cause.lock().unwrap_or_else(PoisonError::into_inner);
-            cause.get_or_insert_with(|| error.clone().unbind());
+            // An earlier attempt may have failed for another reason, and its step may be done.
+            // A step that was only cancelled has no traceback.
+            let is_step =
+                matches!(self.reply, CallReply::Step(Work::Execute, _)) && !traceback.is_empty();
+            if is_step || cause.is_none() {
+                let earlier = cause.replace(error.clone().unbind());
+                // Dropping an exception may run Python code, which must not hold the lock.
+                drop(cause);
+                drop(earlier);
+            }
         }
         match self.reply {
             CallReply::Vote(reply) => reply.send(Vote::Unknown { reason: message }),
@@ -450,14 +484,12 @@ impl PendingCall {
             } else {
                 Acknowledgement::Unknown { message }
             }),
+            CallReply::Step(_, reply) if !traceback.is_empty() => {
+                let raised = (failure_of(error, message), traceback.into());
+                reply.send(StepAnswer::Raised(Box::new(raised)));
+            }
             CallReply::Step(_, reply) | CallReply::Applied(reply) => {
-                reply.send(if is_permanent(error) {
-                    StepAnswer::Failed { message, retryable: false }
-                } else if is_outage(error) {
-                    StepAnswer::Transient { message, cause: TransientCause::ConnectionLost }
-                } else {
-                    StepAnswer::Unknown { message }
-                });
+                reply.send(failure_of(error, message));
             }
             CallReply::List(reply) => reply.send(Err(ParticipantError::new(message))),
             CallReply::Proposal(reply) => reply.send(Proposal::NotTaken),
@@ -478,6 +510,16 @@ impl CallReply {
                 | Self::Applied(_)
                 | Self::List(_)
         )
+    }
+}
+
+fn failure_of(error: &Bound<'_, PyAny>, message: String) -> StepAnswer {
+    if is_permanent(error) {
+        StepAnswer::Failed { message, retryable: false }
+    } else if is_outage(error) {
+        StepAnswer::Transient { message, cause: TransientCause::ConnectionLost }
+    } else {
+        StepAnswer::Unknown { message }
     }
 }
 

@@ -183,6 +183,10 @@ fn step<'py>(py: Python<'py>, step: &StepSummary) -> PyResult<Bound<'py, PyDict>
     dict.set_item("compensation_started_at", micros(step.compensation_started_at))?;
     dict.set_item("compensated_at", micros(step.compensated_at))?;
     dict.set_item("redrives", &step.redrives)?;
+    if !step.tracebacks.is_empty() {
+        let tracebacks = step.tracebacks.iter().map(|it| (it.work.as_str(), it.attempt, &it.text));
+        dict.set_item("tracebacks", tracebacks.collect::<Vec<_>>())?;
+    }
     Ok(dict)
 }
 

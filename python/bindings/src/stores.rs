@@ -424,6 +424,7 @@ fn complete_pair(
 
 fn complete_step(bridge: &Arc<Shared>, future: Py<PyAny>, answer: StepAnswer) {
     let (status, result, message, retryable) = match answer {
+        StepAnswer::Raised(raised) => return complete_step(bridge, future, raised.0),
         StepAnswer::Done { result } => ("SUCCESS", result, None, true),
         StepAnswer::Failed { message, retryable } => {
             ("FAILED", Value::Null, Some(message), retryable)

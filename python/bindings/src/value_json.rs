@@ -6,7 +6,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use unanimity::model::value::Value;
 
-use crate::convert::{OnMissingClass, object_of, to_value};
+use crate::convert::{OnMissingClass, from_value, object_of, to_value};
 
 /// Encodes a value as JSON. `what` names it in errors. If `for_jsonb` is set, the encoding survives
 /// a JSONB column unchanged.
@@ -26,11 +26,12 @@ fn values_to_json(value: &Bound<'_, PyAny>, what: &str, for_jsonb: bool) -> PyRe
     Ok(value.to_json())
 }
 
-/// Decodes a value.
+/// Decodes a value. With `keeps_tags`, it is returned as recorded, and needs none of its classes.
 #[pyfunction]
-fn values_from_json(py: Python<'_>, text: &str) -> PyResult<Py<PyAny>> {
+#[pyo3(signature = (text, keeps_tags = false))]
+fn values_from_json(py: Python<'_>, text: &str, keeps_tags: bool) -> PyResult<Py<PyAny>> {
     let value = Value::from_json(text).map_err(|error| PyValueError::new_err(error.to_string()))?;
-    object_of(py, &value, OnMissingClass::Error)
+    if keeps_tags { from_value(py, &value) } else { object_of(py, &value, OnMissingClass::Error) }
 }
 
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {

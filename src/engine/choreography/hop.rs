@@ -19,10 +19,11 @@ use crate::model::outcome::{CoordinationResult, OutcomeKind, TransactionState};
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType, HOP_KEY};
 use crate::model::step::Work;
 use crate::model::trace::trace_entries;
+use crate::model::traceback::StepTraceback;
 use crate::model::value::{Entry, Value};
 use crate::protocol::choreography::Route;
 
-use super::slip::{Next, RoutingSlip, end_event};
+use super::slip::{Failure, Next, RoutingSlip, end_event};
 use crate::engine::Found;
 use crate::engine::core::{Core, Message};
 use crate::engine::error::EngineError;
@@ -92,7 +93,7 @@ impl Core {
             }
             // An invalid operation would fail on every attempt.
             (OutcomeKind::Refused, _) if hop.slip.work == Work::Execute => {
-                self.hop_failed(hop, outcome.message);
+                self.hop_failed(hop, outcome.message, None);
             }
             // The bus redelivers the slip, which continues once an operator has redriven the parked
             // operation.
@@ -117,7 +118,9 @@ impl Core {
                     || Bug::HopTurnsBackEarly.is_planted() =>
             {
                 let recorded = stored.outcome.and_then(|outcome| outcome.message);
-                core.hop_failed(hop, recorded.or(Some(message)));
+                let tracebacks = stored.steps.into_iter().flat_map(|step| step.tracebacks);
+                let traceback = tracebacks.rev().find(|it| it.work == Work::Execute);
+                core.hop_failed(hop, recorded.or(Some(message)), traceback);
             }
             Ok(_) => hop.reply.send(failed(message)),
             Err(error) => hop.reply.send(failed(error)),
@@ -125,10 +128,15 @@ impl Core {
         self.post(Message::Find { id, reply });
     }
 
-    fn hop_failed(self: &Arc<Self>, hop: Hop, message: Option<String>) {
-        let reason = message.unwrap_or_else(|| "no reason given".to_owned());
+    fn hop_failed(
+        self: &Arc<Self>,
+        hop: Hop,
+        message: Option<String>,
+        traceback: Option<StepTraceback>,
+    ) {
+        let message = message.unwrap_or_else(|| "no reason given".to_owned());
         let operation = hop.slip.request.operations[hop.operation].id.clone();
-        let next = hop.slip.clone().failed(&operation, reason);
+        let next = hop.slip.clone().failed(Failure { operation, message, traceback });
         self.forward(hop, next, None);
     }
 

@@ -10,6 +10,7 @@ use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Reason;
 use crate::model::request::CoordinationRequest;
 use crate::model::step::{StepState, StepSummary, Work};
+use crate::model::traceback::{StepTraceback, TRACEBACK_KEY};
 use crate::model::value::{Entry, Value};
 use crate::protocol::RouteEnd;
 use crate::protocol::choreography::Route;
@@ -46,6 +47,8 @@ pub(super) struct RoutingSlip {
 pub(super) struct Failure {
     pub(super) operation: String,
     pub(super) message: String,
+    /// The latest traceback, with the number of its attempt.
+    pub(super) traceback: Option<StepTraceback>,
 }
 
 /// The message that follows a hop.
@@ -91,10 +94,15 @@ impl RoutingSlip {
         let kind = kind_for(&operation.store);
         let count = |number: usize| Value::Int(i64::try_from(number).unwrap_or(i64::MAX));
         let failure = self.failure.as_ref().map_or(Value::Null, |failure| {
-            Value::Map(vec![
+            let mut entries = vec![
                 entry("operation_id", failure.operation.as_str().into()),
                 entry("message", failure.message.as_str().into()),
-            ])
+            ];
+            if let Some(StepTraceback { attempt, text, .. }) = &failure.traceback {
+                entries.push(entry("attempt", Value::Int(i64::from(*attempt))));
+                entries.push(entry(TRACEBACK_KEY, text.as_str().into()));
+            }
+            Value::Map(entries)
         });
         let body = Value::Map(vec![
             entry("type", kind.as_str().into()),
@@ -125,6 +133,10 @@ impl RoutingSlip {
             Some(failure) => Some(Failure {
                 operation: text(failure, "operation_id")?,
                 message: text(failure, "message")?,
+                traceback: text(failure, TRACEBACK_KEY).ok().map(|text| {
+                    let attempt = number(failure, "attempt").ok().and_then(|it| it.try_into().ok());
+                    StepTraceback { work: Work::Execute, attempt: attempt.unwrap_or(1), text }
+                }),
             }),
         };
         Ok(Self {
@@ -150,8 +162,8 @@ impl RoutingSlip {
 
     /// Reverses direction after the operation failed permanently. The store that ran it has already
     /// undone its effects.
-    pub(super) fn failed(mut self, operation: &str, message: String) -> Next {
-        self.failure = Some(Failure { operation: operation.to_owned(), message });
+    pub(super) fn failed(mut self, failure: Failure) -> Next {
+        self.failure = Some(failure);
         self.work = Work::Compensate;
         self.back()
     }
@@ -198,6 +210,7 @@ impl RoutingSlip {
             compensated_at: None,
             parked_at: None,
             redrives: Vec::new(),
+            tracebacks: failure.and_then(|it| it.traceback.clone()).into_iter().collect(),
         }
     }
 }

@@ -16,8 +16,9 @@ use crate::model::outcome::{Decision, Outcome, OutcomeKind, StoreSummary, Transa
 use crate::model::record::Reason;
 use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationType};
 use crate::model::run::{RunStatus, RunSummary};
-use crate::model::step::{StepState, StepSummary};
+use crate::model::step::{StepState, StepSummary, Work};
 use crate::model::time::Timestamp;
+use crate::model::traceback::StepTraceback;
 use crate::model::value::{Entry, Text, Typed, Value};
 
 const BYTES_MAX: usize = 4_096;
@@ -156,6 +157,7 @@ unit_enums! {
         Initiated, Preparing, Prepared, Committing, Committed, Aborting, Aborted, Failed
     }
     Decision { Commit, Abort }
+    Work { Execute, Compensate }
     OutcomeKind { Committed, Aborted, Unknown, Heuristic, Refused }
     StepState { Pending, Executing, Completed, Failed, Compensating, Compensated, Parked }
 }
@@ -171,8 +173,9 @@ fields! {
     }
     StepSummary {
         operation_id, state, attempts, compensation_attempts, result, note, started_at,
-        completed_at, compensation_started_at, compensated_at, parked_at, redrives
+        completed_at, compensation_started_at, compensated_at, parked_at, redrives, tracebacks
     }
+    StepTraceback { work, attempt, text }
     Operation { id, store, kind, body }
     Typed { tag, value }
     CoordinationRequest {
@@ -384,6 +387,11 @@ mod tests {
             compensated_at: None,
             parked_at: Some(Timestamp(3)),
             redrives: vec!["again".to_owned(), String::new()],
+            tracebacks: vec![StepTraceback {
+                work: Work::Compensate,
+                attempt: 1,
+                text: "a line".to_owned(),
+            }],
         }];
         stored
     }

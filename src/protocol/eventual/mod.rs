@@ -408,7 +408,7 @@ impl Eventual {
     ) {
         let work = Work::Execute;
         let is_new = !self.is_rebuilt && self.lifecycle.request().root.is_none();
-        let failure = failure.for_new(is_new);
+        let failure = self.progress[step].note_traceback(Work::Execute, failure.for_new(is_new));
         let retries = self.plan.steps[step].retries;
         // An outage consumes retries only if the caller set a limit that can be reached. It never
         // consumes the retries of a compensation, and an eventual hop of a choreographed saga is a
@@ -627,7 +627,16 @@ impl Eventual {
             Record::StepDone { work, result, .. } => {
                 progress.completed(at, *work, Arc::clone(result));
             }
-            Record::StepFailed { work, message, is_unknown, is_final, is_passing, .. } => {
+            Record::StepFailed {
+                work,
+                message,
+                is_unknown,
+                is_final,
+                is_passing,
+                traceback,
+                ..
+            } => {
+                progress.keep_traceback(*work, traceback.as_ref());
                 progress.failed(*work, &Failure::recorded(message, *is_unknown), !is_passing);
                 progress.phase = StepPhase::RetryAt(*work, at);
                 if *is_final {

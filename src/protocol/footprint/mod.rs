@@ -36,6 +36,7 @@ use crate::model::run::{Message, MessageBody, RunStatus};
 use crate::model::schedule::{ScheduleCommand, ScheduleDefinition, ScheduleState};
 use crate::model::step::StepSummary;
 use crate::model::trace::{TRACEPARENT, TRACESTATE};
+use crate::model::traceback::new_lines;
 use crate::model::value::Value;
 
 /// The entries of `metadata` that hold only the engine's own data, or a copy of another record's.
@@ -61,6 +62,8 @@ pub struct Footprint<'a> {
     texts: Vec<&'a str>,
     /// The ids of coordinations, messages and schedules.
     ids: Vec<&'a str>,
+    /// Tracebacks, or some of their lines.
+    tracebacks: Vec<&'a str>,
 }
 
 impl Record {
@@ -77,15 +80,19 @@ impl Record {
             Self::End { outcome, stores, steps } => found.end(outcome, stores, steps),
             Self::StepDone { result, step: _, work: _ } => found.value(result),
             Self::Heuristic { message, store: _, expected: _ }
-            | Self::Parked { message, step: _, work: _ }
-            | Self::StepFailed {
+            | Self::Parked { message, step: _, work: _ } => found.texts.push(message),
+            Self::StepFailed {
                 message,
+                traceback,
                 step: _,
                 work: _,
                 is_unknown: _,
                 is_final: _,
                 is_passing: _,
-            } => found.texts.push(message),
+            } => {
+                found.texts.push(message);
+                found.tracebacks.extend(traceback.as_deref());
+            }
             Self::Redriven { reason, step: _ } => found.texts.extend(reason.as_deref()),
             Self::History { entries, status, number: _ } => {
                 entries.iter().for_each(|entry| found.entry(entry, history));
@@ -124,7 +131,8 @@ impl<'a> Footprint<'a> {
         let texts = self.texts.iter().map(|text| subject.in_text(text));
         // A run that only refers to the id of another is not the subject's.
         let ids = self.ids.iter().map(|id| subject.in_id(id).min(Mention::Possible));
-        strongest(values.chain(texts).chain(ids))
+        let tracebacks = self.tracebacks.iter().map(|text| subject.in_traceback(text));
+        strongest(values.chain(texts).chain(ids).chain(tracebacks))
     }
 
     /// Whether a value outside of a statement, or an id, is one of these.
@@ -206,6 +214,7 @@ impl<'a> Footprint<'a> {
                 result,
                 note,
                 redrives,
+                tracebacks,
                 operation_id: _,
                 state: _,
                 attempts: _,
@@ -218,6 +227,7 @@ impl<'a> Footprint<'a> {
             } = step;
             self.values.extend(result.iter().map(|result| ("", Cow::Borrowed(result))));
             self.texts.extend(note.iter().chain(redrives).map(String::as_str));
+            self.tracebacks.extend(tracebacks.iter().map(|it| it.text.as_str()));
         }
     }
 
@@ -279,14 +289,18 @@ impl<'a> Footprint<'a> {
             }
             Entry::AttemptFailed {
                 message,
+                traceback,
                 call: _,
                 at: _,
                 attempt: _,
                 failure: _,
                 due: _,
                 is_in_doubt: _,
+            } => {
+                self.texts.push(message);
+                self.tracebacks.extend(new_lines(traceback));
             }
-            | Entry::Aborted { reason: message } => self.texts.push(message),
+            Entry::Aborted { reason } => self.texts.push(reason),
             Entry::Redriven { reason, call: _ } => self.texts.extend(reason.as_deref()),
             Entry::Delivered { event, at: _ } => match event {
                 Event::Message(id) => self.ids.push(id),

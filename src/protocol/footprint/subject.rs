@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
 use super::changes::literals;
+use crate::model::traceback::TRACEBACK_KEY;
 use crate::model::value::{Typed, Value};
 
 /// A shorter number may as well be a quantity, or the id of something else.
@@ -115,6 +116,17 @@ impl Subject {
         self.in_string("", text)
     }
 
+    /// Searches the messages and the source lines of a traceback. Its paths and line numbers are
+    /// not the application's data, and neither is a small number in the source.
+    pub(super) fn in_traceback(&self, text: &str) -> Mention {
+        const OWN_LINES: [&str; 5] =
+            ["  File \"", "  [Previous line", "  [... ", "Traceback (most recent", "+--"];
+        let lines = text.lines().map(|line| line.trim_start_matches("| "));
+        let lines = lines.filter(|line| !OWN_LINES.iter().any(|start| line.starts_with(start)));
+        let lines = lines.filter(|line| !(self.is_ambiguous() && line.starts_with("    ")));
+        strongest(lines.map(|line| self.in_text(line)))
+    }
+
     /// Searches an id, without the times and numbers that the engine has appended to it.
     pub fn in_id(&self, id: &str) -> Mention {
         let is_number = |part: &str| part.starts_with(|c: char| c.is_ascii_digit());
@@ -150,6 +162,9 @@ impl Subject {
                     _ if is_operation && STRUCTURAL_FIELDS.contains(&key.as_str()) => Mention::None,
                     Value::Text(statement) if has_statement && key == "statement" => {
                         self.in_statement(statement)
+                    }
+                    Value::Text(text) if key == TRACEBACK_KEY && value.get("bases").is_some() => {
+                        self.in_traceback(text)
                     }
                     _ if is_operation => self.in_field(key, inner),
                     _ => self.in_text(key).max(self.in_field(key, inner)),

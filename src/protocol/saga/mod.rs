@@ -688,7 +688,18 @@ impl Saga {
                     self.steps.done(step, Arc::clone(result));
                 }
             }
-            Record::StepFailed { step, work, message, is_unknown, is_final, is_passing } => {
+            Record::StepFailed {
+                step,
+                work,
+                message,
+                is_unknown,
+                is_final,
+                is_passing,
+                traceback,
+            } => {
+                if let Some(progress) = self.steps.progress.get_mut(*step as usize) {
+                    progress.keep_traceback(*work, traceback.as_ref());
+                }
                 let failure = Failure::recorded(message, *is_unknown);
                 let ending = AttemptEnd::of(!is_passing, *is_final);
                 self.fold_failed(at, *step as usize, *work, (&failure, ending));

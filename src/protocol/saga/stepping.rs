@@ -131,10 +131,12 @@ impl Saga {
             }
             (Work::Execute, Err(failure)) => {
                 let failure = failure.for_new(self.is_new());
+                let failure = self.steps.progress[step].note_traceback(work, failure);
                 self.attempt_failed(now, step, failure, effects);
             }
             (Work::Compensate, Err(failure)) => {
                 let failure = failure.for_new(self.is_new());
+                let failure = self.steps.progress[step].note_traceback(work, failure);
                 self.compensation_failed(now, step, failure, effects);
             }
         }

@@ -7,16 +7,24 @@ use std::time::Duration;
 
 use super::attempts::{Verdict, is_outage_recorded, requested_delay};
 use super::boundary::{Purpose, RunEffect, TaskAnswer};
+use super::failures::FailedAttempt;
 use super::function::PendingJob;
 use super::open::{Activity, Group};
 use super::{Effects, PAUSE, Phase, Workflow};
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, Failure};
+use crate::model::history::{CallKind, CallNumber, Completion, Entry, FUNCTION, Failure};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
+use crate::model::traceback::Traceback;
 use crate::protocol::Effect;
 
 const IN_DOUBT: &str = "the step is a pivot and may have succeeded; check that, and then retry or \
     resolve the step";
+
+/// From this number of errors of the function on, one that is known is not recorded again.
+const FUNCTION_ERRORS_REPEATED: usize = 10;
+
+/// The message of a failed attempt, and its traceback.
+type Report = (String, Option<Traceback>);
 
 impl Workflow {
     pub(super) fn answered(
@@ -62,10 +70,16 @@ impl Workflow {
             (Purpose::Attempt, TaskAnswer::RetryAfter(least) | TaskAnswer::RetryInDoubt(least)) => {
                 let name = self.target_of(call).map_or("", |target| &target.name);
                 let message = format!("{name}() asked to be retried after {least:?}");
-                self.retry(time, call, Failure::Requested, message, requested_delay(least, seed));
+                self.retry(
+                    time,
+                    call,
+                    Failure::Requested,
+                    (message, None),
+                    requested_delay(least, seed),
+                );
             }
-            (Purpose::Attempt, TaskAnswer::NeedsCode { message, is_bug }) => {
-                self.hold(now, call, shortened(message), is_bug);
+            (Purpose::Attempt, TaskAnswer::NeedsCode { message, is_bug, traceback }) => {
+                self.hold(now, call, (shortened(message), traceback), is_bug);
             }
             _ => {}
         }
@@ -74,7 +88,7 @@ impl Workflow {
             // The next attempt is recorded, and must not count this one as a crash.
             if had_slot && self.history.calls.get(&call).is_some_and(|it| it.attempts.is_running())
             {
-                self.note_failure(time, call, Failure::Shutdown, String::new(), None);
+                self.note_failure(time, call, Failure::Shutdown, Report::default(), None);
             }
         }
     }
@@ -133,11 +147,14 @@ impl Workflow {
             && !target.is_compensable
             && (open.is_in_doubt || recorded.attempts.is_in_doubt);
         let must_succeed = recorded.scheduled.is_after_pivot || open.is_compensation || is_in_doubt;
+        let traceback = raised.traceback().map(Traceback::from);
         match recorded.attempts.after_error((is_outage, open.outages), &policy, seed) {
-            Verdict::Retry(failure, delay) => self.retry(time, call, failure, summary, delay),
+            Verdict::Retry(failure, delay) => {
+                self.retry(time, call, failure, (summary, traceback), delay);
+            }
             Verdict::Exhausted => {
                 let summary = if is_in_doubt { format!("{summary}; {IN_DOUBT}") } else { summary };
-                self.note_failure(time, call, Failure::Error, summary, None);
+                self.note_failure(time, call, Failure::Error, (summary, traceback), None);
                 if must_succeed {
                     self.note(Entry::Parked { call, at: time });
                     self.open.set(call, Activity::Parked);
@@ -153,7 +170,7 @@ impl Workflow {
         time: Timestamp,
         call: CallNumber,
         failure: Failure,
-        message: String,
+        report: Report,
         delay: Duration,
     ) {
         let outages = self.open.get(call).map_or(0, |open| open.outages);
@@ -166,22 +183,22 @@ impl Workflow {
         let is_needed = delay >= self.settings.suspension_min
             || self.target_of(call).is_some_and(|target| target.is_pivot);
         if !is_outage || is_outage_recorded(outages) || is_needed {
-            self.note_failure(time, call, failure, message, Some(time + delay));
+            self.note_failure(time, call, failure, report, Some(time + delay));
         }
     }
 
-    fn hold(&mut self, now: Timestamp, call: CallNumber, message: String, is_bug: bool) {
+    fn hold(&mut self, now: Timestamp, call: CallNumber, report: Report, is_bug: bool) {
         let Some(recorded) = self.history.calls.get(&call) else { return };
         let code = self.policy_of(&recorded.scheduled).code.clone();
         let bug = Failure::Bug { instance: self.assignment.owner.clone(), code };
         // Missing code is recorded only to show that the attempt has not crashed.
         if is_bug || recorded.attempts.is_running() {
             let failure = if is_bug { bug } else { Failure::Requested };
-            self.note_failure(self.run_time(now), call, failure, message.clone(), None);
+            self.note_failure(self.run_time(now), call, failure, report.clone(), None);
         }
         // Missing code may still be loaded.
         let retry_at = (!is_bug).then_some(now + self.settings.code_retry_interval);
-        self.open.set(call, Activity::Held { message, retry_at });
+        self.open.set(call, Activity::Held { message: report.0, retry_at });
     }
 
     fn note_failure(
@@ -189,12 +206,49 @@ impl Workflow {
         at: Timestamp,
         call: CallNumber,
         failure: Failure,
-        message: String,
+        (message, text): Report,
         due: Option<Timestamp>,
     ) {
         let (attempt, is_in_doubt) =
             self.open.get(call).map_or((0, false), |open| (open.attempt, open.is_in_doubt));
-        self.note(Entry::AttemptFailed { call, at, attempt, failure, message, due, is_in_doubt });
+        let errors = self.history.calls.get(&call).map(|it| &it.attempts.errors);
+        let traceback =
+            errors.zip(text).map(|(it, text)| it.parts_for(&text, attempt, due.is_none()));
+        let traceback = traceback.unwrap_or_default();
+        self.note(Entry::AttemptFailed {
+            call,
+            at,
+            attempt,
+            failure,
+            message,
+            due,
+            is_in_doubt,
+            traceback,
+        });
+    }
+
+    /// Records an error of the function for operators, unless a replay has only repeated it.
+    pub(super) fn note_function_error(&mut self, now: Timestamp, message: String, text: &str) {
+        let errors = &self.history.function_errors;
+        let last = errors.all().last();
+        // Processes with different code may take turns, and must not fill the history.
+        let is_same =
+            |it: &FailedAttempt| it.message == message && it.traceback.as_deref() == Some(text);
+        let is_repeated = last.is_some_and(is_same)
+            || (errors.all().len() > FUNCTION_ERRORS_REPEATED && errors.all().iter().any(is_same));
+        if !is_repeated {
+            let attempt = last.map_or(1, |it| it.attempt.saturating_add(1));
+            self.note(Entry::AttemptFailed {
+                call: FUNCTION,
+                at: self.run_time(now),
+                attempt,
+                failure: Failure::Error,
+                message,
+                due: None,
+                is_in_doubt: false,
+                traceback: errors.parts_for(text, attempt, false),
+            });
+        }
     }
 
     /// Ends an open call, and passes its outcome to the function or to the compensations.
@@ -227,7 +281,7 @@ impl Workflow {
                 let activity = self.open.get(call).map(|open| &open.activity);
                 if matches!(activity, Some(Activity::Working { purpose: Purpose::Attempt, .. })) {
                     self.open.update(call, |open| open.is_in_doubt = true);
-                    self.note_failure(time, call, Failure::Shutdown, String::new(), None);
+                    self.note_failure(time, call, Failure::Shutdown, Report::default(), None);
                 }
             }
         }

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use super::boundary::{Delays, Policy};
+use super::boundary::{Delays, Policy, Task};
+use super::failures::Failures;
 use crate::model::history::{Entry, Failure};
 use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
@@ -19,7 +20,6 @@ pub(super) const CRASHES_MAX: u32 = 5;
 pub(super) const ISOLATED_FROM: u32 = 2;
 /// The number of retries of a call without a limit of its own.
 const RETRIES: u32 = 3;
-const ERRORS_KEPT: usize = 20;
 const BUGS_KEPT: usize = 1_000;
 /// Keeps a requested delay of zero from becoming a busy loop.
 const REQUESTED_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -33,8 +33,8 @@ pub(super) const COMPENSATION_DELAYS: Delays =
 pub struct Attempts {
     /// The number of attempts that the history knows of.
     pub count: u32,
-    /// The latest failed attempts: the number of each, its time and its error.
-    pub errors: Vec<(u32, Timestamp, String)>,
+    /// The failed attempts.
+    pub errors: Failures,
     /// The earliest time of the next attempt.
     pub due: Option<Timestamp>,
     /// When the call was parked for an operator.
@@ -44,7 +44,7 @@ pub struct Attempts {
     /// Whether a failed or interrupted attempt may have succeeded.
     pub(super) is_in_doubt: bool,
     /// The failures that used up a retry.
-    failures: u32,
+    pub(super) failures: u32,
     /// The failures that were followed by a delay from the call's back-off.
     delays: u32,
     /// The code of an attempt that has started and not ended. It is empty for the first attempt.
@@ -72,7 +72,7 @@ impl Attempts {
 
     /// The error of the latest failed attempt.
     pub fn last_error(&self) -> Option<&str> {
-        self.errors.last().map(|(_, _, message)| message.as_str())
+        self.errors.all().last().map(|failed| failed.message.as_str())
     }
 
     /// Whether every attempt has ended with an outage or a request to retry, and had no effect.
@@ -98,11 +98,20 @@ impl Attempts {
                 self.is_in_doubt |= is_in_doubt;
                 (self.count, self.running) = (self.count.max(*attempt), None);
             }
-            Entry::AttemptFailed { at, attempt, failure, message, due, is_in_doubt, .. } => {
+            Entry::AttemptFailed {
+                at,
+                attempt,
+                failure,
+                message,
+                due,
+                is_in_doubt,
+                traceback,
+                ..
+            } => {
                 self.is_in_doubt |= is_in_doubt;
                 (self.count, self.due, self.running) = (self.count.max(*attempt), *due, None);
                 self.crashes.clear();
-                push_limited(&mut self.errors, (*attempt, *at, message.clone()), ERRORS_KEPT);
+                self.errors.push((*attempt, *at), message, traceback);
                 self.failures += u32::from(*failure == Failure::Error);
                 self.delays += u32::from(*failure == Failure::Error);
                 if let Failure::Bug { instance, code } = failure {
@@ -182,10 +191,23 @@ impl Attempts {
             };
             return Verdict::Retry(Failure::Outage, delay);
         }
-        if self.failures >= policy.max_retries.unwrap_or(RETRIES) {
+        if policy.is_exhausted_after(self.failures) {
             return Verdict::Exhausted;
         }
         Verdict::Retry(Failure::Error, policy.delays.after(self.delays, seed))
+    }
+}
+
+impl Policy {
+    fn is_exhausted_after(&self, failures: u32) -> bool {
+        failures >= self.max_retries.unwrap_or(RETRIES)
+    }
+}
+
+impl Task {
+    /// Whether an error in this attempt of a step would leave it without retries.
+    pub fn is_last(&self, policy: &Policy, is_outage: bool) -> bool {
+        (!is_outage || policy.max_retries.is_some()) && policy.is_exhausted_after(self.failures)
     }
 }
 

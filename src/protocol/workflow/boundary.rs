@@ -28,6 +28,7 @@ use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::request::CoordinationRequest;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
+use crate::model::traceback::Traceback;
 use crate::model::value::{Text, Value};
 
 /// Exponential back-off with jitter.
@@ -213,6 +214,8 @@ pub enum ActivationReply {
         message: String,
         /// Whether the function has a bug. Otherwise another version may match the history.
         is_bug: bool,
+        /// Where the function has raised an error, or has deviated from the history.
+        traceback: Option<Traceback>,
     },
     /// The history that corresponds to the records of an earlier release, and the lowest number for
     /// a new call.
@@ -260,6 +263,8 @@ pub struct Task {
     pub compensation: Option<Compensated>,
     /// The consecutive crashes that the call has been involved in.
     pub crashes: u32,
+    /// The earlier failures that have used up a retry.
+    pub failures: u32,
     /// The number of earlier generations, which is part of the idempotency key.
     pub generation: u64,
     /// Whether the attempt counts against a rate limit.
@@ -303,6 +308,8 @@ pub enum TaskAnswer {
         message: String,
         /// Whether the function ran, and hit a programming error.
         is_bug: bool,
+        /// The traceback of that error.
+        traceback: Option<Traceback>,
     },
     /// The task ended without a result: it was cancelled, or could not run. This is not a failure.
     Interrupted,

@@ -308,6 +308,7 @@ impl Workflow {
             arguments: Arc::default(),
             compensation: None,
             crashes: 0,
+            failures: recorded.attempts.failures,
             generation: self.history.generation_number(),
             is_rated: self.history.tickets.stage_of(Holder::Call(call)) == Some(Stage::Granted),
         };

@@ -267,7 +267,12 @@ impl Workflow {
             ActivationReply::Converted(entries, next_call) if self.phase == Phase::Loading => {
                 return self.converted(entries, next_call);
             }
-            ActivationReply::Parked { message, is_bug } if self.phase == Phase::Active => {
+            ActivationReply::Parked { message, is_bug, traceback }
+                if self.phase == Phase::Active =>
+            {
+                if let Some(traceback) = traceback {
+                    self.note_function_error(now, shortened(message.clone()), &traceback);
+                }
                 return self.park_function(now, message, is_bug, effects);
             }
             ActivationReply::Waiting(commands, wait) if self.phase == Phase::Active => {
@@ -278,6 +283,13 @@ impl Workflow {
             ActivationReply::Finished { commands, completion, unread }
                 if self.phase == Phase::Active =>
             {
+                if let Some((traceback, message)) =
+                    completion.traceback().zip(completion.error_message())
+                    && self.history.calls.values().any(|it| it.scheduled.target.is_compensable)
+                {
+                    // The end record has it too, but follows the compensations.
+                    self.note_function_error(now, message.to_owned(), traceback);
+                }
                 self.buffered = unread;
                 self.function = Function::Finished { completion };
                 commands

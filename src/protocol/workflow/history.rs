@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use super::NEVER_BEGAN;
 use super::attempts::Attempts;
+use super::failures::Failures;
 use super::streams::Streams;
 use super::tickets::Tickets;
 use super::values::Values;
 use crate::model::history::{
-    CallKind, CallNumber, Completion, Entry, Event, Generation, HISTORY_VERSION_REMOTE, Scheduled,
-    Stored,
+    CallKind, CallNumber, Completion, Entry, Event, FUNCTION, Generation, HISTORY_VERSION_REMOTE,
+    Scheduled, Stored,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::queue::RunOptions;
@@ -98,6 +99,8 @@ pub struct History {
     pub(super) tickets: Tickets,
     /// The published values.
     pub streams: Streams,
+    /// The errors of the function that have parked the run, or have caused its compensations.
+    pub function_errors: Failures,
 }
 
 impl History {
@@ -169,6 +172,9 @@ impl History {
             }
             Entry::Value(definition) => self.values.define(definition),
             Entry::Scheduled(scheduled) => self.schedule(scheduled),
+            Entry::AttemptFailed { call: FUNCTION, at, attempt, message, traceback, .. } => {
+                self.function_errors.push((*attempt, *at), message, traceback);
+            }
             Entry::AttemptStarted { call, .. }
             | Entry::AttemptFailed { call, .. }
             | Entry::Deferred { call }

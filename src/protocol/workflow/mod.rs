@@ -4,7 +4,8 @@
 //! runs next, and a worker runs it; `boundary` defines their interface. `history` computes the
 //! run's state from its entries, and `values` stores large values once. `function` activates the
 //! workflow function. `calls` starts its calls, `open` tracks them, `answers` handles their
-//! results, and `attempts` has the rules for retries. `inbox` reads messages and handles commands,
+//! results, `attempts` has the rules for retries, and `failures` keeps the tracebacks.
+//! `inbox` reads messages and handles commands,
 //! `ending` compensates, suspends and finishes the run, and `status` describes it. `admission` has
 //! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with
 //! the run's `tickets`, and `capacity` for a slot of its process. `roles` handles a run that this
@@ -30,6 +31,7 @@ mod calls;
 mod capacity;
 pub mod dispatch;
 mod ending;
+mod failures;
 mod function;
 mod generations;
 mod history;
@@ -52,6 +54,7 @@ pub use boundary::{
     Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use capacity::{Capacity, Reserver};
+pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
 pub use roles::Role;
 pub use slots::NEVER_BEGAN;

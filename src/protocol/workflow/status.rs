@@ -168,6 +168,7 @@ impl Workflow {
             compensated_at: None,
             parked_at: None,
             redrives: Vec::new(),
+            tracebacks: Vec::new(),
         }
     }
 }

@@ -33,6 +33,11 @@ impl Streams {
         &self.lengths
     }
 
+    /// The values that are kept, in order.
+    pub fn values(&self) -> impl DoubleEndedIterator<Item = &Publication> {
+        self.values.iter().map(|(value, _)| &**value)
+    }
+
     pub(super) fn push(&mut self, value: &Arc<Publication>, is_carried: bool) {
         let length = self.lengths.entry(value.stream.clone()).or_default();
         if value.position > *length {

@@ -482,7 +482,9 @@ impl StepsRunner {
             Record::StepDone { step, work, result } => {
                 format!("done {} {}: {}", work.as_str(), name(step), result.to_json())
             }
-            Record::StepFailed { step, work, message, is_unknown, is_final, is_passing } => {
+            Record::StepFailed {
+                step, work, message, is_unknown, is_final, is_passing, ..
+            } => {
                 let what = if *is_unknown { "unknown" } else { "failed" };
                 let end = match (is_final, is_passing) {
                     (true, _) => ", permanently",

@@ -21,6 +21,7 @@ use super::history::{RunHistory, entries_of};
 use super::streams::VALUE_BYTES_MAX;
 use super::values::{
     completion_of, delay_of, json_error, lossy, message_row, outcome_of, recordable, text_of,
+    traceback_of,
 };
 use super::worker::ReplyOnce;
 use crate::call::Caller;
@@ -222,9 +223,15 @@ impl Activation {
         self.reply.respond(py, ActivationReply::Continued { commands, arguments, unread })
     }
 
-    fn parked(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
-        self.reply
-            .respond(message.py(), ActivationReply::Parked { message: lossy(message)?, is_bug })
+    #[pyo3(signature = (message, is_bug, traceback = None))]
+    fn parked(
+        &self,
+        message: &Bound<'_, PyAny>,
+        is_bug: bool,
+        traceback: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<()> {
+        let (py, message, traceback) = (message.py(), lossy(message)?, traceback_of(traceback)?);
+        self.reply.respond(py, ActivationReply::Parked { message, is_bug, traceback })
     }
 
     fn converted(&self, entries: &Bound<'_, PyList>, next_call: u32) -> PyResult<()> {

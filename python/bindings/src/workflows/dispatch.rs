@@ -10,12 +10,13 @@ use unanimity::model::queue::QueueSpec;
 use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
 use unanimity::protocol::workflow::NEVER_BEGAN;
-use unanimity::protocol::workflow::dispatch::{Roster, Schedule, Timetable, run_of_schedule};
+use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
 
 use super::activation::unknown;
 use super::history::records_of;
 use super::values::{COMPACT_TOPIC, json_error, recordable};
 use crate::convert::from_value;
+use crate::coordinator::checked_id;
 use crate::errors;
 
 /// A schedule rewrites its arguments with every change of its state.
@@ -46,6 +47,20 @@ pub(super) fn command_of(command: &Bound<'_, PyAny>) -> PyResult<ScheduleCommand
 #[pyfunction]
 fn schedule_id(name: &str) -> String {
     dispatcher::schedule_id(name).to_string()
+}
+
+/// The id under which the journal stores a queue.
+#[pyfunction]
+fn queue_id(name: &str) -> String {
+    dispatcher::queue_id(name).to_string()
+}
+
+/// The position of a waiting run in the queue whose records are `text`.
+#[pyfunction]
+fn position_in_queue(py: Python<'_>, text: &str, run_id: &str) -> PyResult<Option<usize>> {
+    let ((batches, messages), run) = (records_of(text)?, checked_id(py, run_id)?);
+    let log = RunLog { batches, messages, ..RunLog::default() };
+    Ok(py.detach(|| dispatch::position_in_queue(&log, &run)))
 }
 
 /// Describes the schedule in the result of `read_run`, as JSON. None if it was deleted.
@@ -105,6 +120,8 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("QUEUE_WORKFLOW", QUEUE)?;
     module.add("SCHEDULE_WORKFLOW", SCHEDULE)?;
     module.add_function(wrap_pyfunction!(schedule_arguments, module)?)?;
+    module.add_function(wrap_pyfunction!(position_in_queue, module)?)?;
+    module.add_function(wrap_pyfunction!(queue_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_in, module)?)
 }

@@ -12,7 +12,7 @@ use unanimity::model::history::{
 };
 use unanimity::model::run::{Message, RunLog, call_id};
 use unanimity::model::time::Timestamp;
-use unanimity::protocol::workflow::{Call, History};
+use unanimity::protocol::workflow::{Call, FailedAttempt, Failures, History};
 
 use super::activation::{policy_of, unknown};
 use super::values::{
@@ -21,6 +21,16 @@ use super::values::{
 };
 use crate::convert::from_value;
 use crate::coordinator::checked_id;
+
+/// The number, time, message and traceback of a failed attempt.
+type FailureRow<'a> = (u32, i64, &'a str, Option<&'a str>);
+
+fn rows_of(failures: &Failures) -> Vec<FailureRow<'_>> {
+    fn row(it: &FailedAttempt) -> FailureRow<'_> {
+        (it.attempt, it.at.0, &it.message, it.traceback.as_deref())
+    }
+    failures.all().iter().map(row).collect()
+}
 
 type Records = (Vec<Arc<[Entry]>>, Vec<Arc<Message>>);
 
@@ -85,6 +95,27 @@ impl RunHistory {
     /// The number of values in each stream.
     fn streams(&self) -> BTreeMap<&str, u64> {
         self.0.streams.lengths().iter().map(|(name, length)| (&**name, *length)).collect()
+    }
+
+    /// The position, value and publishing call of the last `most` values of a stream.
+    fn stream_values<'py>(
+        &self,
+        py: Python<'py>,
+        stream: &str,
+        most: usize,
+    ) -> PyResult<Bound<'py, PyList>> {
+        let rows = PyList::empty(py);
+        for it in self.0.streams.values().rev().filter(|it| it.stream == stream).take(most) {
+            let source = it.source.as_ref().map(|(call, name, attempt)| (call, &**name, attempt));
+            rows.append((it.position, from_value(py, &it.value)?, source))?;
+        }
+        rows.reverse()?;
+        Ok(rows)
+    }
+
+    /// The errors of the function that have parked the run, or have caused its compensations.
+    fn function_errors(&self) -> Vec<FailureRow<'_>> {
+        rows_of(&self.0.function_errors)
     }
 
     fn calls(&self) -> Vec<RecordedCall> {
@@ -207,10 +238,15 @@ impl RecordedCall {
         }
     }
 
-    /// The number, time and error of the latest failed attempts.
-    fn errors(&self) -> Vec<(u32, i64, &str)> {
-        let errors = self.call().attempts.errors.iter();
-        errors.map(|(attempt, at, message)| (*attempt, at.0, message.as_str())).collect()
+    /// The first failed attempt, and the latest ones.
+    fn errors(&self) -> Vec<FailureRow<'_>> {
+        rows_of(&self.call().attempts.errors)
+    }
+
+    /// The traceback of the error with which the call has ended.
+    #[getter]
+    fn traceback(&self) -> Option<&str> {
+        self.call().completed.as_ref()?.1.traceback()
     }
 
     /// The reasons that operators gave for retries.
@@ -274,6 +310,7 @@ fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
             message: lossy(&item(4)?)?,
             due: None,
             is_in_doubt: false,
+            traceback: Vec::new(),
         },
         "parked" => Entry::Parked { call: item(2)?.extract()?, at },
         "child" => Entry::ChildStarted { call: item(2)?.extract()? },

@@ -7,7 +7,8 @@ use unanimity::model::time::Timestamp;
 use unanimity::participants::workflows::DrivenRun;
 use unanimity::protocol::workflow::{self, Purpose, TaskAnswer};
 
-use super::values::{completion_of, delay_of, lossy, message_of, recordable};
+use super::activation::policy_of;
+use super::values::{completion_of, delay_of, lossy, message_of, recordable, traceback_of};
 use super::worker::ReplyOnce;
 use crate::convert::from_value;
 
@@ -77,6 +78,15 @@ impl Task {
     #[getter]
     fn crashes(&self) -> u32 {
         self.task.crashes
+    }
+
+    #[getter]
+    fn failures(&self) -> u32 {
+        self.task.failures
+    }
+
+    fn is_last(&self, policy: &Bound<'_, PyAny>, is_outage: bool) -> PyResult<bool> {
+        Ok(self.task.is_last(&*policy_of(policy)?, is_outage))
     }
 
     #[getter]
@@ -175,8 +185,15 @@ impl Task {
         self.reply.respond(py, answer(delay_of(seconds)))
     }
 
-    fn needs_code(&self, message: &Bound<'_, PyAny>, is_bug: bool) -> PyResult<()> {
-        self.reply.respond(message.py(), TaskAnswer::NeedsCode { message: lossy(message)?, is_bug })
+    #[pyo3(signature = (message, is_bug, traceback = None))]
+    fn needs_code(
+        &self,
+        message: &Bound<'_, PyAny>,
+        is_bug: bool,
+        traceback: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<()> {
+        let (py, message, traceback) = (message.py(), lossy(message)?, traceback_of(traceback)?);
+        self.reply.respond(py, TaskAnswer::NeedsCode { message, is_bug, traceback })
     }
 
     fn pending(&self, py: Python<'_>) -> PyResult<()> {

@@ -11,6 +11,7 @@ use pyo3::types::{PyDict, PyString, PyTuple};
 use unanimity::model::history::Completion;
 use unanimity::model::run::{Message, MessageBody};
 use unanimity::model::size::shortened;
+use unanimity::model::traceback::Traceback;
 use unanimity::model::value::{Text, Value};
 
 use crate::convert::{from_value, to_value};
@@ -64,11 +65,19 @@ pub(super) fn text_of(text: &Bound<'_, PyAny>) -> PyResult<Text> {
     Ok(text.cast::<PyString>()?.to_str()?.into())
 }
 
-/// The message of a serialized error.
+pub(super) fn traceback_of(text: Option<&Bound<'_, PyAny>>) -> PyResult<Option<Traceback>> {
+    Ok(text.map(lossy).transpose()?.map(Traceback::from))
+}
+
+/// The class and the message of a serialized error. A cancellation has only its reason.
 pub(super) fn message_of(error: &Value) -> String {
     let field = |name| error.get(name).and_then(Value::as_text).filter(|text| !text.is_empty());
-    let class = || field("type")?.rsplit(':').next();
-    shortened(field("text").or_else(class).unwrap_or("error").to_owned())
+    let class = field("type").and_then(|name| name.rsplit([':', '.']).next());
+    shortened(match (class, field("masked_text").or_else(|| field("text"))) {
+        (None | Some("WorkflowCancelled"), Some(text)) => text.to_owned(),
+        (Some(class), Some(text)) => format!("{class}: {text}"),
+        (class, None) => class.unwrap_or("error").to_owned(),
+    })
 }
 
 pub(super) fn completion_of(outcome: &Bound<'_, PyAny>, bytes_max: usize) -> PyResult<Completion> {

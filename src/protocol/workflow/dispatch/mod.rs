@@ -20,6 +20,7 @@ mod tests;
 mod timetable;
 mod watchdog;
 
+pub use queue::position_in_queue;
 pub use registry::Roster;
 pub use schedule::{Schedule, run_of_schedule};
 pub use timetable::Timetable;

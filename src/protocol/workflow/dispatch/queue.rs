@@ -12,13 +12,13 @@ use std::sync::Arc;
 use super::super::boundary::{Outgoing, Sent};
 use super::lanes::{Class, Lanes};
 use super::latest::LatestRuns;
-use super::{Roster, Rules};
+use super::{Roster, Rules, entries_of, handled_in};
 use crate::model::history::Entry;
-use crate::model::ids::InstanceId;
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::queue::{
     Claim, Limits, Member, Notice, QueueEntry, QueueLoad, Rate, Report, Stage, TicketId,
 };
-use crate::model::run::{CANCEL_ID, Message, MessageBody, RunState, RunStatus};
+use crate::model::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState, RunStatus};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
@@ -50,6 +50,28 @@ pub(super) struct Queue {
 
 fn declared<'a>(all: impl IntoIterator<Item = &'a (InstanceId, Limits)>) -> QueueEntry {
     QueueEntry::Declared(all.into_iter().map(|(id, it)| (id.clone(), (*it).into())).collect())
+}
+
+/// The position at which a run waits in the queue with these records, starting at 1. It assumes
+/// that no other run arrives, and that no key or workflow is held back by a limit.
+pub fn position_in_queue(log: &RunLog, run: &CoordinationId) -> Option<usize> {
+    let mut queue = Queue::default();
+    queue.load(&mut entries_of(log));
+    for message in log.messages.iter().skip(handled_in(log)) {
+        queue.receive(message.sent_at, message);
+    }
+    let mut lanes = queue.lanes;
+    lanes.set_max_per_key(None);
+    let mut position = 1;
+    loop {
+        let id = lanes.next(|_| true)?.clone();
+        if id.0 == *run {
+            return Some(position);
+        }
+        lanes.serve(lanes.members()[&id].claim.key.clone());
+        lanes.set(&id, None);
+        position += 1;
+    }
 }
 
 impl Queue {

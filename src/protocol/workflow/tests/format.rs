@@ -99,7 +99,7 @@ fn version_1_keeps_its_meaning() {
     let arguments = Value::Typed(Box::new(Typed { tag: "tuple".into(), value: items }));
     assert_eq!(history.values.get(&charge.scheduled.arguments), Some(arguments));
     assert_eq!(history.completion_of(charge), Some(Completion::Returned("a longer text".into())));
-    assert_eq!((charge.attempts.count, charge.attempts.errors.len()), (6, 4));
+    assert_eq!((charge.attempts.count, charge.attempts.errors.all().len()), (6, 4));
     assert_eq!((charge.undone_by, history.calls[&3].has_child), (Some(5), true));
     let messages = history.messages().map(|(message, is_delivered)| (&*message.id, is_delivered));
     assert_eq!(messages.collect::<Vec<_>>(), [("old", true), ("m1", false), ("cancel", false)]);

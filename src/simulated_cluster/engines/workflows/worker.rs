@@ -124,7 +124,11 @@ impl Worker {
         }
         if workflows.fails(3) {
             workflows.network.count("parked functions");
-            return ActivationReply::Parked { message: "other code".to_owned(), is_bug: false };
+            return ActivationReply::Parked {
+                message: "other code".to_owned(),
+                is_bug: false,
+                traceback: None,
+            };
         }
         let mut reply = function.reply();
         lock(&self.running).functions.insert(run.token, function);

@@ -78,7 +78,11 @@ impl Worker {
             return ActivationReply::Interrupted;
         }
         if self.workflows.fails(3) {
-            return ActivationReply::Parked { message: "other code".to_owned(), is_bug: false };
+            return ActivationReply::Parked {
+                message: "other code".to_owned(),
+                is_bug: false,
+                traceback: None,
+            };
         }
         let reply = lock(&self.functions).entry(run.token).or_insert(function.unwrap()).reply();
         if matches!(&reply, ActivationReply::Continued { unread, .. } if !unread.is_empty()) {
