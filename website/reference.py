@@ -62,7 +62,8 @@ PAGES = (
             "ScheduleSummary ChildRun StreamItem Draft DraftDecision KeyChange Proposal "
             "ServiceDraft DraftOutdated "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "
-            "WorkflowStep WorkflowMessage WorkflowSummary StepFailed WorkflowCancelled",
+            "WorkflowStep WorkflowFailure WorkflowMessage WorkflowSummary StepFailed "
+            "WorkflowCancelled",
         ),
     ),
     Page(

@@ -47,7 +47,12 @@ from ._workflows.definitions import (
     check_compensation,
     step_options,
 )
-from ._workflows.description import WorkflowDescription, WorkflowMessage, WorkflowStep
+from ._workflows.description import (
+    WorkflowDescription,
+    WorkflowFailure,
+    WorkflowMessage,
+    WorkflowStep,
+)
 from ._workflows.dispatchers import QueueSummary, ScheduleSummary
 from ._workflows.errors import StepFailed, WorkflowCancelled
 from ._workflows.fan_out import ChildRun
@@ -69,6 +74,7 @@ __all__ = [
     "Backoff",
     "RetryAfter",
     "WorkflowDescription",
+    "WorkflowFailure",
     "WorkflowMessage",
     "WorkflowStep",
     "WorkflowSummary",

@@ -32,6 +32,9 @@ class _OneLine(logging.Filter):
         if not message.isprintable():
             record.msg, record.args = plain(message), ()
         fields = vars(record)
+        if "_traceback" in fields:
+            # A formatter prints this text instead of formatting `exc_info`.
+            record.exc_text = fields.pop("_traceback")
         for name in [name for name in fields if name in _FIELDS or name.startswith("unanimity_")]:
             value = fields[name]
             if isinstance(value, str) and not value.isprintable():

@@ -135,6 +135,19 @@ def abort_run(run_id: str) -> Markup:
     return action("Abort", explanation, "abort", "risky", id=run_id)
 
 
+def for_schedule(id: str, *, is_paused: bool) -> list[Markup]:
+    """Create the buttons of a schedule."""
+    pause = f"{id} starts no runs until you resume it. An open run continues."
+    resume = f"{id} continues with its next time. The times of the pause are not made up for."
+    now = f"Starts an additional run of {id}, even during a pause or while another run is open."
+    return [
+        action("Resume", resume, "resume-schedule", "first", schedule=id)
+        if is_paused
+        else action("Pause", pause, "pause-schedule", schedule=id),
+        action("Run now", now, "run-schedule", schedule=id),
+    ]
+
+
 def send_message(run_id: str, topics: Sequence[str]) -> Markup:
     """Create the button that sends a message. `topics` are those that the run is waiting for."""
     # A topic that the page would alter cannot be suggested.

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote
 
@@ -55,6 +55,9 @@ _CHANGED_MAX = 100
 _SIGNED_BY_SERVICE = (
     "/act/pause",
     "/act/resume",
+    "/act/pause-schedule",
+    "/act/resume-schedule",
+    "/act/run-schedule",
     "/act/approve-draft",
     "/act/reject-draft",
     "/act/revert-draft",
@@ -270,6 +273,15 @@ def _send(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, 
     return url_of("/run", id=values["id"]), "The message was sent"
 
 
+def _schedule(
+    command: str, source: Source, values: Mapping[str, str], reason: str
+) -> tuple[str, str]:
+    run_id = source.change_schedule(values["schedule"], command, reason, values["by"])
+    if run_id is not None:
+        return url_of("/run", id=run_id), "The run was started"
+    return "/workflows?show=schedules", f"{values['schedule']} was {command}d"
+
+
 def _pause(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.pause(values["store"], reason, values["by"])
     return "/stores", f"{values['store']} is paused"
@@ -293,6 +305,9 @@ _ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]]
     "/act/cancel-run": _cancel_run,
     "/act/retry-run": _retry_run,
     "/act/send": _send,
+    "/act/pause-schedule": partial(_schedule, "pause"),
+    "/act/resume-schedule": partial(_schedule, "resume"),
+    "/act/run-schedule": partial(_schedule, "run"),
     "/act/pause": _pause,
     "/act/resume": _resume,
     "/act/release": _release,
@@ -308,6 +323,7 @@ _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/coordination": coordinations.one,
     "/workflows": workflows.listing,
     "/run": run_page.one,
+    "/step": run_page.step,
     "/drafts": drafts.listing,
     "/draft": drafts.one,
     "/history.csv": download.as_csv,

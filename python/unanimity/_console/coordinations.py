@@ -21,7 +21,8 @@ from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
 from .._types import CoordinationType, TransactionState
 from .._views.data import as_json
-from .._views.model import Diff, Facts, Section, Table
+from .._views.masked import masked
+from .._views.model import Code, Diff, Facts, Section, Table
 from .actions import actions, for_record, redrive
 from .failures import BAD
 from .frame import Frame, notice, page, pager, section
@@ -41,6 +42,7 @@ from .markup import (
 from .overview import coordination_table
 from .refused import REFUSED, Rejection
 from .run_page import page_of_call, page_of_run
+from .tracebacks import failure_card, traceback_block
 from .words import in_words
 
 if TYPE_CHECKING:
@@ -323,7 +325,8 @@ def one(context: PageContext, frame: Frame, coordination_id: str | None = None) 
         _error_notice(record),
         actions([*_steps_to_redrive(record), *for_record(record)]),
     ]
-    found = record._view().sections
+    main = record._traceback if record.error_message else None
+    found = [it for it in record._view().sections if not (isinstance(it, Code) and it.text == main)]
     # Pictures first.
     parts += [
         _part(part) for part in sorted(found, key=lambda part: isinstance(part, _TEXT_SECTIONS))
@@ -363,7 +366,7 @@ def _input(record: CoordinationRecord) -> Markup | None:
         given = {name: value for name, value in operation.items() if name not in _OPERATION_FACTS}
         if given:
             name = tag("h3", operation.get("operation_id", operation["store"]))
-            shown.append((name, json_block(given)))
+            shown.append((name, json_block(masked(given))))
     return tag("div", section("Input", shown), class_="input") if shown else None
 
 
@@ -371,7 +374,10 @@ def _error_notice(record: CoordinationRecord) -> Markup | None:
     if not record.error_message:
         return None
     is_bad = record.state is TransactionState.FAILED
-    return notice(sentence(in_words(record.error_message)), is_bad=is_bad)
+    message = sentence(in_words(record.error_message))
+    if (traceback := record._traceback) is None:
+        return notice(message, is_bad=is_bad)
+    return failure_card("A step has failed", message, traceback)
 
 
 def _steps_to_redrive(record: CoordinationRecord) -> list[Markup]:
@@ -390,6 +396,10 @@ def _part(part: Section) -> Markup | None:
             if name not in _HIDDEN_FACTS and value is not None
         ]
         return section("Facts", facts(about))
+    if isinstance(part, Code):
+        title = tag("summary", part.title[:1].upper() + part.title[1:])
+        details = tag("details", title, traceback_block(part.text), open=part.is_open)
+        return tag("section", details, data_id=part.title)
     if isinstance(part, Table):
         rows = [[_display_cell(cell) for cell in row] for row in part.rows[:_CELLS_MAX]]
         if not rows:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
 from .._workflows.dispatchers import ScheduleList, ScheduleSummary, queues_in, schedules_in
 from .._workflows.listing import run_filter
+from .actions import actions, for_schedule
 from .frame import pager, section
-from .markup import Markup, link_to_run, table, tag, url_of
+from .markup import Markup, link_to_run, table, tag, url_of, visit
 from .run_page import link_to_workflow
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def _read_page(
         queues = queues_in(rows)._table()
         columns, cells = queues.columns, queues.rows
     else:
-        columns = ScheduleList._COLUMNS
+        columns = (*ScheduleList._COLUMNS, *(("actions",) if visit.get().can_change else ()))
         cells = [_linked_row(it) for it in schedules_in(context.reader, rows)]
     cells = [["-" if cell is None else cell for cell in row] for row in cells]
     return table(columns, cells, "") if cells else None, following
@@ -62,4 +63,5 @@ def _linked_row(schedule: ScheduleSummary) -> list[object]:
     cells["schedule"] = tag("a", schedule.id, href=runs, class_="name")
     cells["workflow"] = link_to_workflow(schedule.workflow)
     cells["last run"] = schedule.last_run and link_to_run(schedule.last_run)
-    return list(cells.values())
+    buttons = actions(for_schedule(schedule.id, is_paused=schedule.is_paused))
+    return [*cells.values(), *([] if buttons is None else [buttons])]

@@ -290,13 +290,58 @@ textarea { height: auto; resize: vertical; font-family: ui-monospace, Menlo, Con
   padding: .08em .45em; font-size: .84em; text-decoration: none; }
 .labels a:hover { text-decoration: underline; }
 .errors { margin: .3rem 0 0; padding: 0; list-style: none; font-size: .9em; }
-.errors time { color: var(--soft); }
+.errors li { padding: .15rem 0; overflow-wrap: anywhere; }
+.errors li > div { padding-left: 1.06em; }
+.errors time { color: var(--soft); margin: 0 .8em; white-space: nowrap; }
+summary { cursor: pointer; }
+.failure h2 { font-size: .84rem; color: var(--soft); font-weight: 600; }
+.failure.bad h2 { color: var(--bad); }
+.failure .said { margin: .15rem 0 .4rem; font-size: 1.05rem; font-weight: 600;
+  overflow-wrap: anywhere; max-height: 9em; overflow: auto; }
+.places { margin: 0; padding: 0; list-style: none; color: var(--soft); overflow-wrap: anywhere; }
+.places li { margin: .15rem 0; }
+.places code { color: var(--text); }
+.traceback { margin: .7rem 0 .2rem; padding: .6rem 0; background: var(--page); overflow: auto;
+  border: 1px solid var(--line); border-radius: 8px; max-height: 38rem;
+  font: .82rem/1.55 ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; }
+.traceback span { display: inline-block; min-width: 100%; padding: 0 .9rem; }
+.traceback .library, .traceback .structure { color: var(--soft); }
+.traceback .culprit { background: var(--bad-tint); }
+.traceback .raised { color: var(--bad); font-weight: 600; white-space: pre-wrap;
+  overflow-wrap: anywhere; }
+.steps > details { border-top: 1px solid var(--line); }
+.steps > details > summary { display: grid; gap: .2rem .9rem; align-items: baseline;
+  grid-template-columns: .6rem minmax(7rem, 13rem) 6rem minmax(0, 1fr) 5.6rem 5.2rem;
+  padding: .5rem .4rem; list-style: none; }
+.steps > details > summary::-webkit-details-marker { display: none; }
+.steps > details > summary::before { content: ""; width: .42rem; height: .42rem; align-self: center;
+  border: solid var(--soft); border-width: 0 2px 2px 0; transform: rotate(-45deg); }
+.steps > [open] > summary::before { transform: rotate(45deg); }
+.steps > details > summary:hover { background: var(--page); }
+.steps b { font-weight: 600; overflow-wrap: anywhere; }
+.steps b .note { font-weight: 400; }
+.steps > details > summary > .note { font-size: .87rem; text-align: right; white-space: nowrap; }
+.preview { overflow: hidden; text-overflow: ellipsis; white-space: nowrap; color: var(--soft);
+  font: .82rem ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; }
+.preview.error { color: var(--bad); }
+.steps .body { padding: .2rem .4rem .6rem 1.9rem; font-size: .93rem; }
+.body h3 { margin-top: .8rem; font-size: .84rem; color: var(--soft); }
+.body > p { margin: .6rem 0 0; font-size: .87rem; }
+.values { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(22rem, 100%), 1fr));
+  column-gap: 1.1rem; }
+.values > * { min-width: 0; }
+.body .values pre { background: var(--page); border-radius: 8px; padding: .5rem .8rem;
+  margin-bottom: 0; }
+.large summary { overflow-wrap: anywhere; font-size: .9rem; }
+.stream td:first-child { width: 6rem; color: var(--soft); }
+.stream td { max-width: none; }
+td .actions { margin: 0; flex-wrap: nowrap; }
+td .actions:has([open]) { flex-wrap: wrap; min-width: 16rem; }
+td .actions summary { white-space: nowrap; padding: .12rem .6rem; }
 td .name { display: inline-block; width: max-content; max-width: 14rem; }
-td summary { cursor: pointer; }
 form button { padding: .42rem 1rem; height: 2.4rem; }
 .pager { display: flex; gap: .6rem; margin-top: .9rem; }
 section > p:first-child { margin-top: 0; }
-.fold summary { cursor: pointer; }
 .fold[open] summary span { display: none; }
 .fold[open] summary::after { content: "Less"; color: var(--soft); }
 .whole { white-space: pre-wrap; max-height: 24rem; overflow: auto; }
@@ -338,6 +383,10 @@ section > p:first-child { margin-top: 0; }
   td::before { content: attr(data-name); color: var(--soft); font-size: .87rem; }
   td .name { width: auto; }
   td > * { justify-self: start; min-width: 0; }
+  .steps > details > summary { grid-template-columns: .6rem minmax(0, 1fr) auto; }
+  .steps .preview, .steps > details > summary > .note { grid-column: 2 / -1; text-align: left; }
+  .steps > details > summary > :empty { display: none; }
+  .steps .body { padding-left: .4rem; }
   dl { grid-template-columns: 1fr; gap: 0; }
   dd { margin-bottom: .5rem; }
 }

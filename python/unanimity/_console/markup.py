@@ -46,6 +46,8 @@ _VOID = frozenset(("input", "img", "meta", "link", "br"))
 # Longer text in a table cell is collapsed.
 _SHOWN_CHARACTERS = 160
 _JSON_CHARACTERS_MAX = 20_000
+_JSON_CHARACTERS_SHOWN = 1_000
+_JSON_LINES_SHOWN = 20
 
 
 def tag(element: str, /, *children: object, **attributes: object) -> Markup:
@@ -156,13 +158,21 @@ def shown(value: object) -> Markup:
     return tag("details", tag("summary", begin), tag("div", text, class_="whole"), class_="fold")
 
 
-def json_block(value: object) -> Markup:
-    """Render a value as indented JSON, truncating a very long one."""
+def json_block(value: object, most: int = _JSON_CHARACTERS_MAX) -> Markup:
+    """Render a value as indented JSON. A long one is collapsed, and cut at `most` characters."""
     text = as_json(value, indent=2)
-    lines = [plain(line) for line in text[:_JSON_CHARACTERS_MAX].splitlines()]
-    if (more := len(text) - _JSON_CHARACTERS_MAX) > 0:
-        lines.append(f"… and {more} more characters; use `unanimity show` to see everything")
-    return tag("pre", Markup("\n".join(map(escape, lines))))
+    lines = [plain(line) for line in text[:most].splitlines()]
+    if (more := len(text) - most) > 0:
+        lines.append(f"… and {more:,} more characters")
+    block = tag("pre", Markup("\n".join(map(escape, lines))))
+    if len(lines) <= _JSON_LINES_SHOWN and len(text) <= _JSON_CHARACTERS_SHOWN:
+        return block
+    begin = " ".join(text[: 4 * _SHOWN_CHARACTERS].split())
+    summary = (
+        tag("code", f"{begin_of(begin, _SHOWN_CHARACTERS // 2)}…"),
+        f" {len(text):,} characters",
+    )
+    return tag("details", tag("summary", summary, class_="note"), block, class_="large")
 
 
 def link_to_run(run_id: str) -> Markup:

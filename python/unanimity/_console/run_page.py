@@ -8,23 +8,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
 from .._base.workflow_names import call_in, is_dispatcher
 from .._engine import CANCEL_TOPIC, RunHistory
 from .._history.operators import unsigned
 from .._history.records import CoordinationRecord
 from .._runtime.http_server import Response
 from .._views.data import as_json
+from .._views.masked import masked
 from .._views.svg import svg_of_picture
-from .._workflows.description import (
-    WorkflowDescription,
-    WorkflowStep,
-    current_arguments,
-    format_counts,
-    read_run,
-)
+from .._workflows.describing import read_run
+from .._workflows.description import WorkflowDescription, format_counts
 from .actions import abort_run, actions, cancel_run, redrive, resolve_step, retry_run, send_message
-from .frame import Frame, notice, page, pager, section
+from .frame import Frame, notice, page, section
 from .markup import (
     Markup,
     drawing,
@@ -41,6 +36,8 @@ from .markup import (
     url_of,
 )
 from .run_audit import interventions_in_run
+from .run_steps import state_of, step_details, steps_section
+from .tracebacks import failure_card
 
 if TYPE_CHECKING:
     from .console import PageContext
@@ -48,7 +45,13 @@ if TYPE_CHECKING:
 _ROWS = 200
 _PARKED_MAX = 20
 _VALUE_CHARACTERS_MAX = 2_000
-_STEP_HEADERS = ("step", "state", "attempts", "started", "duration", "error", "id")
+_STREAM_ROWS = 20
+_FAILURES = {
+    "failed": "The run has failed",
+    "parked": "The run is parked",
+    "retrying": "A step is being retried",
+    "undoing": "The run has failed, and its steps are being compensated",
+}
 
 
 def one(context: PageContext, frame: Frame) -> Response:
@@ -63,13 +66,31 @@ def one(context: PageContext, frame: Frame) -> Response:
     return page(frame, "/workflows", "Run not found", notice(words), status=404, is_live=False)
 
 
+def step(context: PageContext, frame: Frame) -> Response:
+    """Show all values and attempts of the step whose run and id are in the query."""
+    record, id = _record_of_run(context, context.query.get("run", "")), context.query.get("id")
+    run = None if record is None else _described(context, record)
+    found = [] if run is None else [it for it in run.steps if it.coordination_id == id]
+    if run is None or not found:
+        words = "The journal has no such step. A run that continues as new drops its earlier steps."
+        return page(frame, "/workflows", "Step not found", notice(words), status=404, is_live=False)
+    summary = tag("p", pill(state_of(run, found[-1])), " in the run ", link_to_run(run.id))
+    details = tag("section", step_details(found[-1], is_whole=True), class_="body")
+    is_open = found[-1].duration is None
+    return page(frame, "/workflows", found[-1].name, summary, details, is_live=is_open)
+
+
+def _described(context: PageContext, record: CoordinationRecord) -> WorkflowDescription:
+    return read_run(context.reader, record, context.alive, context.status["processes"])
+
+
 def page_of_call(context: PageContext, frame: Frame, id: str) -> Response | None:
     """Show the run that has a step with this id. Returns None if there is no such step."""
     call = call_in(id)
     record = None if call is None else _record_of_run(context, call[0])
     if record is None:
         return None
-    run = read_run(context.reader, record, context.alive)
+    run = _described(context, record)
     is_known = any(step.coordination_id == id for step in run.steps)
     return _page(context, frame, record, run) if is_known else None
 
@@ -79,7 +100,7 @@ def page_of_run(context: PageContext, frame: Frame, record: CoordinationRecord) 
     if is_dispatcher(record.coordination_id):
         words = f"{record.coordination_id} is a queue or a schedule. The Workflows tab lists them."
         return page(frame, "/workflows", "Run not found", notice(words), status=404, is_live=False)
-    return _page(context, frame, record, read_run(context.reader, record, context.alive))
+    return _page(context, frame, record, _described(context, record))
 
 
 def link_to_workflow(name: str) -> Markup:
@@ -116,24 +137,47 @@ def _page(
         ", a run of ",
         link_to_workflow(run.workflow),
         None if run.parent is None else (", called by ", link_to_run(run.parent)),
+        None if run.process is None else (", in the process ", tag("code", run.process)),
     )
-    is_bad = run.state in ("parked", "failed", "orphaned")
     timeline = drawing(svg_of_picture(run._lanes()), "timeline of the steps in the table below")
     parts = {
         "summary": summary,
-        "message": notice(_message(run), is_bad=is_bad) if run.message else None,
+        "message": _notice(run),
         "buttons": actions(_buttons(record, run)) if is_open else None,
         "parked": _parked(run) if is_open else None,
+        "cause": _earlier_failure(run),
         "timeline": tag("section", timeline),
-        "steps": _steps(run, context.query.get("from", "")),
+        "steps": steps_section(run, context.query.get("from", ""), _ROWS),
+        "values": _values(run),
+        "streams": _streams(run),
         "messages": _messages(run, records),
         "operators": _interventions(record, records),
         "facts": _facts(record, run),
-        "values": _values(record, records if run.generation else None),
     }
     # Each part keeps its place, so that a refresh does not disturb a form that is being filled in.
     content = [tag("div", part, data_id=name, class_="part") for name, part in parts.items()]
     return page(frame, "/workflows", run.id, content, is_live=is_open)
+
+
+def _notice(run: WorkflowDescription) -> Markup | None:
+    if not run.message:
+        return None
+    is_bad = run.state in ("parked", "failed", "orphaned")
+    if run.traceback is None:
+        return notice(_message(run), is_bad=is_bad)
+    title = _FAILURES.get(run.state, "The latest error")
+    return failure_card(title, run.message, run.traceback, is_bad=is_bad)
+
+
+def _earlier_failure(run: WorkflowDescription) -> Markup | None:
+    """Show an error of the function that the message of the run no longer quotes."""
+    last = run.failures[-1] if run.failures else None
+    is_undone = any(step.kind == "compensation" for step in run.steps)
+    if last is None or not (is_undone or run.state == "failed"):
+        return None
+    if run.traceback is not None and (run.duration is not None or last.traceback == run.traceback):
+        return None
+    return failure_card("The earlier error of the workflow function", last.error, last.traceback)
 
 
 def _message(run: WorkflowDescription) -> Markup:
@@ -141,6 +185,8 @@ def _message(run: WorkflowDescription) -> Markup:
     assert run.message is not None
     if run.joined is not None:
         return join(["This run has joined ", link_to_run(run.joined), ", which does its work."])
+    if run.queue_position is not None and run.message == run.waits_for:
+        return join([f"This run {run.message}. It is number {run.queue_position:,} in the queue."])
     if run.message == run.waits_for:
         return join([f"This run {run.message}."])
     if run.state == "orphaned":
@@ -177,43 +223,6 @@ def _note(words: str, is_shown: bool) -> Markup | None:
     return tag("span", words, class_="note") if is_shown else None
 
 
-def _steps(run: WorkflowDescription, cursor: str) -> Markup:
-    """List the latest steps, or those before the position `cursor`."""
-    count = len(run.steps)
-    end = min(int(cursor), count) if cursor.isdecimal() and len(cursor) < 10 else count
-    begin = max(end - _ROWS, 0)
-    rows = map(_step_row, run.steps[begin:end])
-    empty = "No step has started yet." if run.duration is None else "The run had no steps."
-    links = pager("/run", {"id": run.id, "from": cursor}, str(begin) if begin else None)
-    note = _note(f"{begin + 1} to {end} of {count}", count > _ROWS)
-    return section("Steps", table(_STEP_HEADERS, rows, empty), links, note=note)
-
-
-def _step_row(step: WorkflowStep) -> tuple[object, ...]:
-    id = step.coordination_id
-    link = tag("span", id, class_="name")
-    if step.kind == "child":
-        link = link_to_run(id)
-    elif step.kind == "transaction":
-        link = tag("a", id, href=url_of("/coordination", id=id), class_="name")
-    kind = _note(f" {step.kind}", step.kind in ("child", "transaction") and step.name != step.kind)
-    took = "-" if step.duration is None else step.duration
-    name = tag("span", step.name, kind, class_="name")
-    return name, pill(step.state), step.attempts, step.started_at, took, _errors(step), link
-
-
-def _errors(step: WorkflowStep) -> Markup:
-    """Render a step's current error, the time of its next attempt and its failed attempts."""
-    parts: list[object] = [tag("div", shown(step.error))] if step.error else []
-    if step.state == "retrying" and step.next_attempt_at is not None:
-        parts.append(tag("div", "next attempt at ", shown(step.next_attempt_at), class_="note"))
-    if step.errors and [error for _, error in step.errors] != [step.error]:
-        items = [tag("li", shown(at), " ", shown(error)) for at, error in step.errors]
-        summary = tag("summary", count_of(len(items), "recorded error"), class_="note")
-        parts.append(tag("details", summary, tag("ul", items, class_="errors")))
-    return tag("div", parts) if parts else join([])
-
-
 def _messages(run: WorkflowDescription, records: str | None) -> Markup | None:
     if not run.messages:
         return None
@@ -221,13 +230,11 @@ def _messages(run: WorkflowDescription, records: str | None) -> Markup | None:
     rows = []
     for message in run.messages[-_ROWS:]:
         found = None if history is None else history.message(message.id)
-        value = "" if found is None else as_json(found[2])
+        value = "" if found is None else as_json(masked(found[2]))
         if found is not None and message.topic == CANCEL_TOPIC:
             value = unsigned(found[2])
-        if len(value) > _VALUE_CHARACTERS_MAX:
-            value = f"{value[:_VALUE_CHARACTERS_MAX]}…"
         state = "delivered" if message.is_delivered else "not delivered"
-        rows.append((message.topic, message.sent_at, state, value))
+        rows.append((message.topic, message.sent_at, state, _cut(value)))
     note = _note(f"the last {_ROWS} of {len(run.messages)}", len(run.messages) > _ROWS)
     return section("Messages", table(("topic", "sent", "state", "value"), rows, ""), note=note)
 
@@ -245,6 +252,7 @@ def _facts(record: CoordinationRecord, run: WorkflowDescription) -> Markup:
         ("labels", labels_of(run.labels)),
         ("activity", None if run.waits_for == run.message else run.waits_for),
         ("queue", run.queue),
+        ("position in the queue", run.queue_position),
         ("generation", run.generation or None),
         ("streams", format_counts(run.streams)),
         ("started", run.started_at),
@@ -255,11 +263,35 @@ def _facts(record: CoordinationRecord, run: WorkflowDescription) -> Markup:
     return section("Facts", facts(fact for fact in about if fact[1] is not None))
 
 
-def _values(record: CoordinationRecord, records: str | None) -> Markup | None:
+def _values(run: WorkflowDescription) -> Markup | None:
     """Show the arguments of the run, and its result if it has one."""
-    arguments = current_arguments(record, records)
-    result = record.steps[0].result if record.steps else None
-    parts = [section("Input", json_block(arguments))] if arguments else []
-    if isinstance(result, dict) and result.get("value") is not None:
-        parts.append(section("Result", json_block(result["value"])))
-    return tag("div", parts, class_="input") if parts else None
+    parts = [section("Input", json_block(run.arguments))] if run.arguments else []
+    if run.result is not None:
+        parts.append(section("Result", json_block(run.result)))
+    return tag("div", parts, class_="input values") if parts else None
+
+
+def _streams(run: WorkflowDescription) -> Markup | None:
+    """Show the latest values of each stream."""
+    parts = []
+    for name, values in run.stream_values.items():
+        latest = run._numbered(name, values[-_STREAM_ROWS:])
+        rows = [(position, _cut(as_json(value))) for position, value in latest]
+        note = _note(
+            f"the last {len(rows)} of {run.streams[name]:,}", run.streams[name] > len(rows)
+        )
+        title = tag("div", tag("h3", name), note, class_="title")
+        parts.append(
+            tag(
+                "div",
+                title,
+                table(("position", "value"), rows, ""),
+                class_="case stream",
+                data_id=name,
+            )
+        )
+    return section("Streams", parts) if parts else None
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= _VALUE_CHARACTERS_MAX else f"{text[:_VALUE_CHARACTERS_MAX]}…"

@@ -28,13 +28,14 @@ METHODS = frozenset(
         *("interventions", "count_ended", "events", "stream", "stream_version", "last_event"),
         *("begin_work", "result_of_work", "cancel_work", "list_runs", "read_run"),
         *("send", "resolve_call", "drafts", "draft", "draft_diff", "decide_draft", "revert_draft"),
+        "change_schedule",
     )
 )
 _MUTATING = frozenset(
     (
         *("redrive", "redrive_steps", "resolve", "abort", "pause", "resume", "release"),
         *("begin_work", "result_of_work", "cancel_work", "send", "resolve_call"),
-        *("decide_draft", "revert_draft"),
+        *("decide_draft", "revert_draft", "change_schedule"),
     )
 )
 

@@ -100,6 +100,13 @@ class ServiceClient:
         """Send a message to a workflow run. Returns False if the run has finished."""
         return bool(self._call("send", run_id=run_id, topic=topic, value=value, id=id))
 
+    def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
+        """Pause or resume a schedule, or run it now and return the id of the run."""
+        run: str | None = self._call(
+            "change_schedule", id=id, command=command, reason=reason, by=by
+        )
+        return run
+
     def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
         """End a step of a workflow run. Returns False if the run has finished."""
         arguments = {"run_id": run_id, "call": call, "outcome": outcome, "reason": reason}

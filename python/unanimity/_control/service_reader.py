@@ -150,6 +150,17 @@ class ServiceReader:
             lambda coordinator, future: coordinator.runs().send(run_id, id, topic, value, future)
         )
 
+    def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
+        """Pause or resume a schedule, or run it now and return the id of the run."""
+        from .._workflows.schedules import Schedule, change
+
+        schedule = Schedule(Internals(self.service()).required_workflows(), id)
+        run_id = self._run_on_loop(lambda _: change(schedule, command))
+        did = "ran" if command == "run" else f"{command}d"
+        self._record_intervention(f"{did} the schedule {id}", reason, by)
+        _log(f"{command} the schedule {id}", reason, by)
+        return run_id
+
     def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
         """End a step of a workflow run. Returns False if the run has finished."""
         _log(f"resolve {run_id}//{call} as {outcome}", reason)

@@ -8,7 +8,7 @@ only one change, because each opening of a journal provides only one writer.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -17,7 +17,7 @@ from .._base.contexts import contextmanager
 from .._base.ids import mint
 from .._base.workflow_names import call_in
 from .._engine import CANCEL_TOPIC, RETRY_TOPIC
-from .._exceptions import InvalidRequest
+from .._exceptions import InvalidRequest, InvalidUse
 from .._history.steps import cause_of
 from .._workflows.listing import reject_dispatcher, summary_of
 from .._workflows.values import plain
@@ -48,6 +48,8 @@ class Source:
     open_for_writing: Callable[[], AbstractContextManager[Reader]]
     options: tuple[tuple[str, str], ...] = ()
     """The command-line options that locate the journal, such as `journal` and its path."""
+    change_schedule_alone: Callable[[str, str], str | None] | None = None
+    """Changes a schedule if no service on this machine can."""
 
     def describe(self, coordination_id: str) -> dict[str, Any] | None:
         """Return the details of a coordination.
@@ -146,6 +148,19 @@ class Source:
         run_id = self._follow_joins(run_id)
         self._open_run(run_id)
         self._send(run_id, topic, plain(value, "the message"), mint() + SENT_BY_OPERATOR + reason)
+
+    def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
+        """Pause or resume a schedule, or run it now and return the id of the run."""
+        for service in self.services().values():
+            # A service that was created without workflows cannot do this.
+            with suppress(InvalidUse):
+                return service.change_schedule(id, command, reason, by)
+        if self.change_schedule_alone is None:
+            raise InvalidRequest(
+                "no running service on this machine has workflows; start one with "
+                "CoordinationService(..., workflows=[...])"
+            )
+        return self.change_schedule_alone(id, command)
 
     def _follow_joins(self, run_id: str) -> str:
         """Return the run that does this run's work, which is a later one after a debounce."""

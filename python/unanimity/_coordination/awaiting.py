@@ -8,18 +8,33 @@ attempt exists, because the caller would then repeat the work under another id.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from .._exceptions import InvalidRequest
+from .._exceptions import InvalidRequest, UnanimityError
 from .._types import CoordinationResult, Outcome
+from .._values.tracebacks import RemoteTraceback
 from .attempts import attempt_id
 
 if TYPE_CHECKING:
     from .service import ServiceCore
 
-__all__ = ["end_for_caller", "status_for_caller"]
+__all__ = ["add_recorded_cause", "end_for_caller", "status_for_caller"]
 
 _POLL_SECONDS = (0.02, 1.0)
+_OF_FAILED_STEPS = frozenset(
+    ("transaction.aborted.step", "transaction.aborting", "saga.parked", "eventual.parked")
+)
+
+
+async def add_recorded_cause(service: ServiceCore, result: CoordinationResult) -> None:
+    """Make `raise_for_state` show the traceback of a step that has failed elsewhere or earlier."""
+    if result.code in _OF_FAILED_STEPS and "_cause" not in vars(result):
+        # The caller must get its result even if the journal has just become unavailable.
+        with suppress(UnanimityError):
+            record = await service._describe(result.coordination_id)
+            if record is not None and (text := record._traceback):
+                vars(result)["_cause"] = RemoteTraceback(text)
 
 
 async def end_for_caller(service: ServiceCore, coordination_id: str) -> CoordinationResult:
@@ -32,6 +47,8 @@ async def end_for_caller(service: ServiceCore, coordination_id: str) -> Coordina
             break
         result = await service._end_of(known.coordination_id)
         number += 1
+    if not result.success:
+        await add_recorded_cause(service, result)
     return result
 
 
@@ -50,6 +67,7 @@ async def status_for_caller(
     if found is not None:
         # `if status:` tests whether the id is known, not whether it has committed.
         found.__dict__["_is_status"] = True
+        await add_recorded_cause(service, found)
     return found
 
 

@@ -69,7 +69,7 @@ from .adapters import (
     store_for_engine,
 )
 from .attempts import Attempts, IdLock
-from .awaiting import end_for_caller, status_for_caller
+from .awaiting import add_recorded_cause, end_for_caller, status_for_caller
 from .builders import (
     alerting_of,
     consensus_of,
@@ -504,6 +504,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         if not result.success:
             self._refusals.note(result)
             self._rejections.publish(self.event_bus, result)
+            await add_recorded_cause(self, result)
         return result
 
     async def _coordinate(
@@ -525,6 +526,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         if not result.success:
             self._refusals.note(result)
             self._rejections.publish(self.event_bus, result)
+            await add_recorded_cause(self, result)
         return result
 
     @asynccontextmanager

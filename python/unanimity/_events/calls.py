@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from .._runtime.exits import is_for_program
-from .._stores.errors import log_store_error
+from .._stores.errors import report_store_error
 from .crossing import Crossing
 
 __all__ = ["HandlerCalls", "SubscriberGone"]
@@ -86,8 +86,8 @@ class HandlerCalls:
         except BaseException as error:
             if is_for_program(error):
                 raise
-            log_store_error(self._name, "handler", None, error)
-            return f"{self._name}: handler() raised {type(error).__name__}: {error}"
+            _, described, _ = report_store_error(self._name, "handler", None, error)
+            return f"{self._name}: handler() raised {described}"
         return None
 
 

@@ -142,6 +142,19 @@ class CoordinationRecord(Drawn):
         return self.error_message or self._run["message"] or activity_of(self._run)
 
     @property
+    def _traceback(self) -> str | None:
+        """The traceback of the error that has ended a run or a saga, or has parked a saga."""
+        if self._run is not None:
+            result = self.steps[0].result if self.steps else None
+            return result.get("error", {}).get("traceback") if isinstance(result, dict) else None
+        raised = [step for step in self.steps if step.tracebacks]
+        parked = [step.traceback for step in raised if step.state == "parked"]
+        # A step that has succeeded in the end was not the reason.
+        named = [step for step in raised if f"'{step.operation_id}'" in (self.error_message or "")]
+        failed = [it.text for step in named for it in step.tracebacks if it.work == "execute"]
+        return parked[0] if parked else failed[-1] if failed else None
+
+    @property
     def duration(self) -> timedelta | None:
         """The time from start to finish, or None if the coordination is still open."""
         return None if self.completed_at is None else self.completed_at - self.created_at

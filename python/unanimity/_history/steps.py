@@ -8,11 +8,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._base.module_names import keep_module_name
 from .._base.times import fields_in
 from .operators import unsigned
+
+
+class StepTraceback(NamedTuple):
+    """The traceback of an attempt. `work` is "execute" or "compensate"."""
+
+    work: str
+    attempt: int
+    text: str
 
 
 @dataclass(frozen=True)
@@ -22,7 +30,8 @@ class StepRecord:
     `state` is "pending", "executing", "completed", "failed", "compensating", "compensated" or
     "parked". `result` is the operation's return value, or None if it returned nothing or has not
     completed. `redrives` holds the reason for each retry by an operator, with the name and the
-    time.
+    time. `tracebacks` has the first and the latest traceback of the step and of its compensation,
+    each as `(work, attempt, text)`.
 
     Examples:
         >>> service = memory_service(["flights"])
@@ -46,12 +55,19 @@ class StepRecord:
     compensation_started_at: datetime | None
     compensated_at: datetime | None
     redrives: list[str] = field(default_factory=list)
+    tracebacks: list[StepTraceback] = field(default_factory=list)
+
+    @property
+    def traceback(self) -> str | None:
+        """The latest traceback of the step or its compensation."""
+        return self.tracebacks[-1].text if self.tracebacks else None
 
     @classmethod
     def from_engine(cls, row: dict[str, Any]) -> StepRecord:
         """Convert a dict returned by the engine."""
         note = None if row["note"] is None else unsigned(row["note"])
-        return cls(**{**fields_in(row, cls), "note": note})
+        tracebacks = [StepTraceback(*it) for it in row.get("tracebacks", ())]
+        return cls(**{**fields_in(row, cls), "note": note, "tracebacks": tracebacks})
 
     def moments(self) -> list[tuple[datetime, str]]:
         """Return the step's events with their times."""

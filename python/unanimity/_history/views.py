@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of
-from .._views.model import Facts, Section, State, Steps, Table, View
+from .._views.model import Code, Facts, Section, State, Steps, Table, View
 
 if TYPE_CHECKING:
     from .overview import Overview
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 _HISTORY = ("id", "state", "type", "stores", "ops", "started", "ms", "message")
 _REPORT_IDS_SHOWN = 5
+_TRACEBACKS_MAX = 20
 
 
 def history_view(records: Sequence[CoordinationRecord]) -> View:
@@ -40,11 +41,22 @@ def history_view(records: Sequence[CoordinationRecord]) -> View:
 def record_view(record: CoordinationRecord) -> View:
     """Show the details of one coordination."""
     timeline = record.timeline()
-    sections: list[Section] = [Facts(_facts(record))]
+    sections: list[Section] = [Facts(_facts(record)), *_tracebacks(record)]
     if record.is_saga:
         sections.append(Steps(record.coordination_id, _with_operation_ids(record), record, False))
     sections += [timeline.lanes, *_tables(record), timeline.table()]
     return View("", record, sections)
+
+
+def _tracebacks(record: CoordinationRecord) -> list[Code]:
+    """Return the tracebacks of the steps, with the one that explains the outcome first."""
+    main, found = record._traceback, {}
+    for step in record.steps:
+        for work, attempt, text in step.tracebacks:
+            what = "the compensation of " if work == "compensate" else ""
+            title = f"traceback of {what}{step.operation_id}, attempt {attempt}"
+            found[step.operation_id, text] = Code(title, text, is_open=text == main or main is None)
+    return sorted(found.values(), key=lambda it: not it.is_open)[:_TRACEBACKS_MAX]
 
 
 def _with_operation_ids(record: CoordinationRecord) -> list[dict[str, object]]:

@@ -17,6 +17,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from opentelemetry.util.types import Attributes
 
 from .._base.workflow_names import WORKFLOW_KEY
+from .._runtime.steps import CALL_SPAN
 from .._types import CoordinationRequest, CoordinationResult
 
 # An observation from the engine: act, coordination_id, start and end in nanoseconds, ending, code,
@@ -100,6 +101,7 @@ def value_of(given: object) -> str:
 def make_current(span: Span) -> Context:
     inside = set_span_in_context(span)
     attach(inside)
+    CALL_SPAN.set(span)
     return inside
 
 

@@ -29,6 +29,7 @@ from .._base.contexts import contextmanager
 from .._base.log import logger
 from .._exceptions import ServiceClosed
 from .._types import CoordinationRequest, CoordinationResult, Outcome
+from .._values.tracebacks import Report
 from ..stores import StoreKind
 from .spans import (
     PROPAGATOR,
@@ -141,9 +142,18 @@ class Tracing:
         context.run(attach, get_current())
 
     @staticmethod
-    def fail_current(error: Exception) -> None:
+    def fail_current(report: Report) -> None:
         """Mark the current span as failed, even though the engine receives a normal response."""
-        fail(otel.get_current_span(), type(error).__qualname__, str(error))
+        with _logged("failed to record %s", type(report.error).__name__):
+            span = otel.get_current_span()
+            fail(span, type(report.error).__qualname__, report.message)
+            report.add_to(span)
+
+    def record_in_run(self, run_id: str, report: Report) -> None:
+        """Record the exception of a workflow function in the span of its run."""
+        if (trace := self._traces.get(run_id)) is not None:
+            with _logged("failed to record the exception of %r", run_id):
+                report.add_to(trace.span)
 
     def context_of_run(
         self, run_id: str, started_in: contextvars.Context | None

@@ -149,6 +149,8 @@ def _executor_future_of(waiter: object) -> asyncio.Future[Any] | None:
 
 # The engine reads this variable from the context of each request.
 CURRENT: ContextVar[RunningStep | None] = ContextVar("unanimity_step", default=None)
+CALL_SPAN: ContextVar[Any] = ContextVar("unanimity_call_span", default=None)
+"""The span of the current call of a store, if it is traced."""
 
 
 def waiting_for_thread() -> contextlib.AbstractContextManager[None]:

@@ -1,20 +1,23 @@
 """Logs exceptions from user-defined stores immediately, with their tracebacks.
 
-The engine decides how to handle the error. Invariant: a recurring error is logged at most once a
-minute, with the number of occurrences.
+The engine decides how to handle the error. Invariant: the first attempt of a step is logged
+unless it meets an outage; any other recurring error is logged once a minute, with its count.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from contextvars import Context
 
 from .._base.error_groups import members_of
 from .._base.log import logger
+from .._base.outages import is_outage
 from .._exceptions import Permanent
-from .._runtime.steps import AbandonedStep
+from .._runtime.steps import CALL_SPAN, AbandonedStep
+from .._values.tracebacks import Report, report_of
 
-__all__ = ["is_permanent", "log_store_error"]
+__all__ = ["is_permanent", "report_store_error"]
 
 _LOG = logger("unanimity.stores")
 _LOG_INTERVAL_SECONDS = 60.0
@@ -33,7 +36,7 @@ _PROGRAMMING_ERRORS = (
 )
 
 # For each kind of error, when it was last logged and how often it has occurred since.
-_logged: dict[tuple[str, str, type[BaseException]], tuple[float, int]] = {}
+_logged: dict[tuple[object, ...], tuple[float, int]] = {}
 
 
 def is_permanent(error: BaseException) -> bool:
@@ -41,39 +44,70 @@ def is_permanent(error: BaseException) -> bool:
     return all(isinstance(it, Permanent) for it in members_of(error))
 
 
-def log_store_error(
-    owner: str, method: str, coordination_id: str | None, error: BaseException
-) -> bool:
-    """Log a store method's exception, unless it is an expected one or was logged recently.
+def report_store_error(
+    owner: str,
+    method: str,
+    coordination_id: str | None,
+    error: BaseException,
+    step: tuple[str, str, int] | None = None,
+    traced: Context | None = None,
+) -> tuple[bool, str, str]:
+    """Log and trace the exception of a store's method or an event handler.
 
-    Returns whether the exception probably indicates a bug in the store's code.
+    `step` has the id, the type and the attempt of an operation. Returns whether the exception is
+    probably a bug, its class with its message, and its traceback.
     """
-    is_mistake = any(isinstance(it, _PROGRAMMING_ERRORS) for it in members_of(error))
-    is_expected = is_permanent(error) or isinstance(error, AbandonedStep)
-    if is_expected or not isinstance(error, (Exception, SystemExit)):
-        return False
-    kind, now = (owner, method, type(error)), time.monotonic()
+    if isinstance(error, AbandonedStep):
+        return False, f"{type(error).__name__}: {error}", ""
+    report = report_of(error)
+    if traced is not None and (span := traced.get(CALL_SPAN)) is not None:
+        report.add_to(span)
+    is_logged = isinstance(error, (Exception, SystemExit)) and not is_permanent(error)
+    is_mistake = is_logged and any(isinstance(it, _PROGRAMMING_ERRORS) for it in members_of(error))
+    if is_logged:
+        is_first = step is not None and step[2] <= 1 and not is_outage(error)
+        repeats = _repeats((owner, method, type(error), report.location), is_first=is_first)
+        if repeats is not None:
+            _log(owner, method, coordination_id, step, report, repeats, is_mistake=is_mistake)
+    # The dead letter of an event has only a message.
+    is_of_event = method in ("handler", "apply_event") and report.location is not None
+    described = f"{str(report)[:2_000]} (at {report.location})" if is_of_event else str(report)
+    return is_mistake, described.encode(errors="replace").decode(), report.traceback
+
+
+def _repeats(kind: tuple[object, ...], *, is_first: bool) -> int | None:
+    """Count an error. Returns how often it was not logged, or None if it must not be logged now."""
+    now = time.monotonic()
     last, count = _logged.get(kind, (None, 0))
-    if last is not None and now < last + _LOG_INTERVAL_SECONDS:
+    if not is_first and last is not None and now < last + _LOG_INTERVAL_SECONDS:
         _logged[kind] = last, count + 1
-        return is_mistake
+        return None
     if len(_logged) >= _KINDS_MAX:
         _logged.clear()
     _logged[kind] = now, 0
+    return count
+
+
+def _log(
+    owner: str,
+    method: str,
+    coordination_id: str | None,
+    step: tuple[str, str, int] | None,
+    report: Report,
+    repeats: int,
+    *,
+    is_mistake: bool,
+) -> None:
     name = owner.removeprefix("store '").removesuffix("'")
-    again = f" ({count} more times since it was last logged)" if count else ""
+    where = "" if step is None else f" in the step '{step[0]}' ({step[1]}) of '{coordination_id}'"
+    again = f" ({repeats} more times since it was last logged)" if repeats else ""
     advice = (
         "; this is probably a bug in the store's code, which retrying will not fix" * is_mistake
     )
+    fields = {"coordination_id": coordination_id, "store": name, "code": None}
     _LOG.log(
         logging.ERROR if is_mistake else logging.WARNING,
-        "%s: %s() raised %s%s%s",
-        owner,
-        method,
-        type(error).__name__,
-        again,
-        advice,
-        exc_info=error,
-        extra={"coordination_id": coordination_id, "store": name, "code": None},
+        "%s: %s() raised %s%s%s%s",
+        *(owner, method, type(report.error).__name__, where, again, advice),
+        **report.log_options(**fields, unanimity_step=step and step[0]),
     )
-    return is_mistake

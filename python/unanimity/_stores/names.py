@@ -64,6 +64,9 @@ def name_in(stores: Mapping[str, Any], store: object) -> str:
         names = [name for name, other in stores.items() if _unwrapped(other) is known]
     if len(names) == 1:
         return names[0]
+    if hasattr(stores, "name_of"):
+        # A replay test has no stores.
+        return str(stores.name_of(store))
     if names:
         raise InvalidRequest(
             f"{store!r} is registered under several names in this service; pass one of "

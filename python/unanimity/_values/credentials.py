@@ -1,15 +1,24 @@
-"""Removes credentials from the records of HTTP errors."""
+"""Removes credentials from the records of HTTP errors, tracebacks and displayed values."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from itertools import islice
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from .tags import Tagged, tagged
 
-__all__ = ["is_sensitive", "secrets_in", "without_credentials"]
+__all__ = [
+    "is_secret_field",
+    "is_sensitive",
+    "masked_message",
+    "masked_source",
+    "secrets_in",
+    "secrets_in_value",
+    "without_credentials",
+]
 
 MASK = "***"
 _SENSITIVE = re.compile(
@@ -23,6 +32,24 @@ _USER_INFO = re.compile(r"(?<=://)[^/\s@'\"]+@")
 _PARAMETER = re.compile(r"(?<=[?&])([\w.%-]+)=([^&\s'\"#)]*)")
 # A shorter string could occur in ordinary text by chance.
 _SECRET_MIN = 6
+_VALUES_SEARCHED = 10_000
+
+# Unlike headers, the application's fields named `key` or `session` are rarely credentials.
+_PASSWORD = r"passw(?:or)?d|passphrase|pwd|secret|(?:api|access|private|secret)[-_ ]?key"
+_NAME = rf"(?:{_PASSWORD}|(?<!page_)(?<!next_)token|authorization|credentials?)"
+_SECRET_FIELD = re.compile(rf"(?:{_NAME}|cookies?|jwt|passwords|secrets)$", re.IGNORECASE)
+_IN_SOURCE = (
+    re.compile(r"(://[^/\s:@'\"]{0,200}:)[^/\s'\"]{1,500}(?=@)"),
+    re.compile(rf"(?i)({_NAME}['\"]?\s?[=:]\s?b?(['\"]))(?:(?!\2).){{1,2000}}"),
+    re.compile(r"(\b(?:Bearer|Basic) )(?![a-z]+\b(?![.~+/=-]\w))[\w.~+/=-]{8,}"),
+    # The keys of well-known services, and JSON Web Tokens.
+    re.compile(
+        r"()\b(?:sk-[\w-]{16,}|[sr]k_(?:live|test)_\w{8,}|gh[opsu]_\w{20,}|xox[abp]-[\w-]{10,}"
+        r"|AKIA[A-Z0-9]{16}|eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)"
+    ),
+)
+# In source code, these would be the names of variables.
+_IN_MESSAGES = (re.compile(rf"(?i)({_NAME}=|(?:{_PASSWORD}): )(?!b?['\"])[^\s&,;)'\"]+"),)
 
 
 def is_sensitive(name: str) -> bool:
@@ -45,6 +72,47 @@ def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[str]:
                 # Also add the value without its scheme, as in "Bearer <token>".
                 found.add(value.partition(" ")[2])
     return {secret for secret in found if len(secret) >= _SECRET_MIN}
+
+
+def is_secret_field(name: object) -> bool:
+    """Whether an argument or a field with this name usually contains a credential."""
+    return (
+        isinstance(name, str)
+        and bool(_SECRET_FIELD.search(name[-40:]))
+        and not _HARMLESS.search(name)
+    )
+
+
+def secrets_in_value(value: Any) -> set[str]:
+    """Return the strings in the secret fields of a recorded value, which a message may repeat."""
+    found, waiting = set(), [(False, value)]
+    for is_secret, item in waiting:
+        room = max(_VALUES_SEARCHED - len(waiting), 0)
+        if isinstance(item, dict):
+            fields = islice(item.items(), room)
+            waiting += [(is_secret_field(name), inner) for name, inner in fields]
+        elif isinstance(item, (list, tuple)):
+            waiting += [(is_secret, inner) for inner in item[: min(room, 100)]]
+        elif is_secret and isinstance(item, str) and len(item) >= _SECRET_MIN:
+            found.add(str(item))
+    return found
+
+
+def masked_source(line: str, secrets: Iterable[str] = ()) -> str:
+    """Mask the known secrets, and the literals that look like credentials, in a line of code."""
+    for secret in sorted(secrets, key=len, reverse=True):
+        line = line.replace(secret, MASK)
+    for pattern in _IN_SOURCE:
+        line = pattern.sub(rf"\1{MASK}", line)
+    return line
+
+
+def masked_message(text: str, secrets: Iterable[str] = (), *, is_of_request: bool = False) -> str:
+    """Mask the known secrets, and whatever looks like a credential, in a message."""
+    text = masked_source(_masked_text(text, []) if is_of_request else text, secrets)
+    for pattern in _IN_MESSAGES:
+        text = pattern.sub(rf"\1{MASK}", text)
+    return _without_parameters(text)
 
 
 def without_credentials(record: Any, secrets: set[str]) -> Any:
@@ -76,5 +144,8 @@ def _masked(value: Any, secrets: list[str]) -> Any:
 def _masked_text(text: str, secrets: list[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, MASK)
-    text = _USER_INFO.sub("", text)
+    return _without_parameters(_USER_INFO.sub("", text))
+
+
+def _without_parameters(text: str) -> str:
     return _PARAMETER.sub(lambda it: f"{it[1]}={MASK}" if is_sensitive(it[1]) else it[0], text)

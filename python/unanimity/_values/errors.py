@@ -25,9 +25,10 @@ from .objects import set_attributes, slots_of
 from .problems import Problem
 from .reader import Reader
 from .tags import untagged
+from .tracebacks import RemoteTraceback
 from .writer import Writer
 
-__all__ = ["error_from_record", "rebuilt_error", "record_of_error", "safe_to_report"]
+__all__ = ["error_from_record", "rebuilt_error", "record_of_error"]
 
 FORMAT = 2
 """Records of earlier releases have no "format"."""
@@ -106,9 +107,11 @@ class _Recorder:
                 state[name] = self._value(value)
         if state:
             record["state"] = state
-        if error.__cause__ is not None:
+        # A recorded traceback must not become part of a value, which a replay compares.
+        is_rebuilt = isinstance(error.__cause__, RemoteTraceback)
+        if error.__cause__ is not None and not is_rebuilt:
             record["cause"] = self.record(error.__cause__)
-        elif error.__context__ is not None and not error.__suppress_context__:
+        elif error.__context__ is not None and (is_rebuilt or not error.__suppress_context__):
             record["context"] = self.record(error.__context__)
 
     def _value(self, value: Any) -> Any:
@@ -161,14 +164,6 @@ def record_of_error(error: BaseException) -> dict[str, Any]:
     finally:
         _RECORDER.reset(token)
     return without_credentials(record, recorder.secrets) if recorder.has_http_error else record
-
-
-def safe_to_report(error: Exception) -> BaseException:
-    """Return the error, or a masked copy if its message contains an HTTP client's credentials."""
-    text = _text_of(error)
-    if not http_errors.is_http_error(error) or without_credentials(text, set()) == text:
-        return error
-    return rebuilt_error(record_of_error(error)).with_traceback(error.__traceback__)
 
 
 def _names(kind: type) -> list[str]:

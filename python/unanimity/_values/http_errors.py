@@ -16,7 +16,7 @@ from typing import Any
 
 from .credentials import MASK, is_sensitive, secrets_in
 
-__all__ = ["is_http_error", "restore_parts", "take_parts"]
+__all__ = ["is_http_error", "restore_parts", "secrets_of", "take_parts"]
 
 BODY_MAX = 64 << 10
 # urllib raises before it has read the body.
@@ -64,6 +64,17 @@ def take_parts(
         # openai keeps the parsed body as well.
         attributes["body"] = response["body"].decode(errors="replace")
     return parts
+
+
+def secrets_of(error: BaseException) -> set[str]:
+    """Return the credentials of an error's request, without reading its response."""
+    secrets: set[str] = set()
+    taker = _PartExtractor(secrets)
+    if _is_urllib_error(error):
+        taker.headers(vars(error).get("hdrs"), str(vars(error).get("url") or ""))
+    for value in vars(error).values():
+        taker.take(value)
+    return secrets
 
 
 class _PartExtractor:

@@ -60,7 +60,13 @@ def _as_plain_object(value: object) -> Any:
     if isinstance(value, Mapping):
         return {str(as_plain(name)): as_plain(inner) for name, inner in value.items()}
     if is_dataclass(value) and not isinstance(value, type):
-        return {one.name: as_plain(getattr(value, one.name)) for one in fields(value)}
+        plain = {one.name: as_plain(getattr(value, one.name)) for one in fields(value)}
+        # Attributes that are expensive to compute are not fields.
+        return (
+            {**plain, **as_plain(value._lazy_fields())}
+            if hasattr(type(value), "_lazy_fields")
+            else plain
+        )  # type: ignore[attr-defined]
     if isinstance(value, (list, tuple, Set)):
         # A fast path for vectors.
         if set(map(type, value)) == {float} and all(map(math.isfinite, value)):

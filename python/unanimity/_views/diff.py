@@ -59,9 +59,7 @@ def _entry_html(entry: DiffEntry) -> str:
     key = f": <bdi>{escape(entry['key'])}</bdi>" if entry["key"] else ""
     head = f"<b>{escape(entry['kind'])}</b>  <bdi>{escape(entry['store'])}</bdi>{key}{mark}"
     lines = "".join(map(_line_html, entry["lines"]))
-    # Jupyter would typeset text between dollar signs as a formula, which can hide some of it.
-    classes = "u-diff tex2jax_ignore mathjax_ignore"
-    return f'<div class="{classes}"><div class="u-key">{head}</div>{lines}</div>'
+    return f'<div class="u-diff"><div class="u-key">{head}</div>{lines}</div>'
 
 
 def _line_html(line: DiffLine) -> str:

@@ -1,8 +1,8 @@
 """Renders a view as HTML for notebooks: a single element with an embedded stylesheet.
 
 It has no scripts, links or external resources; pictures are embedded as images, which cannot run
-scripts. Invariants: text from users and stores is escaped; long text is collapsed, not truncated;
-the colours follow the system's light or dark preference, or the notebook's theme.
+scripts. Invariants: text from users and stores is escaped and never typeset; long text is
+collapsed, not truncated; the colours follow the system's preference, or the notebook's theme.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from html import escape
 
 from .._base.formatting import begin_of, count_of, plain
 from .diff import DIFF_STYLE, diff_html
-from .model import Diff, Facts, Lanes, Section, State, Steps, Table, View, Waits
+from .model import Code, Diff, Facts, Lanes, Section, State, Steps, Table, View, Waits
 
 _LIGHT = "--good:#1a7f37;--bad:#c02a2a;--open:#8a5d00;--line:rgba(128,128,128,.35)"
 _DARK = "--good:#5fd07a;--bad:#ff8a80;--open:#e3b341;--line:rgba(160,160,160,.3)"
@@ -44,6 +44,9 @@ STYLE = (
     ".unanimity .good{color:var(--good)}.unanimity .bad{color:var(--bad)}"
     ".unanimity .open{color:var(--open)}"
     ".unanimity summary{cursor:pointer;overflow-wrap:anywhere}"
+    "div.unanimity.unanimity pre{margin:.3em 0 .8em;padding:.5em .8em;white-space:pre;"
+    "overflow:auto;max-height:32em;font-size:12px;border-radius:4px;"
+    "background:rgba(128,128,128,.1)}"
     ".unanimity img{max-width:100%;height:auto;display:block;margin:.4em 0 .8em}</style>"
 )
 # Longer text is collapsed.
@@ -74,7 +77,8 @@ def _heading(title: str) -> str:
 
 def card(content: str) -> str:
     """Wrap HTML in the styled container element."""
-    return f'<div class="unanimity">{STYLE}{content}</div>'
+    # Jupyter would typeset text between dollar signs as a formula, which can hide some of it.
+    return f'<div class="unanimity tex2jax_ignore mathjax_ignore">{STYLE}{content}</div>'
 
 
 def _section(section: Section) -> str:
@@ -84,6 +88,10 @@ def _section(section: Section) -> str:
         if not section.rows:
             return f"<div>{escape(section.empty)}</div>" if section.empty else ""
         return _heading(section.title) + html_table(section.columns, section.rows)
+    if isinstance(section, Code):
+        text = "\n".join(escape(plain(line)) for line in section.text.split("\n"))
+        title = f"<summary>{escape(plain(section.title))}</summary>"
+        return f"<details{' open' * section.is_open}>{title}<pre>{text}</pre></details>"
     if isinstance(section, Diff):
         return f"<style>{DIFF_STYLE}</style>{diff_html(section.entries())}"
     boxes = _boxes(section)

@@ -74,6 +74,15 @@ class Table:
 
 
 @dataclass(frozen=True)
+class Code:
+    """Preformatted lines, such as a traceback. Unless `is_open`, HTML shows only the title."""
+
+    title: str
+    text: str
+    is_open: bool = True
+
+
+@dataclass(frozen=True)
 class Span:
     """A period of time. `end` is None while it is in progress.
 
@@ -153,7 +162,7 @@ class Diff:
 
 
 Picture = Lanes | Waits | Steps
-Section = Facts | Table | Diff | Lanes | Waits | Steps
+Section = Facts | Table | Code | Diff | Lanes | Waits | Steps
 
 
 @dataclass(frozen=True)

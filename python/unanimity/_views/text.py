@@ -13,7 +13,7 @@ from datetime import timedelta
 from .._base.formatting import plain, shortened, text_width
 from .diff import diff_text
 from .graphs import draw_waits
-from .model import Diff, Facts, Lanes, Section, Steps, Table, View, Waits
+from .model import Code, Diff, Facts, Lanes, Section, Steps, Table, View, Waits
 
 CELL_CHARACTERS_MAX = 160
 terminal_columns: ContextVar[int | None] = ContextVar("terminal_columns", default=None)
@@ -47,6 +47,9 @@ def _section(section: Section) -> str:
         if not section.rows:
             return section.empty
         return text_table(section.columns, section.rows)
+    if isinstance(section, Code):
+        lines = (f"    {plain(line)}".rstrip() for line in section.text.split("\n"))
+        return "\n".join([plain(section.title), *lines])
     if isinstance(section, Diff):
         return diff_text(section.entries())
     if isinstance(section, Lanes):

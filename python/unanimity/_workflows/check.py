@@ -9,18 +9,20 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from .._base.workflow_names import WORKFLOW_KEY, waiting_words
-from .._engine import OPTIONS_KEY, SCHEDULE_WORKFLOW, schedule_arguments
+from .._base.workflow_names import waiting_words
+from .._engine import SCHEDULE_WORKFLOW, schedule_arguments
 from .._exceptions import InvalidRequest
+from .._values.tracebacks import report_of
 from .causes import is_mistake
-from .description import describe_with
+from .describing import describe_with
 from .dispatchers import schedule_of
+from .history_files import RecordedRun
 from .legacy import history_of
 from .listing import OPEN_STATES, read_runs, run_filter
 from .loop import NeverIdle
 from .mismatch import NEVER_IDLE, ReplayMismatch
 from .remote import completed_options, is_remote
-from .replay import ReplayAgain, replay
+from .replay import ReplayAgain, locate, replay
 from .run import Run
 
 if TYPE_CHECKING:
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
     from .._history.reader import HistoryReader
     from .definitions import WorkflowFunction
 
-__all__ = ["check_open_runs", "check_schedules"]
+__all__ = ["check_open_runs", "check_schedules", "missing_workflow", "problem_in_history"]
 
 
 async def check_open_runs(
@@ -44,7 +46,7 @@ async def check_open_runs(
         if workflow is not None:
             yield row["id"], await _problem_of(reader, workflow, row, stores)
         elif not ignores_others:
-            yield row["id"], _missing(row["workflow"])
+            yield row["id"], missing_workflow(row["workflow"])
 
 
 def check_schedules(
@@ -62,10 +64,11 @@ def check_schedules(
         if workflow is not None:
             yield schedule.id, _problem_of_arguments(workflow, schedule_arguments(records) or {})
         elif not ignores_others:
-            yield schedule.id, _missing(schedule.workflow)
+            yield schedule.id, missing_workflow(schedule.workflow)
 
 
-def _missing(name: str) -> str:
+def missing_workflow(name: str) -> str:
+    """Return the problem of a run whose workflow the code lacks."""
     return (
         f"the current code has no workflow '{name}'; if it was renamed, keep the old name with "
         "@durable.workflow(name=...)"
@@ -94,46 +97,60 @@ async def _problem_of(
     # An earlier release has recorded an abort only as the decision.
     if record is None or history.is_aborted or record.decision == "ABORT":
         return None
-    arguments, first = record.operations[0]["arguments"], None
-    options = record.metadata.get(OPTIONS_KEY)
+    # Use a thread, because Python 3.14 does not allow a task to run inside another task.
+    return await asyncio.to_thread(
+        problem_in_history, workflow, RecordedRun.of(record), history, stores
+    )
+
+
+def problem_in_history(
+    workflow: WorkflowFunction[..., Any],
+    recorded: RecordedRun,
+    history: RunHistory,
+    stores: Mapping[str, Any],
+) -> str | None:
+    """Replay a run outside of any task. Returns why and where the code does not match, or None."""
+    arguments, options, first = recorded.arguments, recorded.options, None
     if options is not None and is_remote(options):
         try:
-            options = completed_options(workflow, options, arguments, is_child=bool(row["parent"]))
+            options = completed_options(workflow, options, arguments, is_child=recorded.is_child)
         except InvalidRequest as error:
             return str(error)
     has_begun = history.generation or history.events() or history.calls()
     if not has_begun and (problem := _problem_of_arguments(workflow, arguments)) is not None:
         return problem
     while True:
-        run = Run(workflow, run_id, int(record.metadata[WORKFLOW_KEY]), stores)
+        run = Run(workflow, recorded.id, recorded.began_at, stores)
         run.options = options
-        steps = replay(run, arguments, history, first)
         try:
-            # Use a thread, because Python 3.14 does not allow a task to run inside another task.
-            return await asyncio.to_thread(_problem_in_replay, run, steps, history, row["topics"])
+            return _problem_in_replay(
+                run, replay(run, arguments, history, first), history, recorded
+            )
         except ReplayAgain as again:
             first = again
 
 
 def _problem_in_replay(
-    run: Run, steps: Iterator[None], history: RunHistory, topics: list[str]
+    run: Run, steps: Iterator[None], history: RunHistory, recorded: RecordedRun
 ) -> str | None:
     try:
         for _ in steps:
             run.work()
         _deliver_remaining(run, history)
-        problem = _next_problem(run, topics)
+        if problem := run.trouble or _next_problem(run, recorded):
+            raise ReplayMismatch(problem)
     except ReplayAgain:
         raise
     except ReplayMismatch as mismatch:
-        return str(mismatch)
+        location = mismatch.location or locate(mismatch, run).location
+        return f"{mismatch} (at {location})" if location else str(mismatch)
     except NeverIdle:
         return NEVER_IDLE
     except Exception as error:
-        return f"{type(error).__name__}: {error}"
+        return str(report_of(error))
     finally:
         run.leave()
-    return run.trouble or problem
+    return run.trouble
 
 
 def _deliver_remaining(run: Run, history: RunHistory) -> None:
@@ -145,12 +162,14 @@ def _deliver_remaining(run: Run, history: RunHistory) -> None:
             run.work()
 
 
-def _next_problem(run: Run, topics: list[str]) -> str | None:
+def _next_problem(run: Run, recorded: RecordedRun) -> str | None:
     """Return the next problem of a function that has made all recorded calls, if it has one."""
-    task, awaited = run.task, run.awaited_topics()
+    task, awaited, topics = run.task, run.awaited_topics(), recorded.topics
     error = task.exception() if task is not None and task.done() and not task.cancelled() else None
     if error is not None and is_mistake(error):
-        return f"the code has a bug: {type(error).__name__}: {error}"
+        return f"the code has a bug: {report_of(error)}"
+    if error is not None and recorded.state == "completed":
+        return f"recorded: the run has completed; the code raises {report_of(error)}"
     if topics and awaited and set(topics).isdisjoint(awaited):
         return (
             f"recorded: the run {waiting_words(topics, None)}; the current code "

@@ -1,57 +1,75 @@
-"""Describes one run with its steps, for programs, notebooks, the command line and the console."""
+"""The description of a run, for programs, notebooks, the command line and the console.
+
+`describing` builds it. Invariant: values and errors are shown without their credentials.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from .._base.forks import cached_property
 from .._base.formatting import count_of, duration
-from .._base.times import utc_time, utc_time_or_none
-from .._base.workflow_names import NOBODY
-from .._engine import KEYS_PREFIX, RunHistory
-from .._history.records import CoordinationRecord
-from .._views.model import Facts, Lane, Lanes, Section, Span, State, Table, View
+from .._values.credentials import secrets_in_value
+from .._views.data import as_json
+from .._views.masked import masked
+from .._views.model import Code, Facts, Lane, Lanes, Section, Span, State, Table, View
+from .._views.shortened import shortened
 from .._views.viewed import Drawn
-from .legacy import Describe, history_of
-from .listing import summary_of
-from .unserved import Roster, read_roster
-
-if TYPE_CHECKING:
-    from .._coordination.service import ServiceCore
-    from .._engine import RecordedCall
-    from .._history.reader import HistoryReader
 
 __all__ = [
     "WorkflowDescription",
+    "WorkflowFailure",
     "WorkflowMessage",
     "WorkflowStep",
-    "current_arguments",
-    "describe_in",
-    "describe_with",
-    "display_as_run",
     "format_counts",
-    "history_in",
-    "read_run",
 ]
 
 _COLUMNS = ("step", "state", "attempts", "started", "duration", "error", "id")
 _LANES_MAX = 40
 _COUNTS_MAX = 50
 _LEGEND = {"wait": "run", "decide": "message", "fail": "failure"}
-# Keeps the display of `service.describe` short for a run of any length.
-_DISPLAYED_STEPS_MAX = 100
+_VALUE_ROWS_MAX = 100
+_STREAM_ROWS_MAX = 10
+_TRACEBACKS_MAX = 10
+
+
+@dataclass(frozen=True)
+class WorkflowFailure:
+    """A failed attempt of a step, or an error of a workflow function.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> stock = [{}, {"lamp": 2}]
+        >>> @durable.step(backoff=durable.Backoff(first_seconds=0))
+        ... async def count() -> int:
+        ...     return stock.pop(0)["lamp"]
+        >>> @durable.workflow
+        ... async def report() -> int:
+        ...     return await count()
+        >>> run = await memory_service(workflows=[report]).start_workflow(report)
+        >>> await run.result()
+        2
+        >>> (failure,) = (await run.describe()).steps[0].failures
+        >>> failure.attempt, failure.traceback.splitlines()[-1]
+        (1, "KeyError: 'lamp'")
+    """
+
+    attempt: int
+    at: datetime
+    error: str
+    traceback: str | None
 
 
 @dataclass(frozen=True)
 class WorkflowStep:
     """A step, transaction, child workflow or compensation that a run has started.
 
-    `error` is its most recent error, and is None once it has succeeded. `errors` has the time and
-    the error of each of its last 20 failed attempts. `kind` is "step", "transaction", "child" or
-    "compensation".
+    `error` and `traceback` are those of its most recent error, and are None once it has succeeded.
+    `failures` has its first failed attempt and the last 20, and `errors` the time and the error of
+    the last 20. `kind` is "step", "transaction", "child" or "compensation".
 
     Examples:
         >>> from unanimity import durable
@@ -76,6 +94,40 @@ class WorkflowStep:
     attempts: int = 1
     errors: tuple[tuple[datetime, str], ...] = ()
     next_attempt_at: datetime | None = None
+    traceback: str | None = field(default=None, repr=False)
+    failures: tuple[WorkflowFailure, ...] = field(default=(), repr=False)
+
+    # The history stores what its values share only once, so they are rebuilt on demand.
+
+    @property
+    def arguments(self) -> Any:
+        """The arguments by name, as plain data, with `***` in place of credentials."""
+        return self._values[0]
+
+    @property
+    def result(self) -> Any:
+        """The result, like `arguments`. None unless the step has completed."""
+        return self._values[1]
+
+    @cached_property
+    def _values(self) -> tuple[Any, Any]:
+        return self._read_values()
+
+    def _read_values(self) -> tuple[Any, Any]:
+        if "_recorded" not in vars(self):
+            values: tuple[Any, Any] = vars(self).get("_values", (None, None))
+            return values
+        call, secrets = vars(self)["_recorded"]
+        arguments, result = call.arguments(), (call.outcome() or {}).get("value")
+        secrets = secrets | secrets_in_value(arguments)
+        return masked(arguments, secrets), masked(result, secrets)
+
+    def _lazy_fields(self) -> dict[str, Any]:
+        return dict(zip(("arguments", "result"), map(shortened, self._read_values()), strict=True))
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = {**vars(self), "_values": self._read_values()}
+        return {name: value for name, value in state.items() if name != "_recorded"}
 
 
 @dataclass(frozen=True)
@@ -113,6 +165,11 @@ class WorkflowDescription(Drawn):
     queue in which the run or one of its steps is waiting. `joined` is the id of the later run that
     a debounced run has joined.
 
+    `traceback` is that of the error in `message`. `failures` has the errors of the function that
+    have parked the run, or have caused its compensations. `arguments`, `result` and the last 100
+    `stream_values` of each stream are plain data, with `***` in place of credentials.
+    `queue_position` starts at 1. `process` names the process that has the run, if one has.
+
     Examples:
         >>> from unanimity import durable
         >>> @durable.workflow
@@ -140,6 +197,15 @@ class WorkflowDescription(Drawn):
     streams: dict[str, int] = field(default_factory=dict, hash=False)
     queue: str | None = None
     joined: str | None = None
+    traceback: str | None = field(default=None, repr=False)
+    failures: tuple[WorkflowFailure, ...] = field(default=(), repr=False)
+    arguments: Any = field(default=None, repr=False, compare=False)
+    result: Any = field(default=None, repr=False, compare=False)
+    stream_values: dict[str, tuple[Any, ...]] = field(
+        default_factory=dict, repr=False, compare=False
+    )
+    queue_position: int | None = None
+    process: str | None = None
 
     def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [
@@ -149,7 +215,11 @@ class WorkflowDescription(Drawn):
             ("started", self.started_at),
             ("duration", self.duration),
             ("message", self.message),
+            ("arguments", _brief(self.arguments) if self.arguments else None),
+            ("result", _brief(self.result)),
+            ("process", self.process),
             ("queue", self.queue),
+            ("position", self.queue_position),
             ("joined", self.joined),
             ("generation", self.generation or None),
             ("streams", format_counts(self.streams)),
@@ -175,6 +245,41 @@ class WorkflowDescription(Drawn):
         empty = "The run had no steps." if self.joined else "No step has started yet."
         return Table(title, _COLUMNS, rows, empty)
 
+    def _values_table(self) -> Table:
+        values = ((it, *it._read_values()) for it in self.steps[-_VALUE_ROWS_MAX:])
+        rows = [
+            (step.name, _brief(arguments), _brief(result), step.coordination_id)
+            for step, arguments, result in values
+            if result is not None or (arguments is not None and len(arguments))
+        ]
+        is_cut = len(self.steps) > _VALUE_ROWS_MAX
+        title = f"values of the last {_VALUE_ROWS_MAX} steps" if is_cut else "values of the steps"
+        return Table(title, ("step", "arguments", "result", "id"), rows)
+
+    def _streams_table(self) -> Table:
+        rows = [
+            (name, position, _brief(value))
+            for name, values in self.stream_values.items()
+            for position, value in self._numbered(name, values[-_STREAM_ROWS_MAX:])
+        ]
+        return Table("latest values of the streams", ("stream", "position", "value"), rows)
+
+    def _numbered(self, stream: str, values: Sequence[Any]) -> list[tuple[int, Any]]:
+        """Pair the last values of a stream with their positions."""
+        return list(enumerate(values, self.streams[stream] - len(values) + 1))
+
+    def _tracebacks(self) -> list[Code]:
+        """Return the traceback of the run, and the first and the latest of each other error."""
+        found = {self.traceback: "traceback"} if self.traceback else {}
+        if self.failures and (text := self.failures[-1].traceback):
+            found.setdefault(text, "traceback of the workflow function")
+        for step in reversed(self.steps):
+            texts = [(it.attempt, it.traceback) for it in step.failures if it.traceback]
+            for attempt, text in [(step.attempts, step.traceback), *texts[-1:], *texts[:1]]:
+                if text and len(found) < _TRACEBACKS_MAX and not _is_part(text, self.traceback):
+                    found.setdefault(text, f"traceback of {step.name}, attempt {attempt}")
+        return [Code(title, text, is_open=text == self.traceback) for text, title in found.items()]
+
     def _messages_table(self) -> Table:
         rows = [
             (it.topic, it.sent_at, "yes" if it.is_delivered else "no", it.id)
@@ -199,7 +304,13 @@ class WorkflowDescription(Drawn):
         return Lanes(self.id, note, min(times), end, lanes, _LEGEND)
 
     def _sections(self, table: Table) -> Sequence[Section]:
-        return Facts(self._facts()), self._lanes(), table, self._messages_table()
+        tables = table, self._values_table(), self._streams_table(), self._messages_table()
+        tracebacks = self._tracebacks()
+        first, others = (
+            [it for it in tracebacks if it.is_open],
+            [it for it in tracebacks if not it.is_open],
+        )
+        return Facts(self._facts()), *first, self._lanes(), *tables, *others
 
     def _view(self) -> View:
         return View("", self, self._sections(self._table()))
@@ -218,10 +329,13 @@ def format_counts(counts: Mapping[str, int]) -> str | None:
     return ", ".join(parts[:_COUNTS_MAX]) + more or None
 
 
-def current_arguments(run: CoordinationRecord, records: str | None) -> Any:
-    """Return the arguments of a run's current generation. `records` is from `reader.read_run`."""
-    later = None if records is None else RunHistory(records).arguments()
-    return run.operations[0].get("arguments") if later is None else later
+def _brief(value: Any) -> str | None:
+    return None if value is None else as_json(shortened(value))
+
+
+def _is_part(traceback: str, whole: str | None) -> bool:
+    """Whether the traceback of a run includes that of a step, whose error it has passed on."""
+    return whole is not None and set(traceback.split("\n")) <= set(whole.split("\n"))
 
 
 def _lane_of(step: WorkflowStep) -> Lane:
@@ -233,94 +347,3 @@ def _lane_of(step: WorkflowStep) -> Lane:
     took = "" if step.duration is None else f" in {duration(step.duration)}"
     tries = f", {step.attempts} attempts" if step.attempts > 1 else ""
     return Lane(step.name, spans, f"{step.state}{took}{tries}")
-
-
-def describe_with(reader: HistoryReader) -> Describe:
-    """Adapt a blocking reader to `Describe`."""
-
-    async def describe(coordination_id: str) -> CoordinationRecord | None:
-        row = reader.describe(coordination_id)
-        return None if row is None else CoordinationRecord.from_engine(row)
-
-    return describe
-
-
-async def history_in(service: ServiceCore, run_id: str) -> RunHistory:
-    """Read the history of a run through a service."""
-    records: Any = await service._call_coordinator(
-        lambda it, future: it.runs().read(run_id, future)
-    )
-    return await history_of(service._describe, run_id, records)
-
-
-async def describe_in(service: ServiceCore, run: CoordinationRecord) -> WorkflowDescription:
-    """Describe a run through a service."""
-    history, roster = await history_in(service, run.coordination_id), None
-    name, host = run.operations[0]["type"], service._workflows
-    if run.completed_at is None and host is not None and name not in host.known:
-        is_served: bool = await service._call_coordinator(
-            lambda it, future: it.runs().has_worker(name, False, future)
-        )
-        roster = None if is_served else Roster(frozenset())
-    return _description(run, history, {run.owner} - {NOBODY}, roster)
-
-
-def read_run(
-    reader: HistoryReader, run: CoordinationRecord, alive: Collection[str] | None = None
-) -> WorkflowDescription:
-    """Describe a run through a blocking reader. `alive` has the live processes, if known."""
-    records = reader.read_run(run.coordination_id)
-    history = asyncio.run(history_of(describe_with(reader), run.coordination_id, records))
-    if alive is None:
-        return _description(run, history, {run.owner} - {NOBODY}, None)
-    roster = read_roster(reader, alive) if run.completed_at is None else None
-    return _description(run, history, alive, roster)
-
-
-async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
-    """Make the record of a run display the run's first steps."""
-    found = await describe_in(service, run)
-    table = found._table()
-    if len(found.steps) > _DISPLAYED_STEPS_MAX:
-        title = "first steps only; run.describe() lists all of them"
-        table = found._table(title, _DISPLAYED_STEPS_MAX)
-    run.__dict__["_run_sections"] = found._sections(table)
-
-
-def _description(
-    record: CoordinationRecord, history: RunHistory, alive: Collection[str], roster: Roster | None
-) -> WorkflowDescription:
-    assert record._run is not None, "the caller has checked that it is a run"
-    run = summary_of(record._run, alive, roster)
-    steps = tuple(_step_of(call, run.id) for call in history.calls())
-    messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
-    queue = record._run.get("queue") if run.duration is None else None
-    return WorkflowDescription(
-        *(run.id, run.workflow, run.state, run.message, run.started_at, run.duration, steps),
-        waits_for=run.waits_for,
-        messages=tuple(messages),
-        children=tuple(step.coordination_id for step in steps if step.kind == "child"),
-        parent=run.parent,
-        labels=run.labels,
-        unread=record._run["unread"],
-        generation=history.generation,
-        streams=history.streams(),
-        queue=None if queue is None or queue.startswith(KEYS_PREFIX) else queue,
-        joined=record._run.get("joined"),
-    )
-
-
-def _step_of(call: RecordedCall, run_id: str) -> WorkflowStep:
-    name, ended = call.name or "transaction", call.completed_at
-    return WorkflowStep(
-        f"undo {name}" if call.is_compensation else name,
-        call.state,
-        utc_time(call.started_at),
-        None if ended is None else timedelta(microseconds=max(ended - call.started_at, 0)),
-        call.error,
-        call.id_in(run_id),
-        kind="compensation" if call.is_compensation else call.kind,
-        attempts=call.attempts,
-        errors=tuple((utc_time(at), error) for _, at, error in call.errors()),
-        next_attempt_at=utc_time_or_none(call.next_attempt_at),
-    )

@@ -18,18 +18,20 @@ from typing import TYPE_CHECKING, Any
 
 from .._engine import CANCEL_TOPIC
 from .._exceptions import InvalidUse, TransactionFailed, UnanimityError
+from .._values.tracebacks import report_of
 from .causes import is_mistake, uses_foreign_loop
 from .errors import WorkflowCancelled
+from .failures import record_of_failed_run, report_parked_run
 from .loop import NeverIdle
 from .mailbox import Message
 from .mismatch import NEVER_IDLE, ReplayMismatch
 from .remote import completed_options, is_remote
 from .replay import ReplayAgain, has_raised, replay
 from .run import SHARED_PRIMITIVE, Call, CallWork, Run
-from .values import record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Activation
+    from .._observe.tracing import Tracing
     from .definitions import WorkflowFunction
     from .runtime import Workflows
     from .variables import Variables
@@ -78,7 +80,7 @@ class Driver:
     __slots__ = (
         *("_activation", "_commands", "_is_new", "_is_scheduled", "_jobs", "_now"),
         *("_replaying", "_token", "_workflows"),
-        *("parent_id", "returned", "run", "run_id", "targets", "variables", "workflow"),
+        *("parent_id", "reported", "returned", "run", "run_id", "targets", "variables", "workflow"),
     )
 
     def __init__(
@@ -94,6 +96,8 @@ class Driver:
         """The context variables of the open calls, by path. They outlast an eviction."""
         self.returned: list[Any] = []
         """The function's serialized result, until a caller takes it."""
+        self.reported: tuple[str, ...] = ()
+        """The failures that have parked the run, and are logged."""
         self._workflows = workflows
         self._activation: Activation | None = None
         self._jobs: deque[tuple[Any, ...]] = deque()
@@ -101,6 +105,11 @@ class Driver:
         self._replaying: Iterator[None] | None = None
         self._is_scheduled = self._is_new = False
         self._now = 0
+
+    @property
+    def tracing(self) -> Tracing | None:
+        """The spans of the service."""
+        return self._workflows.service._tracing
 
     def activate(self, activation: Activation, jobs: list[tuple[Any, ...]]) -> None:
         """Schedule the delivery of the jobs."""
@@ -158,7 +167,7 @@ class Driver:
         except NeverIdle:
             self._park(activation, ReplayMismatch(NEVER_IDLE))
         except Exception as error:
-            self._park(activation, ReplayMismatch(f"it cannot continue: {_described(error)}"))
+            self._park(activation, _because_of("it cannot continue", error))
         except BaseException:
             self.evict()
             raise
@@ -304,7 +313,7 @@ class Driver:
         if not has_raised(task):
             _check_awaited(forgotten)
         if error is not None:
-            outcome = {"error": record_of_error(error)}
+            outcome = {"error": record_of_failed_run(self, activation, run, error)}
         else:
             try:
                 outcome = {"value": self.workflow.shape.record_result(task.result(), name)}
@@ -354,12 +363,13 @@ class Driver:
     def _park(self, activation: Activation, mismatch: ReplayMismatch) -> None:
         cause = mismatch.__cause__
         is_past_pivot = self.run is not None and self.run.is_past_pivot
+        traceback = report_parked_run(self, activation, mismatch)
         self._activation = None
         self.evict()
         self._workflows.mistakes.found(
             self.run_id, cause or TransactionFailed(str(mismatch)), is_final=is_past_pivot
         )
-        activation.parked(str(mismatch), cause is not None)
+        activation.parked(str(mismatch), cause is not None, traceback)
 
 
 def _check_awaited(forgotten: str | None) -> None:
@@ -376,15 +386,15 @@ def _error_of(run: Run, task: asyncio.Task[Any]) -> BaseException | None:
         cause, error = error, InvalidUse(SHARED_PRIMITIVE)
         error.__cause__ = cause
     if is_mistake(error):
-        raise ReplayMismatch(f"the code has a bug: {_described(error)}") from error
+        raise _because_of("the code has a bug", error) from error
     if run.is_past_pivot:
-        raise ReplayMismatch(
-            f"it failed after its pivot step (the point of no return): {_described(error)}"
-        )
+        raise _because_of("it failed after its pivot step (the point of no return)", error)
     if isinstance(error, asyncio.CancelledError):
         return WorkflowCancelled(run.cancelled_because or "the workflow cancelled itself")
     return error
 
 
-def _described(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+def _because_of(reason: str, error: BaseException) -> ReplayMismatch:
+    mismatch = ReplayMismatch(f"{reason}: {str(report_of(error)).removesuffix(': ')}")
+    mismatch.error = error
+    return mismatch

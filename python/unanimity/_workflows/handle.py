@@ -12,9 +12,11 @@ from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
 from .._types import CoordinationResult, Outcome
 from .._values.hints import ANY
 from .._values.recording import WORKFLOWS
+from .._values.tracebacks import attach_traceback
 from . import streams
 from .causes import PAUSE_SECONDS, is_journal_outage
-from .description import WorkflowDescription, describe_in
+from .describing import describe_in
+from .description import WorkflowDescription
 from .errors import WorkflowCancelled
 from .legacy import outcome_of
 from .streams import StreamItem
@@ -53,8 +55,8 @@ class WorkflowRun(Generic[_Result]):
     async def result(self, timeout: float | None = None) -> _Result:
         """Wait for the run to finish, and return the function's result or raise its error.
 
-        Raises `asyncio.TimeoutError` after `timeout` seconds; the run continues. The wait outlasts
-        an outage of the journal.
+        The error has the recorded traceback as its last cause. Raises `asyncio.TimeoutError` after
+        `timeout` seconds; the run continues. The wait outlasts an outage of the journal.
         """
         service = self._workflows.service
         until = None if timeout is None else monotonic() + timeout
@@ -94,7 +96,8 @@ class WorkflowRun(Generic[_Result]):
             workflow = self._workflows.definition_of(record.operations[0]["type"])
             return cast(_Result, _result_of(workflow, outcome.get("value")))
         if "error" in outcome:
-            raise error_from_record(outcome["error"])
+            recorded = outcome["error"]
+            raise attach_traceback(error_from_record(recorded), recorded.get("traceback"))
         message = ended.error_message or f"{self.id} was aborted"
         if ended.outcome is Outcome.ABORTED:
             # The run was aborted by an operator, or cancelled while it was parked.

@@ -15,6 +15,9 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from .._values.credentials import masked_message
+from .._values.tracebacks import location_in, stack_text
+from .call_sites import stack_at
 from .mailbox import Message
 from .mismatch import ReplayMismatch
 from .run import Call, Run
@@ -24,7 +27,7 @@ from .wait_for import OTHER_PIN, PINNED
 if TYPE_CHECKING:
     from .._engine import RecordedCall, RunHistory
 
-__all__ = ["ReplayAgain", "has_raised", "replay"]
+__all__ = ["ReplayAgain", "has_raised", "locate", "replay"]
 
 
 class ReplayAgain(Exception):
@@ -33,7 +36,7 @@ class ReplayAgain(Exception):
     def __init__(self, mismatch: ReplayMismatch, history: RunHistory, left: int) -> None:
         """Keep the mismatch, and the number of events that were not replayed."""
         super().__init__(str(mismatch))
-        self.history, self.left = history, left
+        self.mismatch, self.history, self.left = mismatch, history, left
 
 
 def replay(
@@ -49,12 +52,21 @@ def replay(
     try:
         yield from _replay(run, arguments, history)
     except ReplayMismatch as mismatch:
+        locate(mismatch, run)
         if first is None and run.loop.has_used_wait_for:
             raise ReplayAgain(mismatch, history, run.left) from None
         # The replay that got further describes the change of the code.
         if first is not None and first.left <= run.left:
-            raise ReplayMismatch(str(first)) from None
+            raise first.mismatch from None
         raise
+
+
+def locate(mismatch: ReplayMismatch, run: Run) -> ReplayMismatch:
+    """Add where the function is waiting, or has raised an error."""
+    stack = stack_at(run, mismatch.call_path)
+    mismatch.location = location_in(stack)
+    mismatch.traceback = stack_text(stack, f"ReplayMismatch: {mismatch}")
+    return mismatch
 
 
 def _replay(run: Run, arguments: dict[str, Any], history: RunHistory) -> Iterator[None]:
@@ -99,6 +111,7 @@ def _check_undone(run: Run, compensations: list[RecordedCall]) -> None:
         has_raised(run.task) or (run.task.done() and run.has_unfinished())
     ):
         # Further compensations follow when the function has finished.
+        run.has_failed_before = bool(compensations)
         return
     to_undo = set(run.to_undo)
     for started in compensations:
@@ -152,10 +165,13 @@ def _deliver_if_next(
 def _match(run: Run, started: RecordedCall, call: Call | None) -> Call:
     """Match a call with its record, or raise `ReplayMismatch`."""
     if call is None:
-        raise ReplayMismatch(_describe_mismatch(started, run))
+        raise ReplayMismatch(_describe_mismatch(started, run)).about(started.path)
     # An earlier release recorded neither the name nor the arguments of a failed transaction.
     if started.name:
-        _check_same(started, call)
+        try:
+            _check_same(started, call)
+        except ReplayMismatch as mismatch:
+            raise mismatch.about(started.path) from None
     call.is_started, call.arguments = True, None
     while run.new and run.new[0].is_started:
         # Otherwise a long run would keep all of its calls in memory until the replay ends.
@@ -183,7 +199,7 @@ def _check_same(started: RecordedCall, call: Call) -> None:
 
 
 def _shown(arguments: Any) -> str:
-    text = repr(arguments)
+    text = masked_message(repr(arguments)[:2_000])
     return text if len(text) <= 200 else f"{text[:200]}..."
 
 

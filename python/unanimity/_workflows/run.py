@@ -41,6 +41,8 @@ from .variables import Variables, current_variables, keep_from_steps
 from .wait_for import OWN_PIN, PINNED
 
 if TYPE_CHECKING:
+    from threading import Thread
+
     from .definitions import StepOptions, WorkflowFunction
 
 __all__ = ["SHARED_PRIMITIVE", "Call", "CallWork", "Run", "current_run", "run_here"]
@@ -101,6 +103,8 @@ class Call:
     is_over: bool = False
     has_effect: bool = False
     """Whether the call may need compensation."""
+    error: dict[str, Any] | None = None
+    """The record of its error. `failures` finds it through the frame of `Run.call`."""
 
 
 class Run:
@@ -121,6 +125,10 @@ class Run:
     options: str | None = None
     """The run's recorded options, as JSON."""
     generation = 0
+    has_failed_before = False
+    """Whether the history shows that an earlier execution has reported the function's error."""
+    thread: Thread | None = None
+    """The thread of a synchronous function."""
     has_deferred_cancel = False
     """Whether a pivot has kept a cancellation from the function."""
     continuation: dict[str, Any] | None = None
@@ -283,7 +291,7 @@ class Run:
         except Exception as problem:
             raise ReplayMismatch(
                 f"the result of {call.name}() does not match its type: {problem}"
-            ) from problem
+            ).about(call.call_path) from problem
         if at / 1e6 > self.now:
             self.now = at / 1e6
         call.is_over, call.variables = True, None
@@ -295,6 +303,7 @@ class Run:
             self._finished.append(call)
             call.has_effect = not (has_failed and (options.is_transaction or "refused" in recorded))
         if has_failed:
+            call.error = recorded["error"]
             return self._deliver_error(call, error_from_record(recorded["error"], stable_sets=True))
         if options.is_pivot:
             self._pass_pivot()

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from .._engine import Coordinator, Runs
     from .worker import Worker
 
-__all__ = ["Workflows"]
+__all__ = ["Workflows", "workflows_by_name"]
 
 _logger = logger("unanimity.workflows")
 
@@ -92,7 +92,7 @@ class Workflows:
     ) -> None:
         """Validate the workflows. Nothing runs before the service starts."""
         self.service = service
-        self.known = _by_name(workflows)
+        self.known = workflows_by_name(workflows)
         """The workflows that this service executes."""
         # The definitions of other workflows that it has been given.
         self._others: dict[str, WorkflowFunction[..., Any]] = {}
@@ -500,7 +500,8 @@ class Workflows:
             await run_to_completion(asyncio.wait([self._loop_watch]))
 
 
-def _by_name(workflows: Iterable[Any]) -> dict[str, WorkflowFunction[..., Any]]:
+def workflows_by_name(workflows: Iterable[Any]) -> dict[str, WorkflowFunction[..., Any]]:
+    """Validate a list of definitions."""
     known: dict[str, WorkflowFunction[..., Any]] = {}
     for workflow in workflows:
         if not isinstance(workflow, WorkflowFunction) or isinstance(workflow, RemoteWorkflow):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["Schedule", "check_unambiguous", "define", "times_of"]
+__all__ = ["Schedule", "change", "check_unambiguous", "define", "times_of"]
 
 _logger = logger("unanimity.workflows")
 
@@ -93,6 +93,16 @@ class Schedule:
 
     def __repr__(self) -> str:
         return f"Schedule({self.id!r})"
+
+
+async def change(schedule: Schedule, command: str) -> str | None:
+    """Carry out an operator's command. Returns the id of the run if it has started one."""
+    if command == "run":
+        return (await schedule.run_now()).id
+    if command not in ("pause", "resume"):
+        raise InvalidRequest(f"command must be 'pause', 'resume' or 'run', got {command!r}")
+    await (schedule.pause() if command == "pause" else schedule.resume())
+    return None
 
 
 def times_of(cron: Any, every_seconds: Any, zone: Any) -> dict[str, Any]:

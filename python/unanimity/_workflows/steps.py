@@ -16,11 +16,10 @@ from .._exceptions import InvalidRequest, Permanent
 from .._runtime.bridge import in_step_thread
 from .._runtime.exits import is_for_program
 from .._runtime.steps import CURRENT, waiting_for_thread
-from .._values.errors import safe_to_report
 from .causes import is_mistake
 from .definitions import StepFunction
+from .failures import CallFailure
 from .retries import RetryAfter, requested_delay
-from .values import record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Task
@@ -138,43 +137,46 @@ async def _limited(step: StepFunction[..., Any], args: list[Any], kwargs: dict[s
 
 def _failed(worker: Worker, task: Task, step: StepFunction[..., Any], error: Exception) -> None:
     workflows, is_compensation = worker.workflows, task.is_compensation
-    if workflows.service._tracing is not None:
-        workflows.service._tracing.fail_current(error)
-    name = f"the compensation of {step.name}()" if is_compensation else f"{step.name}()"
-    described = f"{type(error).__name__}: {safe_to_report(error)}"
+    failure = CallFailure(worker, task, error)
     if is_mistake(error) and not (is_compensation and workflows.is_closing):
-        return worker.hold(task, f"{name} has a bug: {described}", error, is_bug=True)
+        message = f"{failure.name} has a bug: {failure.report}"
+        return worker.hold(task, message, failure, is_bug=True)
     is_in_doubt = step.options.is_pivot and may_have_succeeded(error)
     declared = step.options.permanent
     outcome = None if is_compensation else _permanent_outcome(error, declared, is_in_doubt)
     if outcome is not None:
-        return _complete(worker, task, outcome)
+        failure.log_expected()
+        return _complete(worker, task, {**outcome, "error": failure.record()})
     if (seconds := requested_delay(error)) is not None:
         return task.retry_after(seconds, is_in_doubt)
     # During a shutdown, the resources that the step needs may already be closed.
     if not workflows.is_closing:
-        summary = f"{name} raised {described}"
-        recorded, bytes_max = record_of_error(error), workflows.limits[1]
-        task.failed(recorded, summary, is_outage(error), bytes_max, is_in_doubt)
+        is_unavailable = is_outage(error)
+        if not is_compensation and task.is_last(step.policy, is_unavailable):
+            failure.log_final()
+        else:
+            failure.log_retried(is_outage=is_unavailable)
+        summary, bytes_max = f"{failure.name} raised {failure.report}", workflows.limits[1]
+        task.failed(failure.record(), summary, is_unavailable, bytes_max, is_in_doubt)
 
 
 def _permanent_outcome(
     error: Exception, declared: tuple[type[BaseException], ...], is_in_doubt: bool
 ) -> dict[str, Any] | None:
-    """Return the outcome for an error that must not be retried, or else None."""
+    """Return the outcome, without its error, if that must not be retried. Otherwise None."""
     kinds: tuple[type[BaseException], ...] = (Permanent, *declared)
     members = members_of(error)
     failures = [it for it in members if not isinstance(it, RetryAfter)]
     count = sum(isinstance(it, kinds) for it in failures)
     if len(failures) == len(members) and (count == len(members) or isinstance(error, kinds)):
         # A permanent error declares that the step had no effect.
-        return {"error": record_of_error(error), "refused": True}
+        return {"refused": True}
     if is_in_doubt:
         return None
     # A task that has failed otherwise may have had an effect, so the step is compensated. A special
     # kind of group may list alternatives instead, such as fallback models, of which one suffices.
     is_of_tasks = type(error).__name__ == "ExceptionGroup"
-    return {"error": record_of_error(error)} if count and is_of_tasks else None
+    return {} if count and is_of_tasks else None
 
 
 def _complete(worker: Worker, task: Task, outcome: dict[str, Any]) -> None:

@@ -19,16 +19,16 @@ from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._runtime.bridge import in_step_thread
 from .._runtime.cleanup import run_to_completion
 from .._stores import is_async
+from .._stores.errors import is_permanent
 from .._stores.operations import add_to
 from .._types import Outcome
-from .._values.errors import safe_to_report
 from .causes import ABANDONED, id_is_taken, is_interruption, is_mistake, is_temporary, stops_run
 from .definitions import StepFunction
+from .failures import CallFailure
 from .identity import is_part_of, marks_of
 from .legacy import committed_at
 from .retries import requested_delay
 from .transactions import TransactionFunction, add_all
-from .values import record_of_error
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -120,12 +120,17 @@ async def _run(worker: Worker, task: Task) -> None:
         if (seconds := requested_delay(error)) is not None and not is_mistake(error):
             return task.retry_after(seconds)
         if is_mistake(error) and isinstance(work, TransactionFunction):
-            name = f"the compensation of {task.name}()" if is_compensation else f"{task.name}()"
-            message = f"{name} has a bug: {type(error).__name__}: {safe_to_report(error)}"
-            return worker.hold(task, message, error, is_bug=True)
+            failure = CallFailure(worker, task, error)
+            message = f"{failure.name} has a bug: {failure.report}"
+            return worker.hold(task, message, failure, is_bug=True)
         if is_compensation or stops_run(error) or is_interruption(error) or workflows.is_closing:
             raise
-        return task.completed({"error": record_of_error(error)}, workflows.limits[1])
+        failure = CallFailure(worker, task, error)
+        if isinstance(error, UnanimityError) or is_permanent(error):
+            failure.log_expected()
+        else:
+            failure.log_final()
+        return task.completed({"error": failure.record()}, workflows.limits[1])
     task.completed(tries.answer or {"value": None}, workflows.limits[0])
 
 

@@ -153,7 +153,7 @@ async def run_in_turns(run: Run, function: Callable[[], Any]) -> Any:
     turns = _Turns(run)
     context = copy_context()
     context.run(TURNS.set, turns)
-    thread = Thread(
+    thread = run.thread = Thread(
         target=context.run, args=(turns.work, function), name=f"workflow {run.id}", daemon=True
     )
     return await turns.serve(thread)

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
-from .._base.log import logger
-from .._exceptions import InvalidRequest, UnanimityError
+from .._exceptions import InvalidRequest
 from .._runtime.django_connections import await_like_request, uses_django
 from .._runtime.steps import CURRENT, RunningStep
-from .causes import MISTAKES, is_interruption
+from .causes import is_interruption
 from .children import work_on_child
 from .definitions import StepFunction, known_step
 from .driver import Driver
+from .failures import CallFailure
 from .isolation import Isolation
 from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
     from .runtime import Workflows
 
 __all__ = ["Worker"]
-
-_logger = logger("unanimity.workflows")
 
 _HANDLERS: dict[str, Callable[[Worker, Task], Awaitable[None]]] = {
     "step": attempt_step,
@@ -55,6 +53,8 @@ class Worker:
         queue = workflow.run_options.queue
         self.queue = None if queue is None else queue._json()
         self.required = workflow.shape.required
+        self.outages: dict[tuple[str, type], float] = {}
+        """When the outage of each step may be logged again."""
         self._drivers: dict[int, Driver] = {}
         # The tasks of each run, by call, each with its kind.
         self._running: dict[int, dict[int, tuple[RunningStep, str]]] = {}
@@ -191,9 +191,8 @@ class Worker:
         """Handle an error that the function must not receive."""
         if is_interruption(error) or self.workflows.is_closing:
             return
-        if not isinstance(error, (UnanimityError, *MISTAKES)):
-            _logger.error("the run %s cannot continue", task.run_id, exc_info=error)
-        self.hold(task, f"it cannot continue: {type(error).__name__}: {error}", error)
+        failure = CallFailure(self, task, error)
+        self.hold(task, f"it cannot continue: {failure.report}", failure)
 
     async def _isolate(self, task: Task) -> None:
         isolation = await Isolation.begin(self.workflows.isolation, task.crashes)
@@ -223,11 +222,19 @@ class Worker:
         return None if step is None or instance is None else bind_step(step, instance)
 
     def hold(
-        self, task: Task, message: str, error: BaseException | None = None, *, is_bug: bool = False
+        self,
+        task: Task,
+        message: str,
+        error: BaseException | CallFailure | None = None,
+        *,
+        is_bug: bool = False,
     ) -> None:
         """Leave a call to other code. A bug is not tried again with the same code."""
-        if error is not None:
-            driver = self._drivers.get(task.token)
-            is_final = driver is not None and driver.run is not None and driver.run.is_past_pivot
-            self.workflows.mistakes.found(task.run_id, error, is_final=is_final)
-        task.needs_code(message, is_bug)
+        if error is None:
+            return task.needs_code(message, is_bug)
+        failure = error if isinstance(error, CallFailure) else CallFailure(self, task, error)
+        driver = self._drivers.get(task.token)
+        failure.log_held(driver)
+        is_final = driver is not None and driver.run is not None and driver.run.is_past_pivot
+        self.workflows.mistakes.found(task.run_id, failure.error, is_final=is_final)
+        task.needs_code(message, is_bug, failure.report.traceback)

@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 from argparse import Namespace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from .._base.secrets import Secrets
@@ -24,7 +25,8 @@ from .._runtime.http_server import HttpServer
 from .._runtime.threads import Threads
 from .journal import open_reader
 from .output import print_json, say
-from .services import services_of
+from .services import is_in_cluster, services_of
+from .workflows import change_schedule_alone
 
 if TYPE_CHECKING:
     from .._control.source import Service
@@ -42,7 +44,8 @@ def console_verb(arguments: Namespace) -> int:
             return {one.owner: one for one in services_of(reader, journal)}
 
         options = journal_options.get()
-        console = Console(Source(reader, services, lambda: open_reader(journal), options))
+        alone = None if is_in_cluster(journal) else partial(change_schedule_alone, journal)
+        console = Console(Source(reader, services, lambda: open_reader(journal), options, alone))
         token, threads = secrets.token_urlsafe(24), Threads(_THREADS, "unanimity-console")
         secret = Secrets(token.encode())
         is_reading = arguments.read_only

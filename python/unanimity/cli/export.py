@@ -18,7 +18,7 @@ from .._history.export import PAGE, csv_rows, pages
 from .._history.records import CoordinationRecord
 from .._views.data import as_json, as_plain
 from .._views.shortened import shortened
-from .._workflows.description import describe_with
+from .._workflows.describing import describe_with
 from .._workflows.legacy import history_of
 from .journal import filter_of, open_reader, short_record, whole_records
 from .output import UsageError, print_json_list
@@ -33,6 +33,13 @@ __all__ = ["csv_rows", "export_verb", "pages"]
 
 def export_verb(arguments: Namespace) -> int:
     """Print the coordinations that match the filter."""
+    if arguments.histories is not None:
+        from .histories import export_histories
+
+        return export_histories(arguments)
+    for option in ("run", "workflow", "label", "limit"):
+        if getattr(arguments, option) is not None:
+            raise UsageError(f"--{option} requires --histories FILE")
     if arguments.json and arguments.format is not None:
         raise UsageError("--json and --format are mutually exclusive")
     chosen = filter_of(arguments, PAGE)
@@ -82,7 +89,8 @@ def _step_of(call: RecordedCall, run_id: str) -> dict[str, Any]:
         "completed_at": utc_time_or_none(call.completed_at),
         "arguments": call.arguments(),
         "result": call.outcome(),
-        "errors": [error for _, _, error in call.errors()],
+        "traceback": call.traceback or next((it[3] for it in call.errors()[::-1] if it[3]), None),
+        "errors": [error for _, _, error, _ in call.errors()[-20:]],
     }
 
 

@@ -664,6 +664,25 @@ def _add_maintenance(verbs: Verbs) -> None:
         "--format", choices=("jsonl", "csv"), help="JSON lines (the default) or CSV"
     )
     _add_short(export)
+    histories = export.add_argument_group("histories of workflow runs, for replay tests")
+    histories.add_argument(
+        "--histories",
+        metavar="FILE",
+        help="write the histories of runs to this file; --state then takes the states of runs",
+    )
+    histories.add_argument(
+        "--run", action="append", metavar="ID", help="this run and its children; can be repeated"
+    )
+    histories.add_argument("--workflow", metavar="NAME", help="only the runs of this workflow")
+    histories.add_argument(
+        "--label",
+        action="append",
+        metavar="NAME=VALUE",
+        help="only the runs that have this label; can be repeated",
+    )
+    histories.add_argument(
+        "--limit", type=int, metavar="COUNT", help="the latest COUNT runs that match (default: 100)"
+    )
 
 
 def _add_move(verbs: Verbs) -> None:

@@ -7,7 +7,7 @@ service that is running it. Invariant: nothing is changed.
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Collection
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import plain
@@ -15,11 +15,13 @@ from .._base.workflow_names import is_dispatcher
 from .._control.stuck import AFTER_SECONDS, OpenWork, find_open_work
 from .._engine import QUEUE_WORKFLOW
 from .._history.records import CoordinationRecord
-from .._views.data import as_json
+from .._values.credentials import secrets_in_value
+from .._views.data import as_json, as_plain
+from .._views.masked import masked
 from .._views.model import View
 from .._views.shortened import shortened
 from .._views.text import text_of, text_table
-from .._workflows.description import current_arguments, read_run
+from .._workflows.describing import read_run
 from .._workflows.dispatchers import queues_in, schedules_in
 from .._workflows.step_records import describe_or_step
 from .journal import open_reader, print_record, short_record, unknown_id
@@ -29,6 +31,7 @@ from .store_states import print_states
 
 if TYPE_CHECKING:
     from .._control.source import Reader
+    from .._workflows.description import WorkflowDescription
 
 _STEPS_MAX = 200
 
@@ -48,17 +51,20 @@ def show(arguments: Namespace) -> int:
         if service is not None:
             # While a coordination is open, only the process that drives it knows its votes.
             row = service.describe_live(arguments.id) or row
-        if arguments.json:
+        if arguments.json and record._run is None:
             return _print_json(row, arguments)
-        work, alive = None, ()
+        work, alive, processes = None, (), {}
         if is_open:
             status = reader.status()
             alive, processes = status["instances_alive"], status["processes"]
+        if arguments.json:
+            return _print_json(row, arguments, read_run(reader, record, alive, processes))
+        if is_open:
             work = find_open_work(
                 reader, AFTER_SECONDS, alive, processes, lambda: services, only=record
             )
         if record._run is not None:
-            _print_run(reader, record, alive)
+            _print_run(record, read_run(reader, record, alive, processes))
         else:
             print_record(row, arguments)
     if work is not None:
@@ -78,12 +84,10 @@ def _print_dispatcher(reader: Reader, row: dict[str, Any], arguments: Namespace)
     return 0
 
 
-def _print_run(reader: Reader, run: CoordinationRecord, alive: Collection[str]) -> None:
-    """Print a workflow run with its timeline, its steps and its messages."""
-    described = read_run(reader, run, alive)
+def _print_run(run: CoordinationRecord, described: WorkflowDescription) -> None:
+    """Print a workflow run with its timeline, its steps, its values and its tracebacks."""
     facts, steps = dict(described._facts()), described._table()
-    records = reader.read_run(described.id) if described.generation else None
-    facts["arguments"] = as_json(shortened(current_arguments(run, records)))
+    facts["arguments"] = as_json(shortened(described.arguments))
     facts["owner"] = f"{run.owner}, epoch {run.epoch}"
     say(pairs({name: value for name, value in facts.items() if value is not None}))
     if described.steps:
@@ -91,8 +95,16 @@ def _print_run(reader: Reader, run: CoordinationRecord, alive: Collection[str]) 
     earlier = len(steps.rows) - _STEPS_MAX
     say(f"\n{steps.title}" + (f", omitting the first {earlier:,}" if earlier > 0 else ""))
     say(text_table(steps.columns, steps.rows[-_STEPS_MAX:]) if steps.rows else steps.empty)
-    if (messages := described._messages_table()).rows:
-        say(f"\nmessages\n{text_table(messages.columns, messages.rows[-_STEPS_MAX:])}")
+    for table in (
+        described._values_table(),
+        described._streams_table(),
+        described._messages_table(),
+    ):
+        if table.rows:
+            say(f"\n{table.title}\n{text_table(table.columns, table.rows[-_STEPS_MAX:])}")
+    # The run's own traceback comes last, where a terminal shows it.
+    if tracebacks := described._tracebacks()[::-1]:
+        say("\n" + text_of(View("", described, tracebacks)))
 
 
 def _print_next_step(work: OpenWork, stores: list[str]) -> None:
@@ -102,7 +114,17 @@ def _print_next_step(work: OpenWork, stores: list[str]) -> None:
     print_states(it for it in work.stores if it.store in stores and it.what not in shown)
 
 
-def _print_json(row: dict[str, object], arguments: Namespace) -> int:
+def _print_json(
+    row: dict[str, object], arguments: Namespace, run: WorkflowDescription | None = None
+) -> int:
     record = CoordinationRecord.from_engine(row)
-    print_json(short_record(record) if arguments.short else record)
+    if run is not None:
+        secrets = secrets_in_value(record.operations)
+        steps = [replace(it, result=masked(it.result, secrets)) for it in record.steps]
+        record = replace(record, operations=masked(record.operations, secrets), steps=steps)
+    shown = as_plain(short_record(record) if arguments.short else record)
+    if run is not None:
+        described = {"arguments": shortened(run.arguments), "result": shortened(run.result)}
+        shown["workflow"] = replace(run, **described) if arguments.short else run
+    print_json(shown)
     return 0

@@ -18,13 +18,15 @@ from .._views.text import text_table
 from .._workflows.check import check_open_runs, check_schedules
 from .._workflows.dispatchers import find_queues, find_schedules
 from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
+from .._workflows.schedules import change
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
 from .output import UsageError, print_json, say, warn
 from .services import is_in_cluster, reader_in_cluster, services_of
 
 if TYPE_CHECKING:
-    pass
+    from .._control.source import Reader
+    from .._workflows.listing import WorkflowSummary
 
 # Sorts after the id of every run.
 _LAST_ID = "\U0010fffd"
@@ -32,6 +34,19 @@ _LAST_ID = "\U0010fffd"
 
 def list_runs(arguments: Namespace) -> int:
     """List runs without their steps, newest first."""
+    with open_reader(arguments.journal) as reader:
+        table = runs_table(chosen_runs(reader, arguments))
+    if arguments.json:
+        print_json([dict(zip(table.columns, row, strict=True)) for row in table.rows])
+    else:
+        say(text_table(table.columns, table.rows) if table.rows else table.empty)
+    return 0
+
+
+def chosen_runs(
+    reader: Reader, arguments: Namespace, workflow: str | None = None
+) -> list[WorkflowSummary]:
+    """Return the runs that match the options of a command, newest first."""
     wanted = list(dict.fromkeys(arguments.state or ()))
     for state in wanted:
         if state not in RUN_STATES:
@@ -39,20 +54,15 @@ def list_runs(arguments: Namespace) -> int:
                 f"with --runs, --state must be one of {', '.join(RUN_STATES)}, got {state!r}"
             )
     others = filter_of(Namespace(**{**vars(arguments), "state": None}), arguments.limit)
-    chosen = {**run_filter(None, wanted, _labels_of(arguments.label)), "store": others["store"]}
+    chosen = run_filter(workflow, wanted, _labels_of(arguments.label))
+    chosen["store"] = chosen["store"] or others["store"]
     if others["until"] is not None:
         chosen |= {"before_time": others["until"], "before_id": _LAST_ID}
     since = utc_time(others["since"] or 0)
-    with open_reader(arguments.journal) as reader:
-        runs = find_runs(reader, chosen, reader.status()["instances_alive"])
-        recent = takewhile(lambda run: run.started_at >= since, runs)
-        is_possible = others["coordination_type"] in (None, "saga_orchestration")
-        table = runs_table(islice(recent, arguments.limit if is_possible else 0))
-    if arguments.json:
-        print_json([dict(zip(table.columns, row, strict=True)) for row in table.rows])
-    else:
-        say(text_table(table.columns, table.rows) if table.rows else table.empty)
-    return 0
+    runs = find_runs(reader, chosen, reader.status()["instances_alive"])
+    recent = takewhile(lambda run: run.started_at >= since, runs)
+    is_possible = others["coordination_type"] in (None, "saga_orchestration")
+    return list(islice(recent, arguments.limit if is_possible else 0))
 
 
 def list_dispatchers(arguments: Namespace) -> int:
@@ -103,6 +113,16 @@ def send_verb(arguments: Namespace) -> int:
 async def _send(journal: str, arguments: Namespace, value: Any) -> bool:
     async with CoordinationService({}, journal=journal, workflows=[]) as service:
         return await service.send(arguments.id, arguments.topic, value, id=arguments.message_id)
+
+
+def change_schedule_alone(journal: str, id: str, command: str) -> str | None:
+    """Pause, resume or run a schedule through a service that exists only for that."""
+
+    async def run() -> str | None:
+        async with CoordinationService({}, journal=journal, workflows=[]) as service:
+            return await change(service.get_schedule(id), command)
+
+    return asyncio.run(run())
 
 
 def _send_in_cluster(arguments: Namespace, value: Any) -> bool:

@@ -18,6 +18,7 @@ from ._words import StoreWords
 if TYPE_CHECKING:
     from ._clock import skip_time
     from ._faults import FaultInjected, Faults, Held, faults
+    from ._histories import HistoryMismatch, replay_histories
     from ._memory_service import memory_service
     from ._replay import ReplayBroken, ReplayReport, ReplayResult, replay
 
@@ -40,6 +41,9 @@ __all__ = [
     "ReplayReport",
     "ReplayResult",
     "ReplayBroken",
+    # Replay tests
+    "replay_histories",
+    "HistoryMismatch",
     # Test services
     "memory_service",
     "skip_time",
@@ -52,6 +56,8 @@ _LATE = {
     "Held": "_faults",
     "memory_service": "_memory_service",
     "skip_time": "_clock",
+    "replay_histories": "_histories",
+    "HistoryMismatch": "_histories",
     "replay": "_replay",
     "ReplayReport": "_replay",
     "ReplayResult": "_replay",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import contextmanager
+from functools import partial
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import urlencode
@@ -13,6 +14,7 @@ from unanimity._control.source import Source
 from unanimity._runtime.http_server import Request, Response
 from unanimity.cli.journal import open_reader
 from unanimity.cli.services import services_of
+from unanimity.cli.workflows import change_schedule_alone
 
 
 @contextmanager
@@ -23,7 +25,15 @@ def console(journal: Path):
         def services():
             return {one.owner: one for one in services_of(reader, str(journal))}
 
-        pages = Console(Source(reader, services, lambda: open_reader(str(journal))))
+        pages = Console(
+            Source(
+                reader,
+                services,
+                lambda: open_reader(str(journal)),
+                (),
+                partial(change_schedule_alone, str(journal)),
+            )
+        )
 
         def ask(path: str, form: dict[str, str] | None = None, **query: str) -> Response:
             if form is None:

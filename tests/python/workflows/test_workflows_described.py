@@ -61,7 +61,10 @@ async def test_finished_runs_list_their_steps_and_errors():
             await run.result()
         found = await run.describe()
         assert found.state == "failed"
-        assert (found.steps[0].state, found.steps[0].error) == ("failed", "parcel <too> heavy")
+        assert (found.steps[0].state, found.steps[0].error) == (
+            "failed",
+            "RuntimeError: parcel <too> heavy",
+        )
         with pytest.raises(InvalidRequest, match="there is no run"):
             await service.get_workflow("order-8").describe()
 

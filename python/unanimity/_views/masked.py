@@ -1,0 +1,43 @@
+"""Copies recorded values for display, without their credentials.
+
+Invariant: a field whose name suggests a credential is never shown, and neither is a known secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from .._values.credentials import MASK, is_secret_field, masked_message
+from .._values.tags import Tagged
+
+__all__ = ["masked"]
+
+# The rest of a longer string is searched only for known secrets.
+_SEARCHED_MAX = 100_000
+_NUMBERS = frozenset((int, float, bool, type(None)))
+
+
+def masked(value: Any, secrets: Collection[str] = ()) -> Any:
+    """Return the plain form of a recorded value, with `***` in place of credentials."""
+    while isinstance(value, Tagged):
+        value = value.plain()
+    if isinstance(value, str):
+        for secret in sorted(secrets, key=len, reverse=True):
+            value = value.replace(secret, MASK)
+        return masked_message(value[:_SEARCHED_MAX]) + value[_SEARCHED_MAX:]
+    if type(value) is dict:
+        return {
+            name: MASK if is_secret_field(name) and _is_set(it) else masked(it, secrets)
+            for name, it in value.items()
+        }
+    if type(value) in (list, tuple) and not _NUMBERS.issuperset(map(type, value)):
+        # Headers are often pairs of a name and a value.
+        if len(value) == 2 and is_secret_field(value[0]) and isinstance(value[1], (str, bytes)):
+            return type(value)((value[0], MASK))
+        return type(value)(masked(it, secrets) for it in value)
+    return value
+
+
+def _is_set(value: Any) -> bool:
+    return not (value is None or isinstance(value, bool) or (type(value) is str and not value))

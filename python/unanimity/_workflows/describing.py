@@ -1,0 +1,210 @@
+"""Reads the description of a run, through a service or through a blocking reader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from .._base.times import utc_time, utc_time_or_none
+from .._base.workflow_names import NOBODY, is_asleep
+from .._engine import KEYS_PREFIX, RunHistory, position_in_queue, queue_id
+from .._history.records import CoordinationRecord
+from .._values.credentials import secrets_in_value
+from .._views.masked import masked
+from .description import WorkflowDescription, WorkflowFailure, WorkflowMessage, WorkflowStep
+from .legacy import Describe, history_of
+from .listing import summary_of
+from .unserved import Roster, read_roster
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+    from .._engine import RecordedCall
+    from .._history.reader import HistoryReader
+
+__all__ = ["describe_in", "describe_with", "display_as_run", "history_in", "read_run"]
+
+# Keeps the display of `service.describe` short for a run of any length.
+_DISPLAYED_STEPS_MAX = 100
+_ERRORS_MAX = 20
+_STREAMS_MAX = 50
+_STREAM_VALUES_MAX = 100
+_PROCESSES_MAX = 1_000
+# The process of an instance never changes, and the journal's status is expensive to read.
+_processes: dict[str, str] = {}
+
+
+def describe_with(reader: HistoryReader) -> Describe:
+    """Adapt a blocking reader to `Describe`."""
+
+    async def describe(coordination_id: str) -> CoordinationRecord | None:
+        row = reader.describe(coordination_id)
+        return None if row is None else CoordinationRecord.from_engine(row)
+
+    return describe
+
+
+async def _records_in(service: ServiceCore, id: str) -> str | None:
+    records: Any = await service._call_coordinator(lambda it, future: it.runs().read(id, future))
+    return None if records is None else str(records)
+
+
+async def history_in(service: ServiceCore, run_id: str) -> RunHistory:
+    """Read the history of a run through a service."""
+    return await history_of(service._describe, run_id, await _records_in(service, run_id))
+
+
+async def describe_in(service: ServiceCore, run: CoordinationRecord) -> WorkflowDescription:
+    """Describe a run through a service."""
+    history, roster = await history_in(service, run.coordination_id), None
+    name, host = run.operations[0]["type"], service._workflows
+    if run.completed_at is None and host is not None and name not in host.known:
+        is_served: bool = await service._call_coordinator(
+            lambda it, future: it.runs().has_worker(name, False, future)
+        )
+        roster = None if is_served else Roster(frozenset())
+    if _is_owned(run) and run.owner not in _processes:
+        status: Any = await service._call_coordinator(lambda it, future: it.journal_status(future))
+        if len(_processes) > _PROCESSES_MAX:
+            _processes.clear()
+        _processes.update({run.owner: run.owner, **status["processes"]})
+    found = _description(run, history, {run.owner} - {NOBODY}, roster, _processes)
+    if found.queue is None:
+        return found
+    queue = await _records_in(service, queue_id(found.queue))
+    return await asyncio.to_thread(_with_position, found, queue)
+
+
+def read_run(
+    reader: HistoryReader,
+    run: CoordinationRecord,
+    alive: Collection[str] | None = None,
+    processes: Mapping[str, str] | None = None,
+) -> WorkflowDescription:
+    """Describe a run through a blocking reader. `alive` has the live processes, if known."""
+    records = reader.read_run(run.coordination_id)
+    history = asyncio.run(history_of(describe_with(reader), run.coordination_id, records))
+    roster = read_roster(reader, alive) if alive is not None and run.completed_at is None else None
+    alive = {run.owner} - {NOBODY} if alive is None else alive
+    found = _description(run, history, alive, roster, processes or {})
+    if found.queue is None:
+        return found
+    return _with_position(found, reader.read_run(queue_id(found.queue)))
+
+
+async def display_as_run(service: ServiceCore, run: CoordinationRecord) -> None:
+    """Make the record of a run display the run's first steps."""
+    found = await describe_in(service, run)
+    table = found._table()
+    if len(found.steps) > _DISPLAYED_STEPS_MAX:
+        title = "first steps only; run.describe() lists all of them"
+        table = found._table(title, _DISPLAYED_STEPS_MAX)
+    run.__dict__["_run_sections"] = found._sections(table)
+
+
+def _is_owned(run: CoordinationRecord) -> bool:
+    return run.completed_at is None and run.owner != NOBODY and not is_asleep(run.owner)
+
+
+def _with_position(run: WorkflowDescription, queue: str | None) -> WorkflowDescription:
+    return run if queue is None else replace(run, queue_position=position_in_queue(queue, run.id))
+
+
+def _description(
+    record: CoordinationRecord,
+    history: RunHistory,
+    alive: Collection[str],
+    roster: Roster | None,
+    processes: Mapping[str, str],
+) -> WorkflowDescription:
+    assert record._run is not None, "the caller has checked that it is a run"
+    run = summary_of(record._run, alive, roster)
+    later, outcome = history.arguments(), record.steps[0].result if record.steps else None
+    arguments = record.operations[0].get("arguments") if later is None else later
+    secrets = secrets_in_value(arguments)
+    steps = tuple(_step_of(call, run.id, secrets) for call in history.calls())
+    messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
+    queue = record._run.get("queue") if run.duration is None else None
+    failures, streams = _failures(history.function_errors(), secrets), history.streams()
+    message = _without(secrets, run.message)
+    traceback = record._traceback if run.duration is not None else None
+    is_here = _is_owned(record) and record.owner in alive
+    return WorkflowDescription(
+        *(run.id, run.workflow, run.state, message, run.started_at, run.duration, steps),
+        waits_for=run.waits_for,
+        messages=tuple(messages),
+        children=tuple(step.coordination_id for step in steps if step.kind == "child"),
+        parent=run.parent,
+        labels=run.labels,
+        unread=record._run["unread"],
+        generation=history.generation,
+        streams=streams,
+        queue=None if queue is None or queue.startswith(KEYS_PREFIX) else queue,
+        joined=record._run.get("joined"),
+        traceback=_without(secrets, traceback) or _current_traceback(message, failures, steps),
+        failures=failures,
+        arguments=masked(arguments, secrets),
+        result=masked(outcome.get("value"), secrets) if isinstance(outcome, dict) else None,
+        stream_values={
+            name: tuple(
+                masked(it[1], secrets) for it in history.stream_values(name, _STREAM_VALUES_MAX)
+            )
+            for name in list(streams)[:_STREAMS_MAX]
+        },
+        process=processes.get(record.owner, record.owner) if is_here else None,
+    )
+
+
+def _current_traceback(
+    message: str | None, failures: tuple[WorkflowFailure, ...], steps: tuple[WorkflowStep, ...]
+) -> str | None:
+    """Return the traceback of the error that the message of a run quotes."""
+    if message is None:
+        return None
+    of_steps = [it for it in steps if it.duration is None and it.error and it.error in message]
+    of_function = [it for it in reversed(failures) if it.error in message]
+    return of_steps[0].traceback if of_steps else of_function[0].traceback if of_function else None
+
+
+def _without(secrets: Collection[str], text: str | None) -> str | None:
+    """Mask the secrets of the run, which a step may have received under another name."""
+    for secret in sorted(secrets, key=len, reverse=True):
+        text = text and text.replace(secret, "***")
+    return text
+
+
+def _failures(
+    rows: list[tuple[int, int, str, str | None]], secrets: Collection[str]
+) -> tuple[WorkflowFailure, ...]:
+    return tuple(
+        WorkflowFailure(
+            attempt, utc_time(at), _without(secrets, error) or "", _without(secrets, text)
+        )
+        for attempt, at, error, text in rows
+    )
+
+
+def _step_of(call: RecordedCall, run_id: str, secrets: set[str]) -> WorkflowStep:
+    name, ended = call.name or "transaction", call.completed_at
+    failures, error = _failures(call.errors(), secrets), _without(secrets, call.error)
+    traceback = _without(secrets, call.traceback)
+    if error is not None and traceback is None:
+        traceback = next((it.traceback for it in reversed(failures) if it.traceback), None)
+    step = WorkflowStep(
+        f"undo {name}" if call.is_compensation else name,
+        call.state,
+        utc_time(call.started_at),
+        None if ended is None else timedelta(microseconds=max(ended - call.started_at, 0)),
+        error,
+        call.id_in(run_id),
+        kind="compensation" if call.is_compensation else call.kind,
+        attempts=call.attempts,
+        errors=tuple((it.at, it.error) for it in failures[-_ERRORS_MAX:]),
+        next_attempt_at=utc_time_or_none(call.next_attempt_at),
+        traceback=traceback,
+        failures=failures,
+    )
+    step.__dict__["_recorded"] = call, secrets
+    return step

@@ -1,0 +1,174 @@
+"""Records, logs and traces the failures of steps and workflow functions.
+
+Invariant: an exception is logged with its traceback once, where it was raised. A run that only
+passes on the error of a step or a child does not log it again.
+"""
+
+from __future__ import annotations
+
+from logging import ERROR, INFO, WARNING
+from time import monotonic
+from traceback import walk_tb
+from typing import TYPE_CHECKING, Any
+
+from .._base.error_groups import members_of
+from .._base.log import logger
+from .._values.credentials import secrets_in_value
+from .._values.tracebacks import Report, report_of
+from .errors import WorkflowCancelled
+from .run import Call, Run
+from .values import record_of_error
+
+if TYPE_CHECKING:
+    from .._engine import Activation, Task
+    from .driver import Driver
+    from .mismatch import ReplayMismatch
+    from .worker import Worker
+
+__all__ = ["CallFailure", "record_of_failed_run", "report_parked_run"]
+
+_logger = logger("unanimity.workflows")
+
+_OUTAGE_LOG_SECONDS = 60.0
+_REPORTED_MAX = 1_000
+
+
+class CallFailure:
+    """An exception in an attempt of a step, a transaction or a compensation."""
+
+    def __init__(self, worker: Worker, task: Task, error: BaseException) -> None:
+        """Format the traceback, and add it to the attempt's span."""
+        self._worker, self._task, self.error = worker, task, error
+        self._is_logged = False
+        self.report = report_of(error, secrets_in_value(task.arguments()))
+        name = f"{task.name or 'transaction'}()"
+        self.name = f"the compensation of {name}" if task.is_compensation else name
+        tracing = worker.workflows.service._tracing
+        if tracing is not None and task.kind == "step":
+            tracing.fail_current(self.report)
+
+    def record(self) -> dict[str, Any]:
+        """Return the record of the error. Call this after logging it."""
+        record = self.report.added_to(record_of_error(self.error))
+        return {**record, "is_logged": True} if self._is_logged else record
+
+    def log_expected(self) -> None:
+        """Log an error that the code has declared. It is an error only if it ends the run."""
+        text = "the run %s: %s raised %s"
+        _logger.info(text, self._task.run_id, self.name, self.report, extra=self._fields())
+
+    def log_final(self) -> None:
+        """Log an error after which the call is not retried."""
+        self._log(ERROR, "and is not retried")
+        self._is_logged = True
+
+    def log_retried(self, *, is_outage: bool) -> None:
+        """Log an error after which the call is retried. An outage is logged once a minute."""
+        task = self._task
+        if is_outage:
+            kind, now, logged = (task.name, type(self.error)), monotonic(), self._worker.outages
+            if now < logged.get(kind, now):
+                return
+            logged[kind] = now + _OUTAGE_LOG_SECONDS
+        # A compensation must succeed, so somebody should look at its first error.
+        is_urgent = task.is_compensation and not (is_outage or task.failures)
+        self._log(ERROR if is_urgent else WARNING, "")
+
+    def log_held(self, driver: Driver | None) -> None:
+        """Log an error that parks the run, unless this process has done so."""
+        if driver is None or _is_new(driver, f"{self._task.call} {self.report.traceback}"):
+            self._log(ERROR, "and the run is parked")
+
+    def _log(self, level: int, result: str) -> None:
+        task = self._task
+        _logger.log(
+            level,
+            "the run %s: %s has failed in attempt %d%s: %s",
+            *(task.run_id, self.name, task.attempt, result and f", {result}"),
+            str(self.report)[:1_000],
+            **self.report.log_options(**self._fields()),
+        )
+
+    def _fields(self) -> dict[str, object]:
+        task = self._task
+        fields = _fields(task.run_id, self._worker.workflow.name, task.name)
+        return {**fields, "unanimity_attempt": task.attempt}
+
+
+def record_of_failed_run(
+    driver: Driver, activation: Activation, run: Run, error: BaseException
+) -> dict[str, Any]:
+    """Log and trace the error that ends a function, and return its record."""
+    record = record_of_error(error)
+    if isinstance(error, WorkflowCancelled) and error.__traceback__ is None:
+        return record
+    report = _report(driver, activation, error)
+    if not run.has_failed_before:
+        calls = [_call_of(error)] if _call_of(error) else list(map(_call_of, members_of(error)))
+        is_logged = all(call and call.error and call.error.get("is_logged") for call in calls)
+        step = calls[0].name if calls[0] else None
+        fields = _fields(run.id, run.workflow.name, step)
+        _logger.log(
+            INFO if is_logged else ERROR,
+            "the run %s of %s() has failed%s: %s",
+            *(run.id, run.workflow.name, f" in {step}()" if step else "", str(report)[:1_000]),
+            **({"extra": fields} if is_logged else report.log_options(**fields)),  # type: ignore[arg-type]
+        )
+    return {**report.added_to(record), "is_logged": True}
+
+
+def report_parked_run(
+    driver: Driver, activation: Activation, mismatch: ReplayMismatch
+) -> str | None:
+    """Log and trace the error that parks a function, and return the traceback to record."""
+    error = mismatch.error or mismatch.__cause__
+    if error is None:
+        return mismatch.traceback
+    report = _report(driver, activation, error)
+    call = _call_of(error)
+    is_logged = call and call.error and call.error.get("is_logged")
+    if _is_new(driver, report.traceback) and not is_logged:
+        name = driver.workflow.name
+        _logger.error(
+            "the run %s of %s() is parked: %s",
+            *(driver.run_id, name, str(report)[:1_000]),
+            **report.log_options(**_fields(driver.run_id, name, None)),
+        )
+    return report.traceback
+
+
+def _report(driver: Driver, activation: Activation, error: BaseException) -> Report:
+    report = report_of(error, secrets_in_value(activation.input()[0]), _recorded_traceback)
+    if (tracing := driver.tracing) is not None:
+        tracing.record_in_run(driver.run_id, report)
+    return report
+
+
+def _is_new(driver: Driver, failure: str) -> bool:
+    """Whether a failure is new to this process. Parked code is tried again every minute."""
+    if failure in driver.reported:
+        return False
+    driver.reported = (*driver.reported[-_REPORTED_MAX:], failure)
+    return True
+
+
+def _fields(run_id: str, workflow: str, step: str | None) -> dict[str, object]:
+    fields = {"coordination_id": run_id, "store": None, "code": None}
+    return {**fields, "unanimity_workflow": workflow, "unanimity_step": step}
+
+
+def _call_of(error: BaseException) -> Call | None:
+    """Return the call whose recorded error this is.
+
+    The error itself carries no mark, because the function must see the same object in every replay.
+    """
+    for frame, _ in walk_tb(error.__traceback__):
+        if frame.f_code is Run.call.__code__:
+            call: Call | None = frame.f_locals.get("call")
+            return call if call is not None and call.error is not None else None
+    return None
+
+
+def _recorded_traceback(error: BaseException) -> str | None:
+    call = _call_of(error)
+    return call.error.get("traceback") if call and call.error else None

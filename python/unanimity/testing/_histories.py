@@ -1,0 +1,168 @@
+"""Replays exported histories against the current workflow code.
+
+Invariant: no step is called, and no journal or store is opened.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from .._exceptions import InvalidRequest
+from .._stores.names import StoreName
+from .._stores.operations import AddOperation, Operations
+from .._values.compare import is_same
+from .._values.untyped import for_stores
+from .._workflows.check import missing_workflow, problem_in_history
+from .._workflows.history_files import RecordedRun, read_histories
+from .._workflows.runtime import workflows_by_name
+
+if TYPE_CHECKING:
+    from .._engine import RunHistory
+    from .._workflows.definitions import WorkflowFunction
+
+__all__ = ["HistoryMismatch", "replay_histories"]
+
+_LISTED_MAX = 20
+
+
+class HistoryMismatch(AssertionError):
+    """The code does not match recorded runs. `problems` has the reason for each run, by its id.
+
+    Examples:
+        >>> from unanimity.testing import HistoryMismatch
+        >>> print(HistoryMismatch({"order-7": "recorded: charge(); the code calls: nothing"}))
+        the code does not match 1 of the recorded runs:
+          order-7: recorded: charge(); the code calls: nothing
+    """
+
+    def __init__(self, problems: dict[str, str]) -> None:
+        """Keep the problems."""
+        super().__init__(problems)
+        self.problems = problems
+
+    def __str__(self) -> str:
+        lines = [f"  {id}: {problem}" for id, problem in list(self.problems.items())[:_LISTED_MAX]]
+        more = len(self.problems) - len(lines)
+        head = f"the code does not match {len(self.problems)} of the recorded runs:"
+        return "\n".join([head, *lines, *([f"  and {more} more"] if more else [])])
+
+
+def replay_histories(
+    path: str | os.PathLike[str],
+    workflows: Iterable[WorkflowFunction[..., Any]],
+    *,
+    stores: Mapping[str, Any] | None = None,
+    ignore_others: bool = False,
+) -> list[str]:
+    """Replay the runs in a file from `unanimity export --histories`, and return their ids.
+
+    Raises `HistoryMismatch` with the call and the line if the code deviates from any of them.
+    Aborted runs are skipped, because their functions did not decide how they ended.
+
+    Args:
+        path: The file.
+        workflows: The current definitions.
+        stores: The service's stores, which need not be reachable. They are needed only if a
+            transaction block names a store by an object whose own name differs.
+        ignore_others: Skip the runs of other workflows, instead of reporting them.
+
+    Examples:
+        >>> from unanimity.testing import replay_histories
+        >>> def test_orders_in_production_can_resume():
+        ...     replay_histories("tests/orders.jsonl", [order])
+    """
+    known, problems, replayed = workflows_by_name(workflows), {}, []
+    # A replay must not run inside a task, and the caller may be an async test.
+    with ThreadPoolExecutor(1, "unanimity-replay") as thread:
+        for run, history in read_histories(path):
+            workflow = known.get(run.workflow)
+            if history.is_aborted or (workflow is None and ignore_others):
+                continue
+            replayed.append(run.id)
+            if workflow is None:
+                problems[run.id] = missing_workflow(run.workflow)
+            elif problem := thread.submit(_problem, workflow, run, history, stores).result():
+                problems[run.id] = problem
+    if problems:
+        raise HistoryMismatch(problems)
+    if not replayed:
+        raise InvalidRequest(f"{path} has no run that can be replayed with these workflows")
+    return replayed
+
+
+def _problem(
+    workflow: WorkflowFunction[..., Any],
+    run: RecordedRun,
+    history: RunHistory,
+    stores: Mapping[str, Any] | None,
+) -> str | None:
+    return problem_in_history(workflow, run, history, stores or _RecordedStores(history))
+
+
+class _RecordedStores(Mapping[str, Any]):
+    """Stands in for any store that a transaction block names."""
+
+    def __init__(self, history: RunHistory) -> None:
+        blocks = [it for it in history.calls() if it.kind == "transaction"]
+        lists = [it for call in blocks for it in (call.arguments(), call.undoing())]
+        self._operations = [one for it in lists if isinstance(it, list) for one in it]
+
+    def __getitem__(self, name: str) -> _RecordedStore:
+        return _RecordedStore([it for it in self._operations if it["store"] == name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(())
+
+    def __len__(self) -> int:
+        return 0
+
+    def name_of(self, store: object) -> str:
+        """Return the name of a store that is given as an object."""
+        names = {it["store"] for it in self._operations}
+        return str(names.pop()) if len(names) == 1 else str(StoreName.of(store))
+
+
+@dataclass
+class _RecordedStore:
+    """A store of unknown kind. Each of its methods is that of the kind which fits the history."""
+
+    recorded: list[dict[str, Any]]
+
+    def operations_for(self, add: AddOperation) -> Any:
+        return _AnyOperations(self.recorded, add)
+
+
+class _AnyOperations:
+    def __init__(self, recorded: list[dict[str, Any]], add: AddOperation) -> None:
+        self._recorded, self._add = recorded, add
+
+    def __getattr__(self, method: str) -> Callable[..., str]:
+        def call(*args: Any, **kwargs: Any) -> str:
+            built: list[tuple[str, dict[str, Any]]] = []
+            for kind in _subclasses(Operations):
+                with suppress(Exception):
+                    getattr(kind(lambda *it: built.append(it) or ""), method)(*args, **kwargs)  # type: ignore[arg-type,func-returns-value]
+            if not built:
+                raise AttributeError(
+                    f"no kind of store accepts this call of {method}(); pass the service's stores "
+                    "to replay_histories()"
+                )
+            return self._add(*max(built, key=self._fit))
+
+        return call
+
+    def _fit(self, built: tuple[str, dict[str, Any]]) -> int:
+        """Return 2 if the history has this operation, 1 if it has a similar one, else 0."""
+        (operation,) = for_stores([{"type": built[0], **built[1]}], "the transaction")
+        similar = [it for it in self._recorded if it.keys() - {"store"} == operation.keys()]
+        is_recorded = any(is_same(it, {"store": it["store"], **operation}) for it in similar)
+        return bool(similar) + is_recorded
+
+
+def _subclasses(kind: type[Operations]) -> list[type[Operations]]:
+    return [kind, *(it for sub in kind.__subclasses__() for it in _subclasses(sub))]
