@@ -181,7 +181,7 @@ PAGES = (
             "unanimity.testing",
             "memory_service check_store acheck_store duty_names StoreWords StoreReport DutyResult "
             "DutyBroken faults Faults Held FaultInjected replay ReplayReport ReplayResult "
-            "ReplayBroken skip_time",
+            "ReplayBroken replay_histories HistoryMismatch skip_time",
         ),
     ),
 )

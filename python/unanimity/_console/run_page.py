@@ -137,7 +137,7 @@ def _page(
         ", a run of ",
         link_to_workflow(run.workflow),
         None if run.parent is None else (", called by ", link_to_run(run.parent)),
-        None if run.process is None else (", in the process ", tag("code", run.process)),
+        None if run.process is None else f", in {_process(run.process)}",
     )
     timeline = drawing(svg_of_picture(run._lanes()), "timeline of the steps in the table below")
     parts = {
@@ -157,6 +157,10 @@ def _page(
     # Each part keeps its place, so that a refresh does not disturb a form that is being filled in.
     content = [tag("div", part, data_id=name, class_="part") for name, part in parts.items()]
     return page(frame, "/workflows", run.id, content, is_live=is_open)
+
+
+def _process(name: str) -> str:
+    return name if name.startswith("process ") else f"the process {name}"
 
 
 def _notice(run: WorkflowDescription) -> Markup | None:

@@ -13,6 +13,9 @@ __all__ = ["failure_card", "traceback_block"]
 
 _FRAME = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+), in (?P<function>.*)')
 _LIBRARY = re.compile(r"[/\\](site-packages|dist-packages|lib[/\\]python[\d.]+|Lib)[/\\]|^<")
+_STANDARD_LIBRARY = re.compile(r"[/\\](lib[/\\]python[\d.]+|Lib)[/\\](?!(site|dist)-packages)|^<")
+_NESTING = re.compile(r"^(\| ?)*")
+_GROUP = re.compile(r"\(\d+ sub-exceptions?\)$")
 _STRUCTURE = ("Traceback (most", "The above exception", "During handling", "+--", "  [")
 _PLACES_MAX = 5
 
@@ -22,22 +25,24 @@ def _lines(text: str) -> tuple[list[tuple[str, str]], list[re.Match[str]]]:
     lines: list[tuple[str, str]] = []
     places: list[re.Match[str]] = []
     innermost: tuple[int, re.Match[str]] | None = None
-    style = ""
-    for line in text.split("\n"):
-        content = line
-        while content.startswith("|"):
-            content = content[2:]
-        if (frame := _FRAME.fullmatch(content)) is not None:
-            style = "library" if _LIBRARY.search(frame["file"]) else "frame"
+    contents = [_NESTING.sub("", line) for line in text.split("\n")]
+    frames = [_FRAME.fullmatch(content) for content in contents]
+    # The application may itself be an installed package.
+    has_own = any(it and not _LIBRARY.search(it["file"]) for it in frames)
+    style, libraries = "", _LIBRARY if has_own else _STANDARD_LIBRARY
+    for line, content, frame in zip(text.split("\n"), contents, frames, strict=True):
+        if frame is not None:
+            style = "library" if libraries.search(frame["file"]) else "frame"
             innermost = (len(lines), frame) if style == "frame" else innermost
-        elif content.startswith(_STRUCTURE):
+        elif not content or content.startswith(_STRUCTURE):
             style = "structure"
         elif not (content.startswith("    ") and style in ("library", "frame")):
             style = "raised"
-            if innermost is not None:
+            # A group is raised where its tasks are awaited, which is not where they have failed.
+            if innermost is not None and not _GROUP.search(content):
                 _mark(lines, innermost[0])
                 places.append(innermost[1])
-                innermost = None
+            innermost = None
         lines.append((style, line))
     return lines, places
 

@@ -127,6 +127,9 @@ def report_of(
         # The stack may be nearly exhausted, or the class of an error may be broken.
         text, location = f"{HEADER}\n{type(error).__name__}: <unprintable>", None
     message = formatter.message(error)
+    # The message of a group only counts its members.
+    if members := formatter.first_members(error):
+        message += f": {'; '.join(members)}"
     shown = formatter.stand_in(error) if formatter.has_masked else error
     return Report(shown, message, text, location, frozenset(formatter.secrets))
 
@@ -253,6 +256,16 @@ class _Formatter:
         except Exception:
             return f"<unprintable {type(error).__name__}>"
         return self._masked(text[:_MASKED_MAX]) + text[_MASKED_MAX:]
+
+    def first_members(self, error: BaseException) -> list[str]:
+        """Describe the first errors in a group and its subgroups, without repeats."""
+        found, waiting = [], list(_members(error)[:_ERRORS_MAX])
+        for one in waiting:
+            if not is_group(one):
+                found.append(f"{type(one).__name__}: {_cut(self.message(one), _LINE_MAX)}")
+            elif len(waiting) < _ERRORS_MAX:
+                waiting += _members(one)[:_ERRORS_MAX]
+        return list(dict.fromkeys(found))[: _LIMITS[-1].members]
 
     def _masked(self, text: str) -> str:
         masked = masked_message(text, self.secrets, is_of_request=self._has_http_error)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from .._base.times import utc_time, utc_time_or_none
 from .._base.workflow_names import NOBODY, is_asleep
@@ -31,9 +32,8 @@ _DISPLAYED_STEPS_MAX = 100
 _ERRORS_MAX = 20
 _STREAMS_MAX = 50
 _STREAM_VALUES_MAX = 100
-_PROCESSES_MAX = 1_000
 # The process of an instance never changes, and the journal's status is expensive to read.
-_processes: dict[str, str] = {}
+_processes: WeakKeyDictionary[ServiceCore, dict[str, str]] = WeakKeyDictionary()
 
 
 def describe_with(reader: HistoryReader) -> Describe:
@@ -65,12 +65,11 @@ async def describe_in(service: ServiceCore, run: CoordinationRecord) -> Workflow
             lambda it, future: it.runs().has_worker(name, False, future)
         )
         roster = None if is_served else Roster(frozenset())
-    if _is_owned(run) and run.owner not in _processes:
+    processes = _processes.get(service, {})
+    if _is_owned(run) and run.owner not in processes:
         status: Any = await service._call_coordinator(lambda it, future: it.journal_status(future))
-        if len(_processes) > _PROCESSES_MAX:
-            _processes.clear()
-        _processes.update({run.owner: run.owner, **status["processes"]})
-    found = _description(run, history, {run.owner} - {NOBODY}, roster, _processes)
+        processes = _processes[service] = {run.owner: run.owner, **status["processes"]}
+    found = _description(run, history, {run.owner} - {NOBODY}, roster, processes)
     if found.queue is None:
         return found
     queue = await _records_in(service, queue_id(found.queue))

@@ -6,7 +6,7 @@ import html
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qs, parse_qsl, urlsplit
 
 import pytest
 
@@ -112,3 +112,21 @@ async def test_a_queued_step_is_described_with_its_queue() -> None:
         await until(is_queued)
         step = await service.describe((await run.describe()).steps[1].coordination_id)
         assert step.steps[0].state == "pending"
+
+
+def test_a_schedule_is_changed_while_no_service_is_running(tmp_path: Path) -> None:
+    journal, form = tmp_path / "journal.db", {"schedule": "a%20%25", "reason": "ticket 7"}
+
+    @durable.workflow
+    async def tidy() -> None: ...
+
+    with running_service(journal, {}, workflows=[tidy]) as running:
+        running.run(running.service.schedule(tidy, id="a %", cron="0 0 1 1 *"))
+    with console(journal) as ask:
+        assert ask("/act/pause-schedule", form).status == 303
+        assert "Resume" in Outline(ask("/workflows")).text
+        started = dict(ask("/act/run-schedule", form).headers)["Location"]
+        assert ask("/act/run-schedule", {**form, "schedule": "unknown"}).status == 409
+    with running_service(journal, {}, workflows=[tidy]) as running:
+        run_id = parse_qs(urlsplit(started).query)["id"][0]
+        assert running.run(running.service.get_workflow(run_id).result(30)) is None

@@ -43,6 +43,7 @@ def test_the_trip_booking_example_keeps_all_of_a_trip_or_nothing_of_it(tmp_path:
         # The first run provokes a timeout, whose warning is printed with its traceback.
         warnings = [line for line in done.stderr.splitlines() if line.startswith("store ")]
         timeout = "store 'payments': execute_operation() raised TimeoutError"
+        timeout += " in the step 'payment' (charge) of 'trip-2'"
         assert warnings == ([] if letters == "[]" else [timeout]), done.stderr
         assert "trip-1: 4 steps, aborted" in done.stdout
         assert "the card is declined" in done.stdout

@@ -31,7 +31,10 @@ TEXT = "".join(PAGES.values())
 def test_its_program_runs_and_prints_what_is_shown(name: str, tmp_path: Path) -> None:
     ((program, shown),) = programs_of(PAGES[name])
     done = run_program(program, tmp_path)
-    assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
+    assert (done.returncode, done.stdout) == (0, shown)
+    # One run of the first page fails, and is logged.
+    failure = ["the run order-8 of order() has failed: ValueError: 10 is not enough"]
+    assert done.stderr.splitlines()[:1] == (failure if name == "workflows" else [])
 
 
 def test_every_function_and_every_option_of_a_step_is_on_it() -> None:

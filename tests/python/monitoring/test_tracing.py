@@ -25,7 +25,9 @@ from unanimity import (
     JournalEventBus,
     OperationRequest,
     OperationResult,
+    Participant,
     PrepareResult,
+    Saga,
     TransactionState,
     durable,
 )
@@ -652,3 +654,29 @@ def test_a_run_and_its_steps_have_their_names_and_waiting_is_no_error(
     ]
     failed = [span for span in spans.all() if span.status.status_code is StatusCode.ERROR]
     assert [(span.name, span.status.description) for span in failed] == [("step ship", "no van")]
+
+
+async def test_exceptions_are_recorded_in_the_spans_of_steps_runs_and_sagas(
+    make_service: Make, spans: Spans
+) -> None:
+    def connect() -> None:
+        raise ValueError("postgresql://shop:" + "hunter2" + "@db")
+
+    shop = Participant("shop")
+    shop.step(connect)
+    step = durable.step(max_retries=0)(connect)
+
+    @durable.workflow
+    async def order() -> None:
+        await step()
+
+    async with make_service({"shop": shop}, config=ALWAYS, workflows=[order]) as service:
+        await service.wait_for((await service.start_workflow(order)).id)
+        saga = Saga()
+        saga.step("shop", "connect", compensation=None, max_retries=0)
+        await saga.run(service)
+    for name in ("step connect", "workflow order", "execute shop"):
+        (event,) = spans.one(name).events
+        assert (event.name, event.attributes["exception.type"]) == ("exception", "ValueError")
+        assert "in connect" in event.attributes["exception.stacktrace"]
+        assert "shop:hunter2" not in spans.one(name).to_json()

@@ -118,8 +118,8 @@ async def test_the_dead_letter_of_an_event_names_the_line(caplog) -> None:
     async with InProcessEventBus() as bus:
         await bus.subscribe("order", handler, attempts=1)
         await bus.publish_event({"type": "order"})
-        await until(bus.dead_letters)
-        (letter,) = await bus.dead_letters()
+        await until(bus.parked)
+        (letter,) = await bus.parked()
     line = find_destination.__code__.co_firstlineno + 1
     assert f"{__file__}:{line} in find_destination" in str(letter)
     assert f"line {line}, in find_destination" in caplog.text

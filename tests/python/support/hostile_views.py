@@ -44,7 +44,7 @@ def record(text: str, kind: str = "two_phase_commit") -> CoordinationRecord:
         "operation_id": text, "state": "failed", "attempts": 3, "compensation_attempts": 0,
         "result": {text: text}, "note": text, "started_at": 1_700_000_000_000_500,
         "completed_at": 1_700_000_000_002_500, "compensation_started_at": None,
-        "compensated_at": None,
+        "compensated_at": None, "tracebacks": [("execute", 3, text)],
     }  # fmt: skip
     operation = {"store": text, "type": text, "key": text, "operation_id": text, "depends_on": []}
     return CoordinationRecord.from_engine(

@@ -345,13 +345,14 @@ async def test_erasure_finds_a_person_who_is_only_in_a_traceback(tmp_path: Path)
         stores, journal=tmp_path / "j.db", workflows=[recovers]
     ) as service:
         async with service.transaction() as tx:
-            tx.on("rows").execute("CREATE TABLE facts (id TEXT, subject TEXT)")
+            tx.on("rows").execute("CREATE TABLE facts (id INTEGER PRIMARY KEY, subject TEXT)")
         run = await service.start_workflow(recovers)
         await run.result(30)
         text = (await run.describe()).steps[0].failures[0].traceback
         line = text.rpartition(", line ")[2].partition(",")[0]
         # A line number is not a person's id.
-        assert (await service.erase(line, keys=keys)).is_complete and person in text
+        receipt = await service.erase(line, keys=keys)
+        assert receipt.is_complete and person in text, receipt.to_text()
         assert await service.describe(run.id) is not None
         await service.erase(person, keys=keys)
         assert await service.describe(run.id) is None
