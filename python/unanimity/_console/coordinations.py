@@ -397,8 +397,8 @@ def _part(part: Section) -> Markup | None:
         ]
         return section("Facts", facts(about))
     if isinstance(part, Code):
-        title = tag("summary", part.title[:1].upper() + part.title[1:])
-        details = tag("details", title, traceback_block(part.text), open=part.is_open)
+        summary = tag("summary", part.title[:1].upper() + part.title[1:])
+        details = tag("details", summary, traceback_block(part.text), open=part.is_open)
         return tag("section", details, data_id=part.title)
     if isinstance(part, Table):
         rows = [[_display_cell(cell) for cell in row] for row in part.rows[:_CELLS_MAX]]

@@ -15,7 +15,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .. import _engine
 from .._base.formatting import count_of, plain
@@ -154,7 +154,7 @@ class ServiceReader:
         """Pause or resume a schedule, or run it now and return the id of the run."""
         from .._workflows.schedules import Schedule, change
 
-        schedule = Schedule(Internals(self.service()).required_workflows(), id)
+        schedule = Schedule(cast("Any", Internals(self.service()).required_workflows()), id)
         run_id = self._run_on_loop(lambda _: change(schedule, command))
         did = "ran" if command == "run" else f"{command}d"
         self._record_intervention(f"{did} the schedule {id}", reason, by)

@@ -149,10 +149,15 @@ class CoordinationRecord(Drawn):
             return result.get("error", {}).get("traceback") if isinstance(result, dict) else None
         raised = [step for step in self.steps if step.tracebacks]
         parked = [step.traceback for step in raised if step.state == "parked"]
-        # A step that has succeeded in the end was not the reason.
-        named = [step for step in raised if f"'{step.operation_id}'" in (self.error_message or "")]
-        failed = [it.text for step in named for it in step.tracebacks if it.work == "execute"]
-        return parked[0] if parked else failed[-1] if failed else None
+        failed = [
+            (f"operation '{step.operation_id}'" in (self.error_message or ""), it.text)
+            for step in raised
+            for it in step.tracebacks
+            # A step whose last attempt has not raised was not the reason.
+            if it.work == "execute" and it.attempt >= step.attempts and step.state != "completed"
+        ]
+        failed.sort(key=lambda it: it[0])
+        return parked[0] if parked else failed[-1][1] if failed else None
 
     @property
     def duration(self) -> timedelta | None:

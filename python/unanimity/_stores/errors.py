@@ -9,12 +9,14 @@ from __future__ import annotations
 import logging
 import time
 from contextvars import Context
+from traceback import walk_tb
 
 from .._base.error_groups import members_of
 from .._base.log import logger
 from .._base.outages import is_outage
 from .._exceptions import Permanent
 from .._runtime.steps import CALL_SPAN, AbandonedStep
+from .._values.credentials import secrets_in_value
 from .._values.tracebacks import Report, report_of
 
 __all__ = ["is_permanent", "report_store_error"]
@@ -59,7 +61,8 @@ def report_store_error(
     """
     if isinstance(error, AbandonedStep):
         return False, f"{type(error).__name__}: {error}", ""
-    report = report_of(error)
+    given = _given_to(error)
+    report = report_of(error, secrets_in_value(given))
     if traced is not None and (span := traced.get(CALL_SPAN)) is not None:
         report.add_to(span)
     is_logged = isinstance(error, (Exception, SystemExit)) and not is_permanent(error)
@@ -68,11 +71,32 @@ def report_store_error(
         is_first = step is not None and step[2] <= 1 and not is_outage(error)
         repeats = _repeats((owner, method, type(error), report.location), is_first=is_first)
         if repeats is not None:
-            _log(owner, method, coordination_id, step, report, repeats, is_mistake=is_mistake)
+            event = given if method == "handler" and isinstance(given, dict) else {}
+            where = f" for the event '{event['event_id']}'" if "event_id" in event else ""
+            if step is not None:
+                where = f" in the step '{step[0]}' ({step[1]}) of '{coordination_id}'"
+            where += f" ({repeats} more times since it was last logged)" if repeats else ""
+            _log(
+                owner,
+                method,
+                coordination_id,
+                step and step[0],
+                report,
+                where,
+                is_mistake=is_mistake,
+            )
     # The dead letter of an event has only a message.
     is_of_event = method in ("handler", "apply_event") and report.location is not None
     described = f"{str(report)[:2_000]} (at {report.location})" if is_of_event else str(report)
     return is_mistake, described.encode(errors="replace").decode(), report.traceback
+
+
+def _given_to(error: BaseException) -> object:
+    """Return the request or the event of the step or handler that has raised an error."""
+    for frame, _ in walk_tb(error.__traceback__):
+        if frame.f_globals.get("__name__") == AbandonedStep.__module__:
+            return frame.f_locals.get("argument") or frame.f_locals.get("arguments")
+    return None
 
 
 def _repeats(kind: tuple[object, ...], *, is_first: bool) -> int | None:
@@ -92,22 +116,20 @@ def _log(
     owner: str,
     method: str,
     coordination_id: str | None,
-    step: tuple[str, str, int] | None,
+    step: str | None,
     report: Report,
-    repeats: int,
+    where: str,
     *,
     is_mistake: bool,
 ) -> None:
     name = owner.removeprefix("store '").removesuffix("'")
-    where = "" if step is None else f" in the step '{step[0]}' ({step[1]}) of '{coordination_id}'"
-    again = f" ({repeats} more times since it was last logged)" if repeats else ""
     advice = (
         "; this is probably a bug in the store's code, which retrying will not fix" * is_mistake
     )
     fields = {"coordination_id": coordination_id, "store": name, "code": None}
     _LOG.log(
         logging.ERROR if is_mistake else logging.WARNING,
-        "%s: %s() raised %s%s%s%s",
-        *(owner, method, type(report.error).__name__, where, again, advice),
-        **report.log_options(**fields, unanimity_step=step and step[0]),
+        "%s: %s() raised %s%s%s",
+        *(owner, method, type(report.error).__name__, where, advice),
+        **report.log_options(**fields, unanimity_step=step),
     )

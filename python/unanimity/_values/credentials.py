@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from .tags import Tagged, tagged
+from .tags import SCALARS, Tagged, tagged
 
 __all__ = [
     "is_secret_field",
@@ -17,6 +18,7 @@ __all__ = [
     "masked_source",
     "secrets_in",
     "secrets_in_value",
+    "secrets_masked_in",
     "without_credentials",
 ]
 
@@ -32,6 +34,7 @@ _USER_INFO = re.compile(r"(?<=://)[^/\s@'\"]+@")
 _PARAMETER = re.compile(r"(?<=[?&])([\w.%-]+)=([^&\s'\"#)]*)")
 # A shorter string could occur in ordinary text by chance.
 _SECRET_MIN = 6
+_SECRET_MAX = 10_000
 _VALUES_SEARCHED = 10_000
 
 # Unlike headers, the application's fields named `key` or `session` are rarely credentials.
@@ -84,18 +87,44 @@ def is_secret_field(name: object) -> bool:
 
 
 def secrets_in_value(value: Any) -> set[str]:
-    """Return the strings in the secret fields of a recorded value, which a message may repeat."""
-    found, waiting = set(), [(False, value)]
+    """Return the strings in the secret fields of a value, as a message may repeat them."""
+    found, waiting, seen = set(), [(False, value)], set()
     for is_secret, item in waiting:
         room = max(_VALUES_SEARCHED - len(waiting), 0)
-        if isinstance(item, dict):
-            fields = islice(item.items(), room)
-            waiting += [(is_secret_field(name), inner) for name, inner in fields]
-        elif isinstance(item, (list, tuple)):
-            waiting += [(is_secret, inner) for inner in item[: min(room, 100)]]
-        elif is_secret and isinstance(item, str) and len(item) >= _SECRET_MIN:
-            found.add(str(item))
+        if isinstance(item, str):
+            if is_secret and _SECRET_MIN <= len(item) <= _SECRET_MAX:
+                text = str.__str__(item)
+                found |= {text, repr(text)[1:-1], json.dumps(text)[1:-1]}
+        elif (is_secret, id(item)) not in seen and type(item) not in SCALARS:
+            seen.add((is_secret, id(item)))
+            if isinstance(item, (list, tuple)):
+                waiting += [(is_secret, inner) for inner in islice(item, min(room, 100))]
+            else:
+                fields = islice(_fields_of(item), room)
+                waiting += [(is_secret or is_secret_field(name), it) for name, it in fields]
     return found
+
+
+def _fields_of(value: object) -> Iterable[tuple[object, object]]:
+    """Return the entries of a dict, or the fields of a dataclass or a pydantic model."""
+    if isinstance(value, dict):
+        return dict.items(value)
+    kind = type(value)
+    names = getattr(kind, "__dataclass_fields__", ()) or getattr(kind, "__pydantic_fields__", ())
+    # A property could run any code.
+    stored = (name for name in names if not isinstance(getattr(kind, name, None), property))
+    return ((name, getattr(value, name, None)) for name in stored)
+
+
+def secrets_masked_in(text: str, masked: str) -> set[str]:
+    """Return what `masked` has in place of parts of `text`."""
+    found, (first, *parts) = set(), masked.split(MASK)
+    at = len(first)
+    for number, part in enumerate(parts, 1):
+        end = len(text) - len(part) if number == len(parts) else text.find(part, at + 1)
+        found.add(text[at : max(end, at)])
+        at = end + len(part)
+    return {it for it in found if len(it) >= _SECRET_MIN}
 
 
 def masked_source(line: str, secrets: Iterable[str] = ()) -> str:

@@ -11,13 +11,15 @@ import sysconfig
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from traceback import FrameSummary, StackSummary, extract_tb
+from traceback import FrameSummary, StackSummary, extract_tb, walk_tb
+from types import FrameType
 from typing import Any, NamedTuple
 
 from .._base.error_groups import is_group
 from .._base.formatting import plain
 from . import http_errors
-from .credentials import masked_message, masked_source
+from .credentials import MASK, masked_message, masked_source
+from .frame_secrets import secrets_in_frames
 from .limits import check_limits
 
 __all__ = [
@@ -25,6 +27,7 @@ __all__ = [
     "Report",
     "attach_traceback",
     "is_own",
+    "linked_errors",
     "location_in",
     "report_of",
     "stack_text",
@@ -134,6 +137,30 @@ def report_of(
     return Report(shown, message, text, location, frozenset(formatter.secrets))
 
 
+def linked_errors(error: BaseException) -> list[BaseException]:
+    """Return an error and the nearest of its causes, contexts and members."""
+    found = {id(error): error}
+    waiting = [error]
+    for one in waiting:
+        for link in (one.__cause__, one.__context__, *_members(one)[:_ERRORS_MAX]):
+            if link is not None and id(link) not in found and len(found) < _ERRORS_MAX:
+                found[id(link)] = link
+                waiting.append(link)
+    return waiting
+
+
+def _has_input(frame: FrameType) -> bool:
+    """Whether a frame is the application's, or holds the arguments of a workflow's call."""
+    code = frame.f_code
+    return (
+        code.co_name == "call" if is_own(code.co_filename) else not _is_standard(code.co_filename)
+    )
+
+
+def _is_standard(filename: str) -> bool:
+    return filename.startswith(_STANDARD) and "-packages" not in filename
+
+
 def is_own(filename: str) -> bool:
     """Whether a file belongs to this package."""
     return filename.startswith(_PACKAGE)
@@ -179,7 +206,8 @@ def _frame_lines(frames: list[FrameSummary], most: int, secrets: Iterable[str]) 
     gap = f"  [... {omitted} more frames ...]\n"
     text = gap.join("".join(StackSummary.from_list(part).format()) for part in parts)
     lines = (line[:_MASKED_MAX] for line in text.splitlines())
-    return [_cut(plain(masked_source(line, secrets)), _LINE_MAX) for line in lines]
+    masked = (it if it.startswith('  File "') else masked_source(it, secrets) for it in lines)
+    return [_cut(plain(line), _LINE_MAX) for line in masked]
 
 
 def _cut(text: str, most: int) -> str:
@@ -227,13 +255,11 @@ class _Formatter:
         self._has_http_error = self.has_masked = False
 
     def find_secrets(self, error: BaseException) -> None:
-        """Collect the credentials of failed requests, which any of the messages may repeat."""
-        waiting = [error]
-        for one in waiting:
+        """Collect the credentials of the code and of its requests, which a message may repeat."""
+        for one in linked_errors(error):
+            frames = (frame for frame, _ in walk_tb(one.__traceback__))
+            self.secrets |= secrets_in_frames(it for it in frames if _has_input(it))
             with suppress(Exception):
-                if len(waiting) < _ERRORS_MAX:
-                    links = (one.__cause__, one.__context__, *_members(one)[:_ERRORS_MAX])
-                    waiting += [link for link in links if link is not None]
                 if http_errors.is_http_error(one):
                     self._has_http_error = True
                     self.secrets |= http_errors.secrets_of(one)
@@ -279,6 +305,8 @@ class _Formatter:
             self.message(error)[:_MASKED_MAX]
         )
         earlier = next(iter(_members(error)), None) or _earlier(error)
+        # The causes of a rebuilt error may have credentials that only its step has known.
+        earlier = None if self._recorded(error) else earlier
         copy.__cause__ = None if earlier is None or not links else self.stand_in(earlier, links - 1)
         return copy.with_traceback(error.__traceback__)
 
@@ -289,7 +317,10 @@ class _Formatter:
         while link is not None and len(chain) < _LINKS_MAX:
             self._seen.add(id(link))
             recorded = self._recorded(link) or _attached(link)
-            chain.append((link, recorded))
+            # asyncio puts an empty error between a timeout and the code that was waiting.
+            is_empty = isinstance(link, TimeoutError) and not (link.args or _frames_of(link))
+            if not (chain and is_empty) or recorded:
+                chain.append((link, recorded))
             # A recorded traceback has the causes already.
             link = None if recorded else _earlier(link)
             link = None if id(link) in self._seen else link
@@ -309,21 +340,29 @@ class _Formatter:
     def _error(self, error: BaseException, recorded: str | None, depth: int) -> list[str]:
         self._errors_left -= 1
         frames = _frame_lines(_frames_of(error), self._limits.frames, self.secrets)
+        notes = getattr(error, "__notes__", None)
+        notes = notes[: self._limits.links] if isinstance(notes, (list, tuple)) else ()
+        texts = [self._masked(str(note)[:_MASKED_MAX]) for note in notes]
         if recorded:
+            self.has_masked |= MASK in recorded
             # The result reads as if the workflow had called the step directly.
-            lines = self._masked(recorded).split("\n") if self.secrets else recorded.split("\n")
+            lines = recorded.split("\n")
+            if self.secrets:
+                lines = [
+                    it if '  File "' in it else masked_source(it, self.secrets) for it in lines
+                ]
             at = max((at for at, line in enumerate(lines) if line == HEADER), default=0)
-            return [*lines[: at + 1], *frames, *lines[at + 1 :]]
-        message, notes = self.message(error), getattr(error, "__notes__", None)
-        texts = [f"{_name_of(error)}: {message}" if message else _name_of(error)]
-        for note in notes[: self._limits.links] if isinstance(notes, (list, tuple)) else ():
-            texts.append(self._masked(str(note)[:_MASKED_MAX]))
-        lines = [HEADER, *frames]
-        for text in texts:
-            said = map(plain, _cut(text, self._limits.message).splitlines())
-            # Only the start of a traceback may look like one.
-            lines += [f" {line}" if line == HEADER else line for line in said]
-        return lines + self._group(_members(error), depth)
+            added = [line for text in texts for line in self._said(text) if line not in lines]
+            return [*lines[: at + 1], *frames, *lines[at + 1 :], *added]
+        message = self.message(error)
+        texts.insert(0, f"{_name_of(error)}: {message}" if message else _name_of(error))
+        said = [line for text in texts for line in self._said(text)]
+        return [HEADER, *frames, *said, *self._group(_members(error), depth)]
+
+    def _said(self, text: str) -> list[str]:
+        """Split a message into lines. Only the start of a traceback may look like one."""
+        lines = map(plain, _cut(text, self._limits.message).splitlines())
+        return [f" {line}" if line == HEADER else line for line in lines]
 
     def _group(self, members: Sequence[BaseException], depth: int) -> list[str]:
         """Format the members of a group. Those that repeat an earlier one are only counted."""

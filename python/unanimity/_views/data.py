@@ -62,11 +62,8 @@ def _as_plain_object(value: object) -> Any:
     if is_dataclass(value) and not isinstance(value, type):
         plain = {one.name: as_plain(getattr(value, one.name)) for one in fields(value)}
         # Attributes that are expensive to compute are not fields.
-        return (
-            {**plain, **as_plain(value._lazy_fields())}
-            if hasattr(type(value), "_lazy_fields")
-            else plain
-        )  # type: ignore[attr-defined]
+        lazy = getattr(type(value), "_lazy_fields", None)
+        return plain if lazy is None else {**plain, **as_plain(lazy(value))}
     if isinstance(value, (list, tuple, Set)):
         # A fast path for vectors.
         if set(map(type, value)) == {float} and all(map(math.isfinite, value)):

@@ -1,14 +1,14 @@
-"""Finds the line at which an idle workflow function is waiting, to explain a mismatch.
+"""Finds the line at which an idle workflow function is waiting, to explain a failure.
 
 Nothing is noted when a call is made, so runs that match their history pay nothing for this.
 """
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import sys
-from traceback import FrameSummary, extract_stack, extract_tb
+from traceback import FrameSummary, extract_tb, walk_stack
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from .._values.tracebacks import location_in
@@ -16,7 +16,7 @@ from .._values.tracebacks import location_in
 if TYPE_CHECKING:
     from .run import Run
 
-__all__ = ["stack_at"]
+__all__ = ["frames_at", "stack_at"]
 
 
 def stack_at(run: Run, call_path: str | None) -> list[FrameSummary]:
@@ -24,30 +24,32 @@ def stack_at(run: Run, call_path: str | None) -> list[FrameSummary]:
     task = run.task
     if task is not None and task.done() and not task.cancelled() and task.exception():
         stack = list(extract_tb(task.exception().__traceback__))  # type: ignore[union-attr]
-    elif run.workflow.is_async:
-        stack = _stack_of_tasks(run, "1" if call_path is None else call_path.partition("/")[0])
     else:
-        is_alive = run.thread is not None and run.thread.is_alive() and not (task and task.done())
-        frame = (
-            sys._current_frames().get(run.thread.ident or 0) if run.thread and is_alive else None
-        )
-        stack = [] if frame is None else list(extract_stack(frame))
+        frames = frames_at(run, "1" if call_path is None else call_path.partition("/")[0])
+        stack = [
+            FrameSummary(it.f_code.co_filename, it.f_lineno, it.f_code.co_name) for it in frames
+        ]
     if location_in(stack) is not None:
         return stack
     code = getattr(inspect.unwrap(run.workflow.function), "__code__", None)
     return [FrameSummary(code.co_filename, code.co_firstlineno, code.co_name)] if code else []
 
 
-def _stack_of_tasks(run: Run, path: str) -> list[FrameSummary]:
-    """Join the stacks of the task with this path and of the tasks that have created it."""
-    tasks: list[Any] = run.pending_tasks()
-    ancestors = [it for it in tasks if f"{path}.".startswith(f"{it.path}.")]
-    return [frame for task in sorted(ancestors, key=lambda it: it.path) for frame in _stack(task)]
-
-
-def _stack(task: asyncio.Task[Any]) -> list[FrameSummary]:
-    stack, waiting = [], task.get_coro()
-    while (frame := getattr(waiting, "cr_frame", None)) is not None:
-        stack.append(FrameSummary(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
-        waiting = getattr(waiting, "cr_await", None)
-    return stack
+def frames_at(run: Run, task_path: str) -> list[FrameType]:
+    """Return the frames of a task and of the tasks that have created it, outermost first."""
+    if run.task is None or run.task.done():
+        return []
+    if run.thread is not None:
+        innermost = (
+            sys._current_frames().get(run.thread.ident or 0) if run.thread.is_alive() else None
+        )
+        return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)][::-1]
+    pending: list[Any] = run.pending_tasks()
+    tasks = [it for it in pending if f"{task_path}.".startswith(f"{it.path}.")]
+    frames = []
+    for task in sorted(tasks, key=lambda it: it.path):
+        waiting = task.get_coro()
+        while (frame := getattr(waiting, "cr_frame", None)) is not None:
+            frames.append(frame)
+            waiting = waiting.cr_await
+    return frames

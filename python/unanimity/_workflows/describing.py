@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -30,6 +31,7 @@ __all__ = ["describe_in", "describe_with", "display_as_run", "history_in", "read
 # Keeps the display of `service.describe` short for a run of any length.
 _DISPLAYED_STEPS_MAX = 100
 _ERRORS_MAX = 20
+_CALLS_SEARCHED = 50
 _STREAMS_MAX = 50
 _STREAM_VALUES_MAX = 100
 # The process of an instance never changes, and the journal's status is expensive to read.
@@ -123,7 +125,9 @@ def _description(
     later, outcome = history.arguments(), record.steps[0].result if record.steps else None
     arguments = record.operations[0].get("arguments") if later is None else later
     secrets = secrets_in_value(arguments)
-    steps = tuple(_step_of(call, run.id, secrets) for call in history.calls())
+    calls = history.calls()
+    of_calls = cache(partial(_secrets_of_calls, calls, secrets))
+    steps = tuple(_step_of(call, run.id, secrets, of_calls) for call in calls)
     messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
     queue = record._run.get("queue") if run.duration is None else None
     failures, streams = _failures(history.function_errors(), secrets), history.streams()
@@ -185,7 +189,15 @@ def _failures(
     )
 
 
-def _step_of(call: RecordedCall, run_id: str, secrets: set[str]) -> WorkflowStep:
+def _secrets_of_calls(calls: list[RecordedCall], known: set[str]) -> set[str]:
+    """Find the credentials that steps have passed on, in the first and the last calls."""
+    searched = {*calls[:_CALLS_SEARCHED], *calls[-_CALLS_SEARCHED:]}
+    return known.union(*(secrets_in_value([it.arguments(), it.outcome()]) for it in searched))
+
+
+def _step_of(
+    call: RecordedCall, run_id: str, secrets: set[str], of_calls: Callable[[], set[str]]
+) -> WorkflowStep:
     name, ended = call.name or "transaction", call.completed_at
     failures, error = _failures(call.errors(), secrets), _without(secrets, call.error)
     traceback = _without(secrets, call.traceback)
@@ -205,5 +217,5 @@ def _step_of(call: RecordedCall, run_id: str, secrets: set[str]) -> WorkflowStep
         traceback=traceback,
         failures=failures,
     )
-    step.__dict__["_recorded"] = call, secrets
+    step.__dict__["_recorded"] = call, of_calls
     return step

@@ -117,9 +117,9 @@ class WorkflowStep:
         if "_recorded" not in vars(self):
             values: tuple[Any, Any] = vars(self).get("_values", (None, None))
             return values
-        call, secrets = vars(self)["_recorded"]
+        call, of_run = vars(self)["_recorded"]
         arguments, result = call.arguments(), (call.outcome() or {}).get("value")
-        secrets = secrets | secrets_in_value(arguments)
+        secrets = of_run() | secrets_in_value(arguments)
         return masked(arguments, secrets), masked(result, secrets)
 
     def _lazy_fields(self) -> dict[str, Any]:

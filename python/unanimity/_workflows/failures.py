@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.error_groups import members_of
 from .._base.log import logger
-from .._values.credentials import secrets_in_value
-from .._values.tracebacks import Report, report_of
+from .._values.credentials import secrets_in_value, secrets_masked_in
+from .._values.frame_secrets import secrets_in_frames
+from .._values.tracebacks import Report, is_own, linked_errors, report_of
+from .call_sites import frames_at
 from .errors import WorkflowCancelled
 from .run import Call, Run
 from .values import record_of_error
@@ -31,6 +33,7 @@ _logger = logger("unanimity.workflows")
 
 _OUTAGE_LOG_SECONDS = 60.0
 _REPORTED_MAX = 1_000
+_PARENTS_MAX = 10
 
 
 class CallFailure:
@@ -40,7 +43,9 @@ class CallFailure:
         """Format the traceback, and add it to the attempt's span."""
         self._worker, self._task, self.error = worker, task, error
         self._is_logged = False
-        self.report = report_of(error, secrets_in_value(task.arguments()))
+        self.report = report_of(
+            error, secrets_in_value(task.arguments()) | _secrets_of_callers(worker, task)
+        )
         name = f"{task.name or 'transaction'}()"
         self.name = f"the compensation of {name}" if task.is_compensation else name
         tracing = worker.workflows.service._tracing
@@ -112,7 +117,7 @@ def record_of_failed_run(
             INFO if is_logged else ERROR,
             "the run %s of %s() has failed%s: %s",
             *(run.id, run.workflow.name, f" in {step}()" if step else "", str(report)[:1_000]),
-            **({"extra": fields} if is_logged else report.log_options(**fields)),  # type: ignore[arg-type]
+            **({"extra": fields} if is_logged else report.log_options(**fields)),
         )
     return {**report.added_to(record), "is_logged": True}
 
@@ -138,10 +143,29 @@ def report_parked_run(
 
 
 def _report(driver: Driver, activation: Activation, error: BaseException) -> Report:
-    report = report_of(error, secrets_in_value(activation.input()[0]), _recorded_traceback)
+    secrets = secrets_in_value(activation.input()[0])
+    for call in map(_call_of, linked_errors(error)):
+        if call and call.error and "masked_text" in call.error:
+            secrets |= secrets_masked_in(call.error["text"], call.error["masked_text"])
+    report = report_of(error, secrets, _recorded_traceback)
     if (tracing := driver.tracing) is not None:
         tracing.record_in_run(driver.run_id, report)
     return report
+
+
+def _secrets_of_callers(worker: Worker, task: Task) -> set[str]:
+    """Find the credentials that a run or its parents may have passed under another name."""
+    found: set[str] = set()
+    drivers, path = worker.workflows.drivers, task.path.partition("/")[0]
+    driver = drivers.get(task.run_id)
+    for _ in range(_PARENTS_MAX):
+        if driver is None:
+            break
+        if driver.run is not None:
+            frames = frames_at(driver.run, path)
+            found |= secrets_in_frames(it for it in frames if not is_own(it.f_code.co_filename))
+        driver, path = drivers.get(driver.parent_id or ""), "1"
+    return found
 
 
 def _is_new(driver: Driver, failure: str) -> bool:

@@ -146,7 +146,7 @@ class _AnyOperations:
             built: list[tuple[str, dict[str, Any]]] = []
             for kind in _subclasses(Operations):
                 with suppress(Exception):
-                    getattr(kind(lambda *it: built.append(it) or ""), method)(*args, **kwargs)  # type: ignore[arg-type,func-returns-value]
+                    getattr(kind(lambda *it: built.append(it) or ""), method)(*args, **kwargs)  # type: ignore[func-returns-value]
             if not built:
                 raise AttributeError(
                     f"no kind of store accepts this call of {method}(); pass the service's stores "

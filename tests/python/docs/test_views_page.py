@@ -31,7 +31,7 @@ def test_its_program_runs_and_prints_what_is_shown(tmp_path: Path) -> None:
     )
     assert (done.returncode, done.stderr, done.stdout) == (0, "", shown)
     assert (tmp_path / "order-1.svg").read_text(encoding="utf-8").startswith("<svg ")
-    assert '<div class="unanimity">' in (tmp_path / "order-1.html").read_text(encoding="utf-8")
+    assert '<div class="unanimity ' in (tmp_path / "order-1.html").read_text(encoding="utf-8")
 
 
 def test_its_table_names_every_view_and_the_forms_that_it_has() -> None:

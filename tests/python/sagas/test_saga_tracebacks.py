@@ -16,6 +16,7 @@ from unanimity import (
     CoordinationType,
     InProcessEventBus,
     Participant,
+    Permanent,
     Saga,
     TransactionError,
 )
@@ -123,3 +124,47 @@ async def test_the_dead_letter_of_an_event_names_the_line(caplog) -> None:
     line = find_destination.__code__.co_firstlineno + 1
     assert f"{__file__}:{line} in find_destination" in str(letter)
     assert f"line {line}, in find_destination" in caplog.text
+
+
+async def test_a_step_that_has_recovered_is_not_the_cause(tmp_path: Path) -> None:
+    participant = shop()
+
+    @participant.operation("check")
+    async def check(request) -> None:
+        raise Permanent("missing 'email'")
+
+    saga = Saga("a")
+    first = saga.step("shop", "check", id="check", compensation=None, after=["email"])
+    saga.step("shop", "reserve", id="email", after=[])
+    async with CoordinationService({"shop": participant}, journal=tmp_path / "j.db") as service:
+        await saga.run(service)
+    async with CoordinationService({}, journal=tmp_path / "j.db") as service:
+        text = printed(await service.wait_for("a"))
+    assert f"in {first.operation_id}\n" in text and "a retry fixes" not in text
+
+
+async def test_credentials_that_steps_and_handlers_repeat_are_masked(
+    tmp_path: Path, caplog
+) -> None:
+    key, payments = "swordfish"[::-1], Participant("payments")
+
+    @payments.step
+    def pay(api_key: str) -> None:
+        raise ValueError(f"rejected {api_key}")
+
+    async def handler(event) -> None:
+        raise ValueError(f"rejected {event['token']}")
+
+    async with CoordinationService({"payments": payments}, journal=tmp_path / "j.db") as service:
+        saga = Saga("a")
+        saga.step(pay.bind(key), compensation=None, max_retries=0)
+        await saga.run(service)
+        shown = (await service.describe("a")).to_text()
+    async with InProcessEventBus() as bus:
+        await bus.subscribe("order", handler, attempts=1)
+        await bus.publish_event({"type": "order", "token": key, "event_id": "event-7"})
+        await until(bus.parked)
+        (letter,) = await bus.parked()
+    assert "rejected ***" in shown and "rejected ***" in str(letter)
+    assert f"rejected {key}" not in shown + str(letter) + caplog.text
+    assert "handler() raised ValueError for the event 'event-7'" in caplog.text

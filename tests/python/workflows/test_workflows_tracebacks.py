@@ -157,7 +157,8 @@ async def test_a_timeout_shows_where_the_step_was_waiting() -> None:
         run = await service.start_workflow(waits)
         with pytest.raises(TimeoutError):
             await run.result()
-        assert "await asyncio.Event().wait()" in (await run.describe()).traceback
+        text = (await run.describe()).traceback
+    assert "await asyncio.Event().wait()" in text and text.count("Traceback") == 2
 
 
 async def described_as(run, state: str):
@@ -357,3 +358,73 @@ async def test_erasure_finds_a_person_who_is_only_in_a_traceback(tmp_path: Path)
         await service.erase(person, keys=keys)
         assert await service.describe(run.id) is None
     assert not any(person.encode() in it.read_bytes() for it in tmp_path.rglob("*") if it.is_file())
+
+
+KEY = "zq8\\" + "xw3-credential"
+
+
+@durable.step(max_retries=0)
+async def rejects(api_key: str = "", k: str = "", credentials: dict | None = None) -> None:
+    raise ValueError(f"rejected {api_key}{k!r}{list((credentials or {}).values())}")
+
+
+@durable.step
+async def fetch_key() -> str:
+    return KEY
+
+
+@durable.workflow
+async def passes_on(k: str) -> None:
+    await (rejects(k=k) if k else rejects(api_key=KEY))
+
+
+@durable.workflow
+async def leaks(how: str, api_key: str | None = None) -> None:
+    if how == "wrapped":
+        try:
+            await rejects(api_key=KEY)
+        except ValueError as error:
+            raise RuntimeError(f"because of {error}") from error
+    elif how == "parked":
+        raise TypeError(f"bad {api_key}")
+    elif how == "result":
+        await rejects(api_key=await fetch_key())
+    elif how == "nested":
+        await rejects(credentials={"stripe": KEY})
+    elif how == "renamed":
+        await rejects(k=api_key)
+    else:
+        await passes_on(api_key or "")
+
+
+@pytest.mark.parametrize("how", ["wrapped", "parked", "result", "nested", "renamed", "to", "from"])
+async def test_a_credential_is_masked_wherever_it_is_repeated(how: str, tmp_path, caplog) -> None:
+    caplog.set_level(logging.INFO)
+    key = KEY if how in ("parked", "renamed", "to") else None
+    workflows = [leaks, passes_on]
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=workflows) as service:
+        run = await service.start_workflow(leaks, how, key)
+        found = await described_as(run, "parked" if how == "parked" else "failed")
+        listed = [it.message async for it in service.list_workflows()]
+    logged = [
+        it
+        for record in with_traceback(caplog)
+        for it in traceback.format_exception(record.exc_info[1])
+    ]
+    assert "***" in found.message
+    assert "xw3-cred" not in f"{found.to_json()} {listed} {caplog.text} {logged}"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="platform: notes came with Python 3.11")
+async def test_a_note_that_the_function_adds_to_the_error_of_a_step_is_kept() -> None:
+    @durable.workflow
+    async def notes() -> None:
+        try:
+            await async_step({})
+        except KeyError as error:
+            error.add_note("while printing")
+            raise
+
+    async with memory_service(workflows=[notes]) as service:
+        found = await described_as(await service.start_workflow(notes), "failed")
+    assert found.traceback.endswith("KeyError: 'address'\nwhile printing")
