@@ -177,7 +177,7 @@ impl Retries {
 /// retries it as soon as it takes over.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// After this many consecutive failures, a traceback is recorded only when their number has doubled.
+/// After this many failures in a row, a traceback is recorded only when their number has doubled.
 const TRACEBACKS_UNLIMITED: u32 = 20;
 
 /// The progress of one operation in a coordination.
