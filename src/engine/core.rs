@@ -27,6 +27,7 @@ use crate::model::lock::{Grant, LockError, LockId, RequesterId};
 use crate::model::operation::Operation;
 use crate::model::outcome::{CoordinationResult, Decision};
 use crate::model::request::CoordinationRequest;
+use crate::model::run::Message as RunMessage;
 use crate::model::time::Timestamp;
 use crate::observe::metrics::Sample;
 use crate::participants::Attachment;
@@ -439,6 +440,13 @@ impl AnswerSink for JournalListener {
     fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         if let Some(core) = self.0.upgrade() {
             core.message_arrived(run, messages, is_suspended);
+        }
+    }
+
+    fn messages_written(&self, run: &CoordinationId, first: u64, messages: Vec<Arc<RunMessage>>) {
+        if let Some(core) = self.0.upgrade() {
+            let input = RunInput::Received(first, messages);
+            core.post(Message::Runs(RunRequest::Input(run.clone(), input)));
         }
     }
 

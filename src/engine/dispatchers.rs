@@ -60,10 +60,13 @@ impl Core {
     }
 
     fn capacity_changed(&self, capacity: &Capacity) {
-        let full = capacity.full_workflows();
+        let free = capacity.free_slots();
         self.runs.reserved.store(capacity.used(), Ordering::Relaxed);
-        let before = std::mem::replace(&mut *lock(&self.runs.full), full.clone());
-        if !before.is_subset(&full) && self.keeps_sleepers.load(Ordering::Relaxed) {
+        let mut known = lock(&self.runs.free);
+        let has_room = known.iter().any(|(it, slots)| *slots == 0 && free.get(it) != Some(&0));
+        *known = free;
+        drop(known);
+        if has_room && self.keeps_sleepers.load(Ordering::Relaxed) {
             self.look_for_woken();
         }
     }

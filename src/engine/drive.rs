@@ -5,7 +5,7 @@
 //! `Permits`, `KeyOrder`, `Followers`, `Reports` and `Orphans` keep their state in private fields;
 //! the last four never step a state machine and do not see the rest of `EngineState`.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::base::reply::Reply;
@@ -19,6 +19,7 @@ use crate::protocol::workflow::{Capacity, RunInput};
 use crate::protocol::{Effect, Input, RouteEnd};
 
 use super::calls::StepCall;
+use super::chains::Link;
 use super::core::{Core, Message, can_block};
 use super::error::EngineError;
 use super::followers::Followers;
@@ -49,6 +50,8 @@ pub(super) struct EngineState {
     pub(super) batch_buffer: Vec<Message>,
     /// Records to send to the journal together after the current batch of messages.
     pub(super) outgoing: Vec<Append>,
+    /// The positions in `outgoing` of the records that continue a chain.
+    pub(super) chained: Vec<usize>,
     pub(super) senders: Senders,
     pub(super) capacity: Capacity,
     /// Whether the current thread must call [`crate::journal::Journal::write_inline`] after
@@ -123,7 +126,10 @@ impl EngineState {
             Message::TimerFired => self.timer_fired(core),
             Message::Command { id, command } => self.command(core, id, command),
             Message::Wait { id, waiter } => self.wait(core, id, waiter),
-            Message::Send(append, reply) => self.send(core, append, reply),
+            Message::Send(append, reply) => {
+                self.hasten_begin(core, &append.id);
+                self.send(core, append, reply);
+            }
             Message::Runs(request) => self.run_request(core, request),
             Message::Redrive { operation_id, coordination, reason, reply } => {
                 self.redrive(core, operation_id, (coordination, reason), reply);
@@ -182,7 +188,10 @@ impl EngineState {
             return;
         }
         let journal = &core.ports.journal;
-        if self.permits.busy() <= 1 {
+        if let Some(runs) = journal.runs().filter(|_| !self.chained.is_empty()) {
+            runs.append_chains(&mut self.outgoing, &self.chained);
+            self.chained.clear();
+        } else if self.permits.busy() <= 1 {
             // Waking the journal's thread would take longer than writing the record here.
             self.has_journal_work |= journal.append_inline(&mut self.outgoing, can_block());
         } else {
@@ -242,9 +251,20 @@ impl EngineState {
     /// Executes effects up to the next record that must be waited for.
     fn pump(&mut self, core: &Core, key: SlotKey) {
         while let Some(entry) = self.table.get_mut(key) {
+            if let Some(link) = entry.chain.pop_front() {
+                match link {
+                    Link::Effect(effect) => self.execute_effect(core, key, effect),
+                    Link::Messages(sending) => sending.release(core),
+                    Link::Record(record) => {
+                        entry.pending_record = Some(record);
+                        return;
+                    }
+                }
+                continue;
+            }
             let Some(effect) = entry.pending_effects.pop_front() else {
                 // Free the buffer, because thousands of entries may be idle for a long time.
-                entry.pending_effects = VecDeque::new();
+                (entry.pending_effects, entry.chain) = Default::default();
                 entry.respond_to_repeats(core);
                 entry.confirm_commands(core);
                 entry.respond_if_parked(core);
@@ -253,7 +273,7 @@ impl EngineState {
             match effect {
                 Effect::Record { record, durability } => {
                     if self.record(core, key, record, durability) {
-                        return;
+                        return self.extend_chain(core, key);
                     }
                 }
                 other => self.execute_effect(core, key, other),
@@ -274,6 +294,10 @@ impl EngineState {
         if let Record::Begin { request, stores, .. } = &mut record {
             if let Some(operations) = entry.recorded.take() {
                 *request = Arc::new(request.with_operations(operations));
+            }
+            if entry.standing == Standing::Beginning {
+                // The record has waited for the run's first call.
+                at = entry.machine.began_at();
             }
             (*stores, at) = (core.identities_of(request), self.begin_times.next(at));
         }
@@ -399,7 +423,9 @@ impl EngineState {
 
     fn journal_answered(&mut self, core: &Core, key: SlotKey, answer: Answer) {
         let Some(entry) = self.table.get_mut(key) else { return };
-        let Some(record) = entry.pending_record.take() else { return };
+        // The chain of a skipped record was dropped with the rejection of an earlier one.
+        let is_expected = |_: &mut PendingRecord| !matches!(answer, Answer::Skipped);
+        let Some(record) = entry.pending_record.take_if(is_expected) else { return };
         core.observe_record(entry, &record, &answer);
         // Do this before the effects, so that a postponed abort precedes the stores' responses.
         entry.release_postponed(core);
@@ -421,7 +447,8 @@ impl EngineState {
                 self.pump(core, key);
                 self.reports.update(&self.table, key);
             }
-            Answer::Outdated | Answer::Closed => {
+            Answer::Outdated | Answer::Closed | Answer::Skipped => {
+                entry.chain.clear();
                 entry.pending_effects.clear();
                 self.step(core, key, Input::Run(RunInput::Outdated));
             }

@@ -66,6 +66,7 @@ impl Senders {
                 }
                 Answer::Failed(error) => Err(error.into()),
                 Answer::Unconfirmed(error) => Err(unavailable(format!("{UNCONFIRMED} ({error})"))),
+                Answer::Skipped => Err(unavailable("its sender was rejected".to_owned())),
                 _ => Ok(false),
             });
         }

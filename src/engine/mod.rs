@@ -18,7 +18,8 @@
 //!   `handover` passes them coordinations that need other code. `replaced` resolves transactions
 //!   that were prepared here before a takeover. `partition` publishes a cluster's state.
 //! - **Workflows:** `runs` connects their state machines to the workers, and `messages` writes to
-//!   their inboxes. `rosters` knows which processes have which workflows, and `attendance` looks
+//!   their inboxes. `chains` lets consecutive writes share a commit.
+//!   `rosters` knows which processes have which workflows, and `attendance` looks
 //!   after the runs that none has.
 //! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` serve their
 //!   queries. `commands` executes their commands, `postponed` defers those that arrive too early,
@@ -40,6 +41,7 @@ mod admission;
 mod attendance;
 mod background;
 mod calls;
+mod chains;
 mod choreography;
 mod clock;
 mod commands;

@@ -255,7 +255,9 @@ fn ending_of<'a>(answer: &Answer, message: &'a str, decision: Option<Decision>) 
         }
         Answer::VersionMismatch { .. } => refused("transaction.aborted.version", message),
         Answer::Deposed => refused("journal.deposed", "another process has taken it over"),
-        Answer::Outdated => refused("journal.outdated", "the run has a new message"),
+        Answer::Outdated | Answer::Skipped => {
+            refused("journal.outdated", "the run has a new message")
+        }
         Answer::Closed => refused("journal.closed", "the run has finished"),
         // The record may still have reached the disk, in which case the next process reads it.
         Answer::Failed(_) | Answer::Unconfirmed(_) => {

@@ -23,25 +23,47 @@ use super::error::EngineError;
 use super::messages::{SendReply, append_of, unavailable};
 use super::table::SlotKey;
 
+/// The writes of one [`crate::protocol::workflow::RunEffect::Send`]. The machine gets one response,
+/// when they have all ended and [`Sending::release`] has been called.
+#[derive(Clone)]
+#[must_use]
+pub(super) struct Sending {
+    key: SlotKey,
+    /// The results, and the number of calls of `release` that are still expected.
+    progress: Arc<Mutex<(Vec<Sent>, usize)>>,
+}
+
+impl Sending {
+    pub(super) fn release(self, core: &Core) {
+        let complete = {
+            let (results, left) = &mut *lock(&self.progress);
+            *left -= 1;
+            (*left == 0).then(|| std::mem::take(results))
+        };
+        if let Some(results) = complete {
+            core.post_input(self.key, Input::Run(RunInput::Sent(results)));
+        }
+    }
+}
+
 impl EngineState {
-    /// Gives the machine one response when all of its writes have ended.
-    pub(super) fn send_all(&mut self, core: &Core, key: SlotKey, outgoing: Vec<Outgoing>) {
-        let progress = Arc::new(Mutex::new((vec![Sent::Failed; outgoing.len()], outgoing.len())));
+    pub(super) fn send_all(
+        &mut self,
+        core: &Core,
+        key: SlotKey,
+        outgoing: Vec<Outgoing>,
+    ) -> Sending {
+        let progress = (vec![Sent::Failed; outgoing.len()], outgoing.len() + 1);
+        let sending = Sending { key, progress: Arc::new(Mutex::new(progress)) };
         for (index, item) in outgoing.into_iter().enumerate() {
-            let progress = Arc::clone(&progress);
+            let sending = sending.clone();
             let reply = core.reply(move |core, sent: Result<bool, EngineError>| {
-                let complete = {
-                    let (results, left) = &mut *lock(&progress);
-                    // The machine repeats a failed write, and the journal reports its own errors.
-                    if let Ok(is_open) = sent {
-                        results[index] = if is_open { Sent::Recorded } else { Sent::Closed };
-                    }
-                    *left -= 1;
-                    (*left == 0).then(|| std::mem::take(results))
-                };
-                if let Some(results) = complete {
-                    core.post_input(key, Input::Run(RunInput::Sent(results)));
+                // The machine repeats a failed write, and the journal reports its own errors.
+                if let Ok(is_open) = sent {
+                    let result = if is_open { Sent::Recorded } else { Sent::Closed };
+                    lock(&sending.progress).0[index] = result;
                 }
+                sending.release(core);
             });
             match item {
                 Outgoing::Message(to, message) => {
@@ -53,6 +75,7 @@ impl EngineState {
                 Outgoing::Start(request) => core.start_run(request, reply),
             }
         }
+        sending
     }
 }
 

@@ -4,7 +4,7 @@
 //! runs. A run that a local caller is waiting for is suspended only if another process could use
 //! its slot. Among several workers, a busy one adopts woken runs later than an idle one.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,12 +14,13 @@ use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::base::{clock, failpoint};
 use crate::journal::JournalError;
-use crate::journal::StoredCoordination;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
+use crate::journal::{OpenCoordination, StoredCoordination};
 use crate::model::dispatcher::{self, OTHER_WORKFLOWS};
 use crate::model::history::{CallKind, CallNumber};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::notes::OPTIONS_KEY;
+use crate::model::record::Record;
 use crate::model::request::CoordinationRequest;
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
@@ -37,12 +38,16 @@ use super::drive::EngineState;
 use super::error::EngineError;
 use super::reports::Collector;
 use super::run_streams::Watchers;
+use super::standing::{Lookup, Standing};
 use super::table::{Entry, SlotKey};
 
 /// The difference between the wall clock and the engine's from which runs are told about it.
 const CLOCK_DRIFT_MAX: u64 = 500_000;
 /// How long each running attempt delays an adoption, and the number of attempts that count.
 const ADOPTION_DELAY: (Duration, u32) = (Duration::from_millis(2), 25);
+
+/// How long adopted runs get to reserve their slots, before the free ones are counted again.
+const RESERVATION_WAIT: Duration = Duration::from_millis(5);
 
 /// What the engine knows about runs outside its state lock.
 #[derive(Default)]
@@ -62,9 +67,9 @@ pub(super) struct RunShared {
     pub(super) watchers: Watchers,
     /// The number of attempts of steps that the workers have not answered.
     attempts: AtomicUsize,
-    /// The number of this process's slots in use, and the workflows that have no free one.
+    /// The number of this process's slots in use, and the free ones of each limited workflow.
     pub(super) reserved: AtomicUsize,
-    pub(super) full: Mutex<BTreeSet<StoreName>>,
+    pub(super) free: Mutex<BTreeMap<StoreName, usize>>,
 }
 
 impl RunShared {
@@ -85,7 +90,8 @@ pub struct RunsAtRest {
 
 /// A request about runs that needs the engine's state.
 pub(super) enum RunRequest {
-    MessageArrived(CoordinationId, u64),
+    /// Give this input to a run, if this process drives it.
+    Input(CoordinationId, RunInput),
     ReadRest(Reply<Result<RunsAtRest, EngineError>>),
     ReadCommitTime(CoordinationId, Reply<Result<Timestamp, EngineError>>),
     AdoptionEnded,
@@ -98,6 +104,11 @@ pub(super) enum RunRequest {
     Broadcast(RunInput),
     /// Call this once the queued records have gone to the journal.
     AfterRecords(Box<dyn FnOnce(&Core) + Send>),
+}
+
+fn has_store(open: &OpenCoordination, store: &StoreName) -> bool {
+    let Some((_, Record::Begin { request, .. })) = open.records.first() else { return false };
+    request.stores.contains(store)
 }
 
 pub(super) fn no_runs(support: Option<&RunSupport>) -> String {
@@ -159,6 +170,10 @@ impl Core {
         self.ports.journal.runs().is_some_and(Runs::is_enabled)
     }
 
+    pub(super) fn writes_chains(&self) -> bool {
+        self.ports.journal.runs().is_some_and(Runs::writes_chains)
+    }
+
     pub(super) fn has_workflows(&self) -> bool {
         self.own_workers().next().is_some()
     }
@@ -211,8 +226,9 @@ impl Core {
         }
         // Each process polls once per interval.
         let wake_lead_time = self.ports.options.recovery_interval * 2 + Duration::from_secs(1);
-        let shares_first_sync = runs.accepts_before_sync();
-        Ok(Settings { wake_lead_time, shares_first_sync, can_record, ..*lock(&self.runs.settings) })
+        let (shares_first_sync, has_chains) = (runs.accepts_before_sync(), runs.writes_chains());
+        let settings = *lock(&self.runs.settings);
+        Ok(Settings { wake_lead_time, shares_first_sync, has_chains, can_record, ..settings })
     }
 
     /// The time of runs: the wall clock, and the time that a test has skipped.
@@ -237,7 +253,7 @@ impl Core {
 
     pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         if !is_suspended {
-            self.post(Message::Runs(RunRequest::MessageArrived(run.clone(), messages)));
+            self.post(Message::Runs(RunRequest::Input(run.clone(), RunInput::Notified(messages))));
             return;
         }
         self.post(Message::Runs(RunRequest::Woken(run.clone())));
@@ -281,22 +297,48 @@ impl Core {
 
     fn adopt_now(&self) {
         self.runs.wakes_again.store(false, Ordering::SeqCst);
-        let reply = self.reply(|core, open: Result<_, JournalError>| {
-            // After an error, the periodic recovery adopts them.
-            if let Ok(open) = open {
-                core.post(Message::Adopted { open, report: Collector::new(None) });
-            }
-            core.runs.is_waking.store(false, Ordering::SeqCst);
-            if core.runs.wakes_again.load(Ordering::SeqCst) {
-                core.adopt_woken();
-            }
-            core.post(Message::Runs(RunRequest::AdoptionEnded));
-        });
         // The periodic recovery adopts the others, whose messages may need no slot.
-        let (mut stores, full) = (self.adoptable_stores(), lock(&self.runs.full));
-        stores.retain(|store| !full.contains(store));
-        drop(full);
-        self.ports.journal.adopt(stores, reply);
+        let (free, has_peers) =
+            (lock(&self.runs.free), self.rosters.has_peers.load(Ordering::Relaxed));
+        let with_limit = |store| {
+            let most = free.get(&store).copied().filter(|most| has_peers || *most == 0);
+            (store, most.unwrap_or(usize::MAX))
+        };
+        let wanted: Vec<_> = self.adoptable_stores().into_iter().map(with_limit).collect();
+        drop(free);
+        let limited: Vec<_> =
+            wanted.iter().filter(|it| (1..usize::MAX).contains(&it.1)).cloned().collect();
+        let reply = self.reply(move |core, open: Result<Vec<OpenCoordination>, JournalError>| {
+            // After an error, the periodic recovery adopts them.
+            let open = open.unwrap_or_default();
+            let is_filled = |(store, most): &(StoreName, usize)| {
+                open.iter().filter(|it| has_store(it, store)).count() >= *most
+            };
+            let may_have_more = limited.iter().any(is_filled);
+            core.post(Message::Adopted { open, report: Collector::new(None) });
+            if !may_have_more {
+                return core.adoption_ended();
+            }
+            core.runs.wakes_again.store(true, Ordering::SeqCst);
+            let this = core.this.clone();
+            core.ports.runtime.spawn_boxed(async move {
+                tokio::time::sleep(RESERVATION_WAIT).await;
+                if let Some(core) = Self::running(&this) {
+                    core.adoption_ended();
+                }
+            });
+        });
+        if let Some(runs) = self.ports.journal.runs() {
+            runs.adopt_woken(wanted, reply);
+        }
+    }
+
+    fn adoption_ended(&self) {
+        self.runs.is_waking.store(false, Ordering::SeqCst);
+        if self.runs.wakes_again.load(Ordering::SeqCst) {
+            self.adopt_woken();
+        }
+        self.post(Message::Runs(RunRequest::AdoptionEnded));
     }
 
     pub(super) fn run_reply<T: crate::base::reply::Lost>(
@@ -334,6 +376,10 @@ impl Core {
         if entry.machine.run().is_some()
             && let Some(worker) = self.worker_of(entry.machine.request())
         {
+            if !entry.pending_effects.is_empty() || !entry.chain.is_empty() {
+                // A record was rejected, so the run's result may differ from the function's.
+                worker.evict(key.token());
+            }
             worker.release(key.token());
         }
     }
@@ -370,7 +416,8 @@ impl EngineState {
                 let query = RunQuery { messages_from, with_history, batches_from: 0 };
                 self.read_for(core, key, request.id.clone(), query);
             }
-            (RunEffect::Send(outgoing), _) => self.send_all(core, key, outgoing),
+            (RunEffect::Send(outgoing), _) => self.send_all(core, key, outgoing).release(core),
+            (RunEffect::CheckId, _) => self.check_id(core, key),
             (RunEffect::Confirm, _) => core.post_input(key, Input::Run(RunInput::Confirmed)),
             (RunEffect::FindWorkers, _) => {
                 let found = |roster: Result<_, EngineError>| RunInput::FoundWorkers(roster.ok());
@@ -393,6 +440,25 @@ impl EngineState {
             (RunEffect::Interrupt(call), Some(worker)) => worker.interrupt(token, call),
             (RunEffect::EndIsolation(call), Some(worker)) => worker.end_isolation(token, call),
             (RunEffect::Evict, Some(worker)) => worker.evict(token),
+        }
+    }
+
+    fn check_id(&mut self, core: &Core, key: SlotKey) {
+        let (Some(entry), Some(runs)) = (self.table.get_mut(key), core.ports.journal.runs()) else {
+            return;
+        };
+        entry.standing = Standing::Beginning;
+        // After an error, the begin record is written first, and reports its own.
+        let checked = |found: Result<bool, JournalError>| RunInput::IdChecked(found == Ok(true));
+        runs.is_unused(entry.id().clone(), core.run_reply(key, checked));
+    }
+
+    /// Makes a run write a begin record that it is holding back, so that a message can follow it.
+    pub(super) fn hasten_begin(&mut self, core: &Core, id: &CoordinationId) {
+        if let Lookup::Beginning(key) = self.table.lookup(id)
+            && self.table.get(key).is_some_and(|entry| entry.pending_record.is_none())
+        {
+            self.step_run(core, id, RunInput::Notified(1));
         }
     }
 
@@ -422,9 +488,7 @@ impl EngineState {
 
     pub(super) fn run_request(&mut self, core: &Core, request: RunRequest) {
         match request {
-            RunRequest::MessageArrived(id, count) => {
-                self.step_run(core, &id, RunInput::Notified(count));
-            }
+            RunRequest::Input(id, input) => self.step_run(core, &id, input),
             RunRequest::Woken(id) => self.followers.woke(&id),
             RunRequest::Disown(id, epoch) => self.disown(core, id, epoch),
             RunRequest::RelieveStewards(roster) => self.relieve_stewards(core, &roster),

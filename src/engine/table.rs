@@ -18,6 +18,7 @@ use crate::protocol::key_order::OrderingKey;
 use crate::protocol::{Coordination, Effect};
 
 use super::Waiter;
+use super::chains::Link;
 use super::commands::Command;
 use super::core::Core;
 use super::followers::Follower;
@@ -73,6 +74,8 @@ pub(super) struct Entry {
     pub(super) standing: Standing,
     /// The effects that follow the pending record and are waiting for its acknowledgement.
     pub(super) pending_effects: VecDeque<Effect>,
+    /// The effects that precede `pending_effects`, and whose writes have been submitted.
+    pub(super) chain: VecDeque<Link>,
     pub(super) pending_record: Option<PendingRecord>,
     /// When the callers time out and receive an in-doubt outcome. Set while a response is waiting
     /// for a record.
@@ -124,6 +127,7 @@ impl Entry {
             machine,
             standing: Standing::Waiting,
             pending_effects: VecDeque::new(),
+            chain: VecDeque::new(),
             pending_record: None,
             in_doubt_at: None,
             waiters: Vec::new(),

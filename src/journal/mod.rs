@@ -68,7 +68,7 @@ use crate::model::outcome::{Decision, Outcome, StoreSummary, TransactionState};
 pub use crate::model::record::Durability;
 use crate::model::record::{Reason, Record};
 use crate::model::request::{CoordinationRequest, CoordinationType};
-use crate::model::run::RunSummary;
+use crate::model::run::{Message, RunSummary};
 use crate::model::step::StepSummary;
 use crate::model::time::Timestamp;
 
@@ -160,6 +160,8 @@ pub enum Answer {
     Outdated,
     /// A message was rejected, because its run has finished or is about to.
     Closed,
+    /// The record was not written, because an earlier one of its chain was rejected.
+    Skipped,
     /// The record was not written and never will be.
     Failed(JournalError),
     /// A begin or a message was sent but not confirmed. If the begin was written, this process
@@ -185,6 +187,12 @@ pub trait AnswerSink: Send + Sync {
     /// Called when a workflow run has a new message, and this many in total. If the run is
     /// suspended, it can now be adopted. Runs of other processes may be reported too.
     fn message_arrived(&self, _run: &CoordinationId, _messages: u64, _is_suspended: bool) {}
+
+    /// Replaces [`Self::message_arrived`] if the journal has the messages at hand, because this
+    /// process has sent them to one of its own runs. `first` is the number of the first one.
+    fn messages_written(&self, run: &CoordinationId, first: u64, messages: Vec<Arc<Message>>) {
+        self.message_arrived(run, first + messages.len() as u64, false);
+    }
 
     /// Called when messages may have arrived without being reported.
     fn notifications_lost(&self) {}

@@ -26,6 +26,8 @@ pub(super) struct Pending {
     pub(super) is_retry: bool,
     /// Whether a failed attempt has reached the PostgreSQL server, which may have committed it.
     pub(super) is_unconfirmed: bool,
+    /// Whether it continues the chain of the previous record.
+    pub(super) is_chained: bool,
     /// The file journal's count of log writes when it added the record to the next one.
     pub(super) writes_before: Option<u64>,
     /// For a large record, a prepared log segment that already contains it.
@@ -40,6 +42,7 @@ impl Pending {
             is_rejected: false,
             is_retry: false,
             is_unconfirmed: false,
+            is_chained: false,
             writes_before: None,
             segment: None,
         }
@@ -128,6 +131,15 @@ impl<R> QueuedWork<R> {
         }
     }
 
+    /// Like [`Self::push`]. The records at the positions in `chained` continue a chain.
+    pub(super) fn push_chains(&mut self, batch: &mut Vec<Append>, chained: &[usize]) {
+        let first = self.appends.len();
+        self.push(batch);
+        for position in chained {
+            self.appends[first + position].is_chained = true;
+        }
+    }
+
     /// Queues a record that a caller is waiting for.
     pub(super) fn push_awaited(&mut self, pending: Pending) {
         self.oldest.get_or_insert_with(Instant::now);
@@ -154,10 +166,11 @@ impl<R> QueuedWork<R> {
         self.requests.is_empty() && self.shut.is_none()
     }
 
-    /// Takes up to `batch_max` records.
+    /// Takes up to `batch_max` records, and the rest of the last one's chain.
     pub(super) fn take_appends(&mut self, batch_max: usize) -> Vec<Pending> {
         // Keep the queue's capacity, because callers will refill it.
         let count = self.appends.len().min(batch_max);
+        let count = count + self.appends.range(count..).take_while(|it| it.is_chained).count();
         let batch: Vec<Pending> = self.appends.drain(..count).collect();
         self.urgent -= batch.iter().filter(|pending| pending.is_awaited()).count();
         self.taken_count += batch.len() as u64;

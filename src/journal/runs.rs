@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use super::{
-    HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, OpenCoordination,
+    Append, HistoryFilter, Journal, JournalError, JournalReply, JournalStatus, OpenCoordination,
     StoredCoordination, Texts,
 };
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
@@ -157,6 +157,36 @@ pub trait Runs: Journal {
     /// Whether an accepted record is acknowledged before it is on disk.
     fn accepts_before_sync(&self) -> bool {
         false
+    }
+
+    /// Whether it supports [`Runs::append_chains`]. That suits a journal in which even an accepted
+    /// record costs a commit.
+    fn writes_chains(&self) -> bool {
+        false
+    }
+
+    /// Like [`Journal::append`], but each record whose position is in `chained` continues the chain
+    /// of the previous one. The first record of a chain is not lazy. After the rejection of one
+    /// that is neither lazy nor a message, the rest of its chain gets [`super::Answer::Skipped`].
+    fn append_chains(&self, _batch: &mut Vec<Append>, _chained: &[usize]) {
+        unreachable!("this journal does not write chains");
+    }
+
+    /// Whether no coordination has this id. The result may not reflect lazy appends.
+    fn is_unused(&self, id: CoordinationId, reply: JournalReply<bool>) {
+        let is_unknown = |ids: Result<Vec<CoordinationId>, JournalError>| Ok(!ids?.is_empty());
+        self.find_unknown(vec![id], reply.from_answer(is_unknown));
+    }
+
+    /// Adopts the suspended runs that were reported as woken. For each workflow, `wanted` has the
+    /// number of runs that the caller can use. A journal may adopt more, and other coordinations.
+    fn adopt_woken(
+        &self,
+        wanted: Vec<(StoreName, usize)>,
+        reply: JournalReply<Vec<OpenCoordination>>,
+    ) {
+        let stores = wanted.into_iter().filter(|(_, most)| *most > 0).map(|(store, _)| store);
+        self.adopt(stores.collect(), reply);
     }
 
     /// Reads a run's records. `None` if there is no such coordination.

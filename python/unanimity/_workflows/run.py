@@ -24,7 +24,7 @@ from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._engine import CANCEL_TOPIC, NEVER_BEGAN, Policy
+from .._engine import CANCEL_TOPIC, CANCELLED, NEVER_BEGAN, Policy
 from .._exceptions import InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
@@ -283,8 +283,9 @@ class Run:
             is_withdrawn = call.options.is_pivot and recorded["stopped"].startswith(NEVER_BEGAN)
             if is_withdrawn and self.awaits_pivot:
                 return self._drop_pivot(call, at)
-            kind = WorkflowCancelled if recorded["stopped"].startswith(NEVER_BEGAN) else StepFailed
-            recorded = {"error": record_of_error(kind(recorded["stopped"]))}
+            message = recorded["stopped"]
+            kind = WorkflowCancelled if message.startswith((NEVER_BEGAN, CANCELLED)) else StepFailed
+            recorded = {"error": record_of_error(kind(message.removeprefix(CANCELLED)))}
         options, has_failed = call.options, "error" in recorded
         try:
             result = None if has_failed else call.work.result(recorded["value"])

@@ -105,6 +105,8 @@ class Workflows:
                 )
         self.drivers: dict[str, Driver] = {}
         """The runs that the engine drives in this process."""
+        # The runs that were awaited before they had a driver, each with its latest one.
+        self._awaited: dict[str, list[Driver]] = {}
         self.mistakes = Mistakes(lambda: service._journal_location() is None, self._parent_of)
         self.settings = dict(SETTINGS)
         self.is_closing = self.has_skipped_time = self.was_cut_short = False
@@ -166,6 +168,8 @@ class Workflows:
     def add(self, driver: Driver) -> None:
         """Register the driver of a run that has started or resumed here."""
         self.drivers[driver.run_id] = driver
+        if driver.run_id in self._awaited:
+            self._awaited[driver.run_id][:] = [driver]
         if self._loop_watch is None:
             self._watch_loop()
 
@@ -344,12 +348,18 @@ class Workflows:
         service = self.service
         coordinator = service._coordinator_if_ready() or await service._ready()
         driver = self.drivers.get(run_id)
-        if service._journal_location() is None:
-            ended = await self.mistakes.unless_found(run_id, service.wait_for(run_id, timeout))
-        elif timeout is None and driver is not None:
-            ended = await self.call(coordinator.wait_for, run_id)
-        else:
-            ended = await service.wait_for(run_id, timeout)
+        later = self._awaited.setdefault(run_id, []) if driver is None else []
+        try:
+            if service._journal_location() is None:
+                ended = await self.mistakes.unless_found(run_id, service.wait_for(run_id, timeout))
+            elif timeout is None and driver is not None:
+                ended = await self.call(coordinator.wait_for, run_id)
+            else:
+                ended = await service.wait_for(run_id, timeout)
+        finally:
+            if driver is None:
+                self._awaited.pop(run_id, None)
+        driver = later[0] if later else driver
         if driver is None or not (driver.returned and ended.success):
             return ended, []
         return ended, [driver.workflow.shape.result(driver.returned.pop())]

@@ -29,6 +29,8 @@ __all__ = ["attempt_step"]
 
 # An event loop with a coarse clock can fire a timer this much too early.
 _TIMER_RESOLUTION_SECONDS = 0.02
+# For a queue whose limits do not bound the number of steps that are working.
+_THREADS_MAX = 500
 
 
 async def attempt_step(worker: Worker, task: Task) -> None:
@@ -77,10 +79,11 @@ async def attempt_step(worker: Worker, task: Task) -> None:
 def _choose_threads(worker: Worker, step: StepFunction[..., Any]) -> None:
     """Give a synchronous function the threads of the queue that limits it."""
     running = CURRENT.get()
-    for queue in (step.options.queue, worker.workflow.run_options.queue):
-        if running is not None and queue is not None and (most := queue._most_here) is not None:
-            running.queue = queue.name, most
-            return
+    queues = [it for it in (step.options.queue, worker.workflow.run_options.queue) if it]
+    pools = [(it.name, it._most_here) for it in queues if it._most_here]
+    pools += [(it.name, _THREADS_MAX) for it in queues if it.max_per_key or it.max_starts]
+    if running is not None and pools:
+        running.queue = pools[0]
 
 
 def _reporting_start(

@@ -109,6 +109,7 @@ class Worker:
     def evict(self, token: int) -> None:
         """Drop the function of a run. Its calls continue."""
         if (driver := self._drivers.get(token)) is not None:
+            driver.returned = []
             driver.evict()
 
     def release(self, token: int) -> None:

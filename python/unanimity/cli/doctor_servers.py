@@ -38,6 +38,8 @@ def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
 def journal_findings(facts: dict[str, str]) -> Iterator[Finding]:
     """Check the journal's server, given facts that were just read from it."""
     yield from _server_findings("journal", facts, time.time())
+    if "held_by" in facts:
+        yield warning("journal", facts["held_by"], facts["held_remedy"])
 
 
 def store_server_findings(check: str, dsn: str) -> Iterator[Finding]:

@@ -141,6 +141,7 @@ pub struct Connection<E> {
     pub client: Client,
     driver: JoinHandle<()>,
     answer_timeout: Duration,
+    forces_indexes: bool,
     /// The statement cache of [`Self::query_prepared`].
     prepared: Mutex<Vec<(&'static str, Statement)>>,
     error: PhantomData<fn() -> E>,
@@ -172,7 +173,8 @@ impl<E: From<ServerError>> Connection<E> {
         let (client, driver, canceller) = connected.map_err(ServerError::while_connecting)?;
         let driver = spawn_boxed(drive_and_notify(driver, notified));
         let (prepared, error) = (Mutex::default(), PhantomData);
-        let connection = Self { client, driver, answer_timeout, prepared, error };
+        let forces_indexes = options.forces_indexes;
+        let connection = Self { client, driver, answer_timeout, forces_indexes, prepared, error };
         let checked = check_own_session(server, &connection.client, &canceller);
         let checked = timeout(answer_timeout, checked).await;
         let checked = checked.unwrap_or_else(|_| Err(ServerError::no_response()));
@@ -219,6 +221,20 @@ impl<E: From<ServerError>> Connection<E> {
             }
         };
         self.query(&statement, parameters).await
+    }
+
+    /// Runs a statement that selects by key. It is cached only if the connection forces indexes,
+    /// because a plan that was made for a small table would otherwise keep scanning it.
+    pub async fn query_by_key(
+        &self,
+        sql: &'static str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, E> {
+        if self.forces_indexes {
+            self.query_prepared(sql, parameters).await
+        } else {
+            self.query(sql, parameters).await
+        }
     }
 
     /// Like [`Self::query`], with a custom timeout for a slow statement.

@@ -224,7 +224,7 @@ pub static JOURNAL: Schema = Schema {
     version_table: "unanimity_journal_schema",
     steps: &[include_str!("../migrations/postgres_journal/0001_journal.sql")],
     accepted: JOURNAL_SCHEMA_WITH_RUNS as usize,
-    additions: &[BYTES, EVENTS, RUNS],
+    additions: &[BYTES, EVENTS, RUNS, QUEUE_TAILS],
 };
 
 /// A column and a function for the binary data of arrays.
@@ -269,6 +269,18 @@ const RUNS: Addition = Addition {
     sql: include_str!("../migrations/postgres_journal/added_runs.sql"),
     without: "workflows are unavailable",
 };
+
+/// Functions that append to a queue without updating its row, and a trigger that keeps the row
+/// current for earlier releases.
+pub const QUEUE_TAILS: Addition = Addition {
+    table: "journal_instances",
+    is_applied: HAS_QUEUE_TAILS,
+    sql: include_str!("../migrations/postgres_journal/added_queue_tails.sql"),
+    without: "queues are slow",
+};
+
+/// An SQL condition that is true once [`QUEUE_TAILS`] has been applied.
+pub const HAS_QUEUE_TAILS: &str = "to_regprocedure('unanimity_journal_end_tails()') IS NOT NULL";
 
 /// Returns whether the tables of workflow runs exist and may be used. With `may_create`, creates
 /// them if they are missing.

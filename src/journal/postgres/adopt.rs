@@ -4,9 +4,9 @@
 //! higher epoch than any before; a coordination is returned only after its adoption record is
 //! durable on the server; two processes that claim the same coordination never wait for each other.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 
 use tokio_postgres::types::ToSql;
 
@@ -16,7 +16,7 @@ use super::table::{self, COLUMNS, StoredRow, get};
 use super::unconfirmed::Undriven;
 use super::validation::CachedCoordination;
 use super::values::Timestamptz;
-use super::{instances, run_table};
+use super::{instances, run_table, tails};
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::journal::OpenCoordination;
@@ -63,7 +63,9 @@ pub(super) async fn adopt(
     let owners = rows.iter().map(|row| get(row, 0)).collect::<Result<Vec<String>>>()?;
     let has_runs = inner.are_runs_enabled.load(Ordering::Acquire);
     let due = if has_runs {
-        run_table::due(connection, stores, due_by.unwrap_or_else(now)).await?
+        let names: Vec<&str> = stores.iter().map(StoreName::as_str).collect();
+        let due = run_table::due(connection, &names, due_by.unwrap_or_else(now), None).await?;
+        due.into_iter().map(|(id, _)| id).collect()
     } else {
         Vec::new()
     };
@@ -103,6 +105,50 @@ pub(super) async fn adopt(
     adopted
 }
 
+/// Adopts the runs that were reported as woken, up to the given number for each workflow.
+pub(super) async fn adopt_woken(
+    connection: &Connection,
+    inner: &Inner,
+    wanted: &[(StoreName, usize)],
+    undriven: &mut Undriven,
+) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
+    let reported = inner.woken.take();
+    if reported.as_ref().is_some_and(Vec::is_empty) {
+        return Ok(Vec::new());
+    }
+    let names: Vec<&str> = wanted.iter().map(|(store, _)| store.as_str()).collect();
+    let due = run_table::due(connection, &names, now(), reported.as_deref()).await?;
+    let claim = Claim { own: inner.own.as_str(), dead: Vec::new(), undriven: Vec::new() };
+    let adopt = async {
+        let mut found = Vec::new();
+        for (store, most) in wanted.iter().filter(|(_, most)| *most > 0) {
+            let of_store = due.iter().filter(|(_, workflow)| workflow == store.as_str());
+            let ids: Vec<String> = of_store.map(|(id, _)| id.clone()).collect();
+            if !ids.is_empty() {
+                found.extend(with_failpoints(claim.wake(connection, &ids, *most)).await?);
+            }
+        }
+        with_records(connection, found).await
+    };
+    let adopted = adopt.await;
+    let taken: HashSet<&str> = adopted.iter().flatten().map(|(_, it)| it.id.as_str()).collect();
+    for id in due.iter().filter_map(|(id, _)| CoordinationId::new(id).ok()) {
+        match &adopted {
+            Ok(_) if taken.contains(id.as_str()) => undriven.remove(&id),
+            Ok(_) => inner.woken.add(id.as_str()),
+            Err(StorageError::Corrupt(_)) => {}
+            Err(_) => undriven.add_adoption(id),
+        }
+    }
+    adopted
+}
+
+async fn with_failpoints<T>(claim: impl Future<Output = Result<T>>) -> Result<T> {
+    failpoint::hit("before_record", "adopted");
+    failpoint::hit("before_sync", "adopted");
+    claim.await.inspect(|_| failpoint::hit("after_record", "adopted"))
+}
+
 /// Claims coordinations without a live owner and suspended runs that are due, `size` at a time.
 async fn take(
     connection: &Connection,
@@ -111,16 +157,11 @@ async fn take(
     size: usize,
 ) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
     let mut found = Vec::new();
-    let portions = ids.chunks(size).map(|ids| (ids, false));
-    for (portion, are_due) in portions.chain(due.chunks(size).map(|ids| (ids, true))) {
-        failpoint::hit("before_record", "adopted");
-        failpoint::hit("before_sync", "adopted");
-        found.extend(if are_due {
-            claim.wake(connection, portion).await?
-        } else {
-            claim.claim(connection, portion).await?
-        });
-        failpoint::hit("after_record", "adopted");
+    for portion in ids.chunks(size) {
+        found.extend(with_failpoints(claim.claim(connection, portion)).await?);
+    }
+    for portion in due.chunks(size) {
+        found.extend(with_failpoints(claim.wake(connection, portion, size)).await?);
     }
     with_records(connection, found).await
 }
@@ -182,13 +223,21 @@ impl Claim<'_> {
         rows.iter().map(StoredRow::read).collect()
     }
 
-    /// Claims suspended runs. One that has been suspended again since it was found is merely woken
-    /// early. Resuming a run needs no record of its owners, so none is written.
-    async fn wake(&self, connection: &Connection, ids: &[String]) -> Result<Vec<StoredRow>> {
-        let sql = format!(
-            "WITH picked AS (SELECT coordination_id FROM coordination_transactions \
-                 WHERE coordination_id = ANY($1::text[]) AND completed_at IS NULL \
-                 AND owner >= $4 AND owner < $5 FOR UPDATE SKIP LOCKED), \
+    /// Claims at most `most` suspended runs. One that has been suspended again since it was found
+    /// is merely woken early. Resuming a run needs no record of its owners, so none is written.
+    async fn wake(
+        &self,
+        connection: &Connection,
+        ids: &[String],
+        most: usize,
+    ) -> Result<Vec<StoredRow>> {
+        // `IS TRUE` keeps the planner from using the index of owners, which has all suspended runs.
+        static SQL: LazyLock<String> = LazyLock::new(|| {
+            format!(
+                "WITH picked AS (SELECT coordination_id FROM coordination_transactions \
+                 WHERE coordination_id = ANY($1::text[]) \
+                 AND (completed_at IS NULL AND owner >= $4 AND owner < $5) IS TRUE \
+                 LIMIT $6 FOR UPDATE SKIP LOCKED), \
              claimed AS (UPDATE coordination_transactions t SET owner = $2::text, \
                  epoch = t.epoch + 1, version = t.version + 1, updated_at = $3::timestamptz \
                  FROM picked p WHERE t.coordination_id = p.coordination_id RETURNING t.*), \
@@ -198,9 +247,12 @@ impl Claim<'_> {
                      THEN 'waiting' ELSE 'running' END \
                  FROM claimed c WHERE r.run_id = c.coordination_id) \
              SELECT {COLUMNS} FROM claimed t"
-        );
+            )
+        });
         let (at, [first, last]) = (Timestamptz(now()), ASLEEP);
-        let rows = connection.query(&sql, &[&ids, &self.own, &at, &first, &last]).await?;
+        let most = i64::try_from(most).unwrap_or(i64::MAX);
+        let parameters: [&(dyn ToSql + Sync); 6] = [&ids, &self.own, &at, &first, &last, &most];
+        let rows = connection.query_prepared(&SQL, &parameters).await?;
         rows.iter().map(StoredRow::read).collect()
     }
 }
@@ -211,8 +263,10 @@ async fn with_records(
     mut found: Vec<StoredRow>,
 ) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
     found.sort_unstable_by_key(|found| found.position);
-    let ids: Vec<String> = found.iter().map(|found| found.stored.request.id.to_string()).collect();
-    let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
+    tails::count(connection, found.iter_mut().map(|it| &mut it.stored)).await?;
+    // A run is resumed from its history.
+    let requests = found.iter().map(|it| &it.stored.request).filter(|it| !it.is_workflow_run());
+    let ids: Vec<&str> = requests.map(|request| request.id.as_str()).collect();
     let mut records: HashMap<String, Vec<(Timestamp, Record)>> = HashMap::new();
     if !ids.is_empty() {
         for (id, at, record) in table::records(connection, &ids).await? {

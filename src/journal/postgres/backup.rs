@@ -20,8 +20,8 @@ use super::shared::Inner;
 use super::table::{first, get};
 use crate::db::instance;
 use crate::db::postgres::migration::{
-    BYTES, JOURNAL, JOURNAL_SCHEMA_WITH_RUNS, add, create_event_tables, create_run_tables,
-    migrate_journal,
+    BYTES, HAS_QUEUE_TAILS, JOURNAL, JOURNAL_SCHEMA_WITH_RUNS, add, create_event_tables,
+    create_run_tables, migrate_journal,
 };
 use crate::db::postgres::{Server, describe};
 use crate::db::private;
@@ -48,6 +48,10 @@ const POSITIONS_GAP: i64 = 1_000_000_000_000;
 const TOKENS_GAP: i64 = 1 << 40;
 const COLUMNS: &str = "SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) \
      FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped";
+
+/// Replaces the column `steps_summary`, so that an earlier release can restore a queue with a tail.
+const COUNTED_SUMMARY: &str = "coalesce(CASE WHEN starts_with(coordination_id, 'unanimity.queue/') \
+     THEN unanimity_journal_count_tail(coordination_id, steps_summary) END, steps_summary)";
 
 /// A file writer that keeps a running checksum.
 struct ChecksummedFile {
@@ -85,12 +89,20 @@ pub(super) async fn write(connection: &Connection, file: &Path) -> Result<Backup
     output.put(head.as_bytes()).map_err(failed)?;
     let event_tables = if has_events(connection).await? { &EVENT_TABLES[..] } else { &[] };
     let run_tables = if schema == JOURNAL_SCHEMA_WITH_RUNS { &run_table::TABLES[..] } else { &[] };
+    let has_tails = connection.query(&format!("SELECT {HAS_QUEUE_TAILS}"), &[]).await?;
+    let has_tails = first::<bool>(&has_tails)? && !run_tables.is_empty();
     for table in TABLES.iter().chain(event_tables).chain(run_tables) {
         let rows = connection.query(COLUMNS, &[table]).await?;
         let columns: &str = first(&rows)?;
         let from = format!("COPY {table} ({columns})");
         output.put(format!("{from} FROM stdin;\n").as_bytes()).map_err(failed)?;
-        let copied = connection.client.copy_out(&format!("{from} TO STDOUT")).await;
+        let selected = if has_tails {
+            columns.replace("steps_summary", COUNTED_SUMMARY)
+        } else {
+            columns.into()
+        };
+        let copy = format!("COPY (SELECT {selected} FROM {table}) TO STDOUT");
+        let copied = connection.client.copy_out(&copy).await;
         let mut copied = pin!(copied.map_err(unavailable)?);
         while let Some(rows) = copied.next().await {
             output.put(&rows.map_err(unavailable)?).map_err(failed)?;

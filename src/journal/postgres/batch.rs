@@ -5,19 +5,14 @@
 //! nothing if any row is not in the state that its change expects. The only exception is a begin
 //! whose stream versions do not match, which is skipped.
 
-use std::collections::HashMap;
-use std::sync::Mutex;
-
-use tokio_postgres::Statement;
-use tokio_postgres::types::ToSql;
-
 use super::error::{Connection, Result, StorageError};
-use super::events::{self, EventColumns};
-use super::run_table::{self, RunColumns};
+use super::events::EventColumns;
+use super::run_table::RunColumns;
+use super::statement::{self, Composition, Parameter, Prepared};
 use super::table::get;
+use super::tails::TailColumns;
 use super::validation::RowChange;
 use super::values::{Timestamptz, text_array, token_array, without_nul};
-use crate::base::sync::lock;
 use crate::journal::progress::{Progress, error_message};
 use crate::journal::row::{self, RequestColumns};
 use crate::journal::{Answer, StoredCoordination};
@@ -29,105 +24,45 @@ use crate::model::value::Value;
 /// The number of parameters of the SQL function.
 const PARAMETERS: usize = 65;
 
-type Parameter<'b> = &'b (dyn ToSql + Sync);
-type Parameters<'b> = Vec<Parameter<'b>>;
-
 /// The statements that write a batch.
 pub(super) struct Statements {
-    /// For a batch that needs none of the optional tables and columns.
-    write: Statement,
     /// Whether there is a column for binary data outside the JSON.
-    has_bytes: bool,
+    pub(super) has_bytes: bool,
     has_events: bool,
-    /// The channel for the notifications of runs.
-    channel: String,
-    /// For other batches, by their parts. Each is prepared when it is first needed.
-    others: Mutex<HashMap<Parts, Statement>>,
+    prepared: Prepared,
 }
 
-/// The optional parts of a batch.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-struct Parts {
-    bytes: bool,
-    runs: bool,
-    events: bool,
-}
-
-impl Parts {
-    /// Each function sees the rows written by the functions before it, and raises an error if they
-    /// are missing.
-    fn sql(self, channel: &str) -> String {
-        let (mut calls, mut count, mut clause) = (Vec::new(), 0, String::new());
-        let call = |name: &str, before: usize, parameters: usize| {
-            let marks = (before + 1..=before + parameters).map(|number| format!("${number}"));
-            format!("{name}({})", marks.collect::<Vec<_>>().join(","))
-        };
-        calls.push(call("unanimity_journal_write", count, PARAMETERS));
-        count += PARAMETERS;
-        if self.bytes {
-            calls.push(call("unanimity_journal_write_bytes", count, 2));
-            count += 2;
-        }
-        if self.runs {
-            let notify;
-            (clause, notify) = run_table::write_sql(count, channel);
-            calls.push(notify);
-            count += run_table::PARAMETERS;
-        }
-        if self.events {
-            // Called last, because it blocks other writers until the commit.
-            calls.push(call("unanimity_journal_append_events", count, events::PARAMETERS));
-        }
-        format!("{clause}SELECT {}", calls.join(", "))
-    }
-}
-
-impl Statements {
-    pub(super) fn announcing_on(self, channel: String) -> Self {
-        Self { channel, ..self }
-    }
-
-    pub(super) fn has_bytes(&self) -> bool {
-        self.has_bytes
-    }
-
-    async fn for_parts(&self, connection: &Connection, parts: Parts) -> Result<Statement> {
-        if parts == Parts::default() {
-            return Ok(self.write.clone());
-        }
-        if parts.events && !self.has_events {
-            return Err(StorageError::InvalidData("it has no event tables".to_owned()));
-        }
-        if let Some(statement) = lock(&self.others).get(&parts) {
-            return Ok(statement.clone());
-        }
-        let statement = connection.prepare(&parts.sql(&self.channel)).await?;
-        lock(&self.others).insert(parts, statement.clone());
-        Ok(statement)
-    }
-}
-
-/// Prepares the statements.
+/// Prepares the most general statement, which fails if the tables cannot be used.
 pub(super) async fn prepare(
     connection: &Connection,
     has_bytes: bool,
     has_events: bool,
 ) -> Result<Statements> {
-    let channel = run_table::CHANNEL.to_owned();
-    let write = connection.prepare(&Parts::default().sql(&channel)).await?;
-    Ok(Statements { write, has_bytes, has_events, channel, others: Mutex::default() })
+    let (prepared, batch) = (Prepared::default(), Batch::default());
+    prepared.get(connection, &batch.compose()).await?;
+    Ok(Statements { has_bytes, has_events, prepared })
 }
 
-/// Writes the changes, and returns the response to each begin that appends events. The changes of
-/// rejected begins are not written. `has_runs` says whether the tables of runs are in use.
-pub(super) async fn write<'a>(
+/// What the server reports about a batch.
+#[derive(Default)]
+pub(super) struct Written {
+    /// The response to each begin that appends events. Rejected begins are not written.
+    pub(super) appended: Vec<(CoordinationId, Answer)>,
+    /// The result for each tail, in order.
+    pub(super) tails: Vec<String>,
+}
+
+/// Writes the changes. `has_runs` says whether the tables of runs are in use.
+pub(super) async fn write(
     connection: &Connection,
     statements: &Statements,
-    changes: impl Iterator<Item = &'a RowChange>,
+    changes: &[RowChange],
     has_runs: bool,
-) -> Result<Vec<(CoordinationId, Answer)>> {
-    let batch = Batch { detaches_bytes: statements.has_bytes, has_runs, ..Batch::default() };
-    write_batch(connection, statements, batch, changes).await
+) -> Result<Written> {
+    let has_only_runs = changes.iter().all(|change| change.stored.run.is_some());
+    let detaches_bytes = statements.has_bytes;
+    let batch = Batch { detaches_bytes, has_runs, has_only_runs, ..Batch::default() };
+    write_batch(connection, statements, batch, changes.iter()).await
 }
 
 /// Writes coordinations moved from another journal. Their events are written separately.
@@ -146,32 +81,27 @@ async fn write_batch<'a>(
     statements: &Statements,
     mut batch: Batch<'a>,
     changes: impl Iterator<Item = &'a RowChange>,
-) -> Result<Vec<(CoordinationId, Answer)>> {
+) -> Result<Written> {
     for change in changes {
         batch.push(change)?;
     }
-    let (bytes, events) = (!batch.bytes.ids.is_empty(), !batch.events.is_empty());
-    let parts = Parts { bytes, runs: !batch.runs.is_empty(), events };
-    let statement = statements.for_parts(connection, parts).await?;
-    let mut parameters = batch.parameters();
-    if parts.bytes {
-        parameters.extend([&batch.bytes.ids as Parameter<'_>, &batch.bytes.contents]);
+    if !batch.events.is_empty() && !statements.has_events {
+        return Err(StorageError::InvalidData("it has no event tables".to_owned()));
     }
-    if parts.runs {
-        parameters.extend(batch.runs.parameters());
+    let composition = batch.compose();
+    let rows = statements.prepared.run(connection, &composition).await?;
+    let mut written = Written::default();
+    if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::TAILS)) {
+        written.tails = get(row, column)?;
     }
-    if parts.events {
-        parameters.extend(batch.events.parameters());
+    if let Some((row, column)) = rows.first().zip(composition.column_of(&statement::EVENTS)) {
+        written.appended = batch.events.answers(&get::<Vec<i64>>(row, column)?)?;
     }
-    let rows = connection.query(&statement, &parameters).await?;
-    if !parts.events {
-        return Ok(Vec::new());
-    }
-    let answers = rows.first().map(|row| get::<Vec<i64>>(row, row.len() - 1)).transpose()?;
-    batch.events.answers(&answers.unwrap_or_default())
+    Ok(written)
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 struct Batch<'a> {
     begins: BeginColumns<'a>,
     begun: StateColumns<'a>,
@@ -187,7 +117,13 @@ struct Batch<'a> {
     /// Whether the events of these coordinations are already in the tables.
     has_events: bool,
     has_runs: bool,
+    has_only_runs: bool,
     runs: RunColumns<'a>,
+    tails: TailColumns<'a>,
+    /// The coordinations that were open before the batch, and have ended.
+    ended: Vec<&'a str>,
+    /// Whether a row changes in more than its version, its time and its summary of steps.
+    has_new_state: bool,
 }
 
 /// Binary data stored outside the JSON, for the few coordinations that have any.
@@ -276,6 +212,13 @@ fn signed(number: u32) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
+/// Whether a change leaves alone all columns that [`statement::CONTINUED`] does not set.
+fn has_same_state(before: &StoredCoordination, after: &StoredCoordination) -> bool {
+    (before.state, before.epoch, before.decision) == (after.state, after.epoch, after.decision)
+        && (&before.owner, &before.reason) == (&after.owner, &after.reason)
+        && after.completed_at.is_none()
+}
+
 impl<'a> Batch<'a> {
     fn push(&mut self, change: &'a RowChange) -> Result<()> {
         let stored = &change.stored;
@@ -296,7 +239,10 @@ impl<'a> Batch<'a> {
                     self.events.push(stored)?;
                 }
             }
+            Some(_) if change.is_tail => self.tails.push(change)?,
             Some(before) => {
+                self.has_new_state |= !has_same_state(before, stored);
+                self.ended.extend(change.is_ended().then_some(stored.request.id.as_str()));
                 self.versions_before.push(change.version_before);
                 self.changed.push(stored, change.version)?;
                 // In two-phase commit, the operation results only arrive with the end record.
@@ -314,12 +260,37 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
+    fn compose(&self) -> Composition<'_> {
+        let (mut parts, all) = (Composition::default(), self.parameters());
+        let (has_begins, has_changes) = (!self.begun.ids.is_empty(), !self.changed.ids.is_empty());
+        let (has_bytes, has_events) = (!self.bytes.ids.is_empty(), !self.events.is_empty());
+        if self.has_only_runs && self.records.ids.is_empty() && !has_bytes {
+            let (changed, known) = (&self.changed, &self.versions_before);
+            let few: [Parameter<'_>; 5] =
+                [&changed.ids, known, &changed.versions, &changed.updated, &changed.steps];
+            parts.add(has_begins, &statement::BEGUN, &all[..24]);
+            parts.add(self.has_new_state, &statement::CHANGED, &all[24..39]);
+            parts.add(has_changes && !self.has_new_state, &statement::CONTINUED, &few);
+            parts.add(has_begins, &statement::OPERATIONS, &all[45..58]);
+            parts.add(!self.changed_progress.ids.is_empty(), &statement::PROGRESS, &all[58..]);
+            parts.add(!self.ended.is_empty(), &statement::ENDED, &[&self.ended]);
+        } else {
+            parts.add(true, &statement::ANY_ROWS, &all);
+        }
+        parts.add(has_bytes, &statement::BYTES, &[&self.bytes.ids, &self.bytes.contents]);
+        self.runs.add_to(&mut parts);
+        // These block other writers until the commit, so they come last.
+        parts.add(!self.tails.is_empty(), &statement::TAILS, &self.tails.parameters());
+        parts.add(has_events, &statement::EVENTS, &self.events.parameters());
+        parts
+    }
+
     /// Returns the parameters in the order of the function's arguments.
-    fn parameters(&self) -> Parameters<'_> {
+    fn parameters(&self) -> Vec<Parameter<'_>> {
         let (begin, begun, changed) = (&self.begins, &self.begun, &self.changed);
         let (record, of, first, step) =
             (&self.records, &self.operations, &self.first_progress, &self.changed_progress);
-        let mut all: Parameters<'_> = Vec::with_capacity(PARAMETERS);
+        let mut all = Vec::with_capacity(PARAMETERS);
         all.extend([&begun.ids as Parameter<'_>, &begin.kinds, &begin.stores, &begin.operations]);
         all.extend([&begun.names as Parameter<'_>, &begin.consistencies, &begin.metadata]);
         all.extend([&begin.created as Parameter<'_>, &begun.updated, &begun.completed]);

@@ -18,7 +18,7 @@ use crate::model::ids::{CoordinationId, StreamId};
 use crate::model::stream::EventDraft;
 
 /// The number of parameters of the SQL function.
-pub(super) const PARAMETERS: usize = 10;
+const PARAMETERS: usize = 10;
 /// Matches any stream version.
 const ANY: i64 = -1;
 

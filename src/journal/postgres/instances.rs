@@ -11,17 +11,20 @@
 //! is dead.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
 use super::error::{Connection, Result, Session, StorageError};
+use super::horizon::Watch;
 use super::shared::{HealthSource, Inner};
-use super::table::get;
-use crate::db::postgres::migration::PendingAddition;
+use super::table::{first, get};
+use crate::db::postgres::migration::{HAS_QUEUE_TAILS, PendingAddition};
 use crate::db::process;
 use crate::model::ids::InstanceId;
+use crate::model::sleep::REGISTERS;
 
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 /// The timeout for deleting this instance's row on shutdown. If that fails, other instances detect
@@ -43,9 +46,16 @@ const INSTANCES: &str = "WITH held AS MATERIALIZED (SELECT l.classid, l.objid FR
      FROM journal_instances i WHERE $1::text[] IS NULL OR i.instance_id = ANY($1::text[]) \
      ORDER BY i.started_at";
 
-const HEARTBEAT: &str = "INSERT INTO journal_instances (instance_id, lock_key, machine, process) \
-     VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3) \
-     ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = clock_timestamp()";
+/// Also returns whether queues may have tails.
+static HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "INSERT INTO journal_instances (instance_id, lock_key, machine, process) \
+         VALUES ($1::text, hashtextextended('unanimity journal ' || $1::text, 0), $2, $3) \
+         ON CONFLICT (instance_id) DO UPDATE SET heartbeat_at = clock_timestamp() \
+         RETURNING {HAS_QUEUE_TAILS} AND NOT EXISTS (SELECT FROM journal_instances \
+             WHERE substr(instance_id, 21, 4) <> '{REGISTERS:04x}')"
+    )
+});
 
 const LEAVE: &str = "DELETE FROM journal_instances WHERE instance_id = $1";
 
@@ -72,25 +82,37 @@ pub(super) async fn join(inner: &Inner) -> Result<Session> {
     Ok(session)
 }
 
-/// Sends heartbeats until the writer exits, then deletes this instance's row. Also adds the `bytes`
-/// column, if the table was locked when the journal was opened.
-pub(super) async fn run(inner: &Inner, joined: Session, mut bytes: PendingAddition) {
-    let mut connection = Some(joined);
+/// Sends heartbeats and notifications until the writer exits, then deletes this instance's row.
+/// Also applies the additions whose tables were locked when the journal was opened.
+pub(super) async fn run(inner: &Inner, joined: Session, additions: [PendingAddition; 2]) {
+    let ([mut bytes, mut tails], mut watch) = (additions, Watch::new());
+    let (mut connection, channel) = (Some(joined), inner.channel());
     let mut ended = inner.has_writer_exited.subscribe();
+    let mut beat_at = Instant::now();
     loop {
         let wait = if connection.is_some() { inner.options.heartbeat } else { RETRY_WAIT };
-        // The sender lives as long as `inner`, so completing before the timeout means that the
-        // writer has exited.
-        if timeout(wait, ended.wait_for(|ended| *ended)).await.is_ok() {
-            break;
+        let is_due = tokio::select! {
+            biased;
+            _ = ended.wait_for(|ended| *ended) => break,
+            () = sleep_until((beat_at + wait).into()) => true,
+            () = inner.outbox.wait(), if connection.is_some() => false,
+        };
+        if let Some(session) = connection.as_ref().filter(|_| !is_due) {
+            if let Err(error) = inner.outbox.send(session, &channel).await {
+                tracing::debug!(error = %error.at(inner.label()), "cannot notify other processes");
+                connection.take_if(|_| matches!(error, StorageError::NoResponse(_)));
+            }
+            continue;
         }
         let renewed = match &mut connection {
             Some(connection) => {
                 let kept = keep_alive(inner, connection).await;
-                if kept.is_ok() && !inner.has_bytes.load(Ordering::Relaxed) {
+                if kept.is_ok() {
                     // If the connection has failed, the next heartbeat detects it.
                     let has_bytes = bytes.poll(&connection.client, inner.label()).await;
                     inner.has_bytes.store(has_bytes.unwrap_or(false), Ordering::Relaxed);
+                    let _ = tails.poll(&connection.client, inner.label()).await;
+                    watch.poll(connection, inner.label()).await;
                 }
                 kept
             }
@@ -99,6 +121,7 @@ pub(super) async fn run(inner: &Inner, joined: Session, mut bytes: PendingAdditi
                 connection = Some(again);
             }),
         };
+        beat_at = Instant::now();
         match renewed {
             Ok(()) => inner.report_health(HealthSource::Heartbeat, None),
             Err(error) => {
@@ -115,7 +138,11 @@ pub(super) async fn run(inner: &Inner, joined: Session, mut bytes: PendingAdditi
     if let Some(connection) = connection {
         // Errors are ignored: even if the row remains, the lock is released with the connection, so
         // other instances see this one as dead.
-        let _ = timeout(LEAVE_TIMEOUT, connection.query(LEAVE, &[&inner.own.as_str()])).await;
+        let leave = async {
+            let _ = inner.outbox.send(&connection, &channel).await;
+            connection.query(LEAVE, &[&inner.own.as_str()]).await
+        };
+        let _ = timeout(LEAVE_TIMEOUT, leave).await;
     }
 }
 
@@ -126,7 +153,10 @@ async fn keep_alive(inner: &Inner, session: &mut Session) -> Result<()> {
     // Take the lock first, so that other instances never see the row without the lock.
     session.hold(&format!("unanimity journal {}", inner.own)).await?;
     let (machine, process) = (process::machine(), process::process());
-    session.query(HEARTBEAT, &[&inner.own.as_str(), &machine, &process]).await.map(drop)
+    let rows =
+        session.query_prepared(&HEARTBEAT, &[&inner.own.as_str(), &machine, &process]).await?;
+    inner.has_tails.store(first(&rows)?, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Deletes the rows of instances that died long ago and own nothing.
@@ -153,7 +183,7 @@ pub(super) async fn list(
     let mut instances = Instances { alive, dead, processes: HashMap::new() };
     let fresh = i64::try_from(options.grace.min(options.heartbeat_timeout).as_micros() / 2);
     let fresh = fresh.unwrap_or(i64::MAX);
-    for row in connection.query(INSTANCES, &[&named, &fresh]).await? {
+    for row in connection.query_by_key(INSTANCES, &[&named, &fresh]).await? {
         let id = InstanceId::new(get(&row, 0)?)
             .map_err(|error| StorageError::Corrupt(format!("journal_instances: {error}")))?;
         if id == inner.own {

@@ -8,8 +8,10 @@
 //! dumps and restores the tables, and `arrival` receives a journal moved from a file. `events`
 //! appends the events of begin records, `streams` implements the port for event readers and
 //! projections, and `event_table` holds their SQL. `runs` and `run_table` store workflow runs.
-//! `contention` locks rows that several processes write to, and `unconfirmed` finds out what became
-//! of writes whose confirmation was lost.
+//! `statement` composes the SQL for a batch, `tails` appends to busy queues, `inboxes` reads the
+//! messages of this process's runs, and `notifications` announces those of others. `contention`
+//! locks rows that several processes write to, `unconfirmed` finds out what became of writes whose
+//! confirmation was lost, and `horizon` warns about transactions that hold back vacuum.
 //!
 //! Invariants: a coordination's row counts its records, and each write states the count that it
 //! expects, so the owner, epoch, first begin and first decision are validated against the current
@@ -26,7 +28,10 @@ mod deliveries;
 mod error;
 mod event_table;
 mod events;
+mod horizon;
+mod inboxes;
 mod instances;
+mod notifications;
 mod options;
 mod pool;
 mod queue;
@@ -34,8 +39,10 @@ mod reader;
 mod run_table;
 mod runs;
 mod shared;
+mod statement;
 mod streams;
 mod table;
+mod tails;
 mod unconfirmed;
 mod validation;
 mod values;
@@ -71,7 +78,8 @@ use crate::base::clock::now;
 use crate::base::sync::lock;
 use crate::db::instance;
 use crate::db::postgres::migration::{
-    BYTES, PendingAddition, create_event_tables, create_run_tables, has_journal, migrate_journal,
+    BYTES, PendingAddition, QUEUE_TAILS, create_event_tables, create_run_tables, has_journal,
+    migrate_journal,
 };
 use crate::db::postgres::{Server, is_address};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
@@ -101,8 +109,8 @@ struct Opened {
     writer: (Connection, Statements),
     /// The connection that holds this instance's lock.
     joined: Session,
-    /// The `bytes` column, which may have to be added later.
-    bytes: PendingAddition,
+    /// The `bytes` column and the tails of queues, which may have to be added later.
+    additions: [PendingAddition; 2],
 }
 
 impl PostgresJournal {
@@ -182,7 +190,7 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
         inner.has_writer_exited.send_replace(true);
     };
     runtime.block_on(async {
-        let heartbeats = instances::run(inner, opened.joined, opened.bytes);
+        let heartbeats = instances::run(inner, opened.joined, opened.additions);
         tokio::join!(writing, reader.run(received), streams::run(inner, asked), heartbeats);
     });
     inner.queue.drain(&JournalError::Closed);
@@ -220,6 +228,8 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
     inner.has_events.store(has_events, Ordering::Relaxed);
     let has_run_tables = create_run_tables(&connection.client, label, true).await?;
     inner.has_run_tables.store(has_run_tables, Ordering::Release);
+    let mut tails = PendingAddition::new(&QUEUE_TAILS);
+    tails.poll(&connection.client, label).await?;
     let opened = async {
         let fsync = connection.query("SELECT current_setting('fsync')", &[]).await?;
         if fsync.first().is_some_and(|row| row.get::<_, &str>(0) == "off") {
@@ -232,8 +242,7 @@ async fn open(inner: &Inner) -> Result<Opened, JournalError> {
         let cluster = cluster(&connection).await?;
         let joined = instances::join(inner).await?;
         let statements = batch::prepare(&connection, has_bytes, has_events).await?;
-        let statements = statements.announcing_on(inner.channel());
-        Ok(Opened { cluster, writer: (connection, statements), joined, bytes })
+        Ok(Opened { cluster, writer: (connection, statements), joined, additions: [bytes, tails] })
     };
     let opened = opened.await.map_err(cannot)?;
     // If a move has started since the first check, either it has seen this process or this check
@@ -274,7 +283,7 @@ impl Journal for PostgresJournal {
     }
 
     fn append(&self, batch: &mut Vec<Append>) {
-        self.inner.queue.append(batch);
+        self.inner.queue.append(batch, &[]);
     }
 
     fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {

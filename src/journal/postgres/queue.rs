@@ -18,10 +18,14 @@ use crate::journal::{
     Append, BackupSummary, HistoryFilter, JournalError, JournalReply, JournalStatus, Meter,
     OpenCoordination, Removable, StoredCoordination,
 };
+use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::protocol::whole_reads::{Conflict, ReadSet};
+
+/// How long a queue's bookkeeping waits for a commit that it can share.
+const BOOKKEEPING_WAIT: Duration = Duration::from_millis(50);
 
 pub(super) type Work = queue::Work<Request>;
 
@@ -35,6 +39,8 @@ pub(super) enum Request {
     Unattended(JournalReply<Vec<StoreName>>),
     /// Adopts, and wakes the runs that are due by this time, or else by now.
     Adopt(Vec<StoreName>, Option<Timestamp>, JournalReply<Vec<OpenCoordination>>),
+    AdoptWoken(Vec<(StoreName, usize)>, JournalReply<Vec<OpenCoordination>>),
+    IsUnused(CoordinationId, JournalReply<bool>),
     /// Removes coordinations that finished before the given time.
     Retain(Timestamp, Removal, JournalReply<u64>),
     CountEnded(Duration, Removable, JournalReply<u64>),
@@ -61,6 +67,17 @@ pub(super) struct Removal {
     pub(super) at_most: u64,
 }
 
+impl Request {
+    /// Whether its result is the same before and after the lazy records.
+    fn may_overtake(&self) -> bool {
+        match self {
+            Self::ReadRun(_, query, _) => !query.with_history,
+            Self::IsUnused(..) | Self::AdoptWoken(..) => true,
+            _ => false,
+        }
+    }
+}
+
 impl queue::Request for Request {
     fn fail(self, error: JournalError) {
         match self {
@@ -73,7 +90,8 @@ impl queue::Request for Request {
             Self::Status(reply) => reply.send(Err(error)),
             Self::Instances(reply) => reply.send(Err(error)),
             Self::Unattended(reply) => reply.send(Err(error)),
-            Self::Adopt(.., reply) => reply.send(Err(error)),
+            Self::Adopt(.., reply) | Self::AdoptWoken(_, reply) => reply.send(Err(error)),
+            Self::IsUnused(_, reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),
             Self::ServerFacts(reply) => reply.send(Err(error)),
             Self::Backup(_, reply) => reply.send(Err(error)),
@@ -104,14 +122,14 @@ impl Queue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues records, or fails them if the queue is closed.
-    pub(super) fn append(&self, batch: &mut Vec<Append>) {
+    /// Queues records, or fails them if the queue is closed. See `Runs::append_chains`.
+    pub(super) fn append(&self, batch: &mut Vec<Append>, chained: &[usize]) {
         let mut waiting = self.lock();
         if let Some(error) = waiting.shut.clone() {
             drop(waiting);
             return self.listener.fail(batch.drain(..), &error);
         }
-        waiting.push(batch);
+        waiting.push_chains(batch, chained);
         drop(waiting);
         self.changed.notify_one();
     }
@@ -154,10 +172,19 @@ impl Queue {
         loop {
             let due = {
                 let mut waiting = self.lock();
-                let due = waiting.oldest.map(|oldest| oldest + lazy_wait);
-                let is_due = due.is_some_and(|due| due <= Instant::now());
-                if is_due || waiting.is_ready(batch_max) || !waiting.has_only_records() {
+                let is_bookkeeping =
+                    waiting.appends.iter().all(|it| dispatcher::kind_of(&it.append.id).is_some());
+                let wait = if is_bookkeeping { lazy_wait.max(BOOKKEEPING_WAIT) } else { lazy_wait };
+                let due = waiting.oldest.map(|oldest| oldest + wait);
+                let is_needed = due.is_some_and(|due| due <= Instant::now())
+                    || waiting.shut.is_some()
+                    || !waiting.requests.iter().all(|(_, request)| request.may_overtake());
+                if is_needed || waiting.is_ready(batch_max) {
                     return waiting.take(batch_max);
+                }
+                if !waiting.has_only_records() {
+                    let requests = waiting.requests.drain(..).map(|(_, it)| it).collect();
+                    return Work { requests, ..Work::default() };
                 }
                 due
             };

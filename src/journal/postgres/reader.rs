@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::error::{Connection, Result, StorageError};
+use super::horizon::Holder;
 use super::pool::Pool;
 use super::queue::{Removal, Request};
 use super::shared::Inner;
@@ -21,6 +22,7 @@ use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
 use super::{backup, deliveries, event_table, instances, run_table, runs};
 use crate::base::clock::now;
+use crate::journal::queue::Request as _;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
 };
@@ -183,8 +185,10 @@ impl Reader<'_> {
                 reply.send(self.with_retries(async |it, _| runs::unattended(it).await).await);
             }
             // The writer handles these.
-            Request::Adopt(.., reply) => reply.send(Err(JournalError::Closed)),
-            Request::Probe(reply) => reply.send(Err(JournalError::Closed)),
+            request @ (Request::Adopt(..)
+            | Request::AdoptWoken(..)
+            | Request::IsUnused(..)
+            | Request::Probe(_)) => request.fail(JournalError::Closed),
             // A separate task handles these.
             Request::Streams(query) => query.fail(JournalError::Closed),
         }
@@ -262,14 +266,14 @@ async fn find(connection: &Connection, ids: &[CoordinationId]) -> Result<Vec<Sto
     Ok(found.into_iter().map(|found| found.stored).collect())
 }
 
-async fn find_unknown(
+pub(super) async fn find_unknown(
     connection: &Connection,
     ids: &[CoordinationId],
 ) -> Result<Vec<CoordinationId>> {
     let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
     let sql = "SELECT coordination_id FROM coordination_transactions \
                WHERE coordination_id = ANY($1::text[])";
-    let rows = connection.query(sql, &[&names]).await?;
+    let rows = connection.query_by_key(sql, &[&names]).await?;
     let known = rows.iter().map(|row| get(row, 0)).collect::<Result<HashSet<&str>>>()?;
     let unknown = ids.iter().filter(|id| !known.contains(id.as_str()));
     Ok(unknown.cloned().collect())
@@ -366,7 +370,12 @@ async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus>
 
 async fn server_facts(connection: &Connection) -> Result<Vec<(String, String)>> {
     let rows = connection.query(SERVER_FACTS, &[]).await?;
-    rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect()
+    let facts = rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?)));
+    let mut facts: Vec<(String, String)> = facts.collect::<Result<_>>()?;
+    if let Some(holder) = Holder::find(connection).await?.filter(Holder::is_old) {
+        facts.extend([("held_by".into(), holder.problem), ("held_remedy".into(), holder.remedy)]);
+    }
+    Ok(facts)
 }
 
 async fn count_ended(

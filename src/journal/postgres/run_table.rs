@@ -2,59 +2,30 @@
 //!
 //! Invariant: a run's records and its row of the index are written by the same statement as its row
 //! of `coordination_transactions`, so they are written exactly if that row's version matches.
+//! The `tails` of queues are the exception.
 
 use std::collections::HashSet;
 
 use tokio_postgres::types::ToSql;
 
 use super::error::{Connection, Result, StorageError};
+use super::statement::{self, Composition, Parameter};
 use super::table::{self, COLUMNS, StoredRow, first, get};
-use super::validation::{RowChange, View};
+use super::tails;
+use super::validation::RowChange;
 use super::values::Timestamptz;
 use crate::db::postgres::migration::{JOURNAL, JOURNAL_SCHEMA_WITH_RUNS};
 use crate::journal::run_list::{self, Argument};
 use crate::journal::runs::{self, RunFilter, RunQuery};
 use crate::journal::{StoredCoordination, Texts, row};
-use crate::model::ids::{CoordinationId, StoreName};
+use crate::model::ids::CoordinationId;
 use crate::model::run::RunLog;
 use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
 
 pub(super) const TABLES: [&str; 3] = ["workflow_records", "workflow_runs", "workflow_labels"];
-/// The channel on which a message for another process's run is announced, without its scope.
-pub(super) const CHANNEL: &str = "unanimity_runs";
-/// The prefix of the notification that a run has published a value.
-const PUBLISHED: &str = "published:";
-/// The number of parameters of [`write_sql`].
-pub(super) const PARAMETERS: usize = 18;
 /// The number of records read per query in a text search.
 const RECORDS_PER_PAGE: i64 = 500;
-
-type Parameter<'a> = &'a (dyn ToSql + Sync);
-
-/// The clause that writes [`RunColumns`], and the expression that sends their notifications. The
-/// statement has `before` other parameters.
-pub(super) fn write_sql(before: usize, channel: &str) -> (String, String) {
-    let arrays = |first: usize, kinds: &[&str]| {
-        let array = |(index, kind)| format!("${}::{kind}[]", before + first + index);
-        kinds.iter().enumerate().map(array).collect::<Vec<_>>().join(", ")
-    };
-    let clause = format!(
-        "WITH records AS (INSERT INTO workflow_records SELECT * FROM unnest({})), \
-         runs AS (INSERT INTO workflow_runs SELECT id, workflow, state, at, due::timestamptz \
-             FROM unnest({}) AS new(id, workflow, state, at, due) ON CONFLICT (run_id) \
-             DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at), \
-         labels AS (INSERT INTO workflow_labels SELECT * FROM unnest({}) ON CONFLICT DO NOTHING), \
-         trimmed AS (DELETE FROM workflow_records r USING unnest({}) AS kept(id, kind, first) \
-             WHERE r.run_id = kept.id AND r.kind = kept.kind AND r.number < kept.first) ",
-        arrays(1, &["text", "text", "bigint", "timestamptz", "text"]),
-        arrays(6, &["text", "text", "text", "timestamptz", "text"]),
-        arrays(11, &["text", "text", "text", "timestamptz"]),
-        arrays(16, &["text", "text", "bigint"]),
-    );
-    let payloads = arrays(15, &["text"]);
-    (clause, format!("(SELECT count(pg_notify('{channel}', it)) FROM unnest({payloads}) AS it)"))
-}
 
 /// The rows that a batch adds to the tables, one array per column.
 #[derive(Default)]
@@ -63,28 +34,28 @@ pub(super) struct RunColumns<'a> {
     records: (Vec<&'a str>, Vec<&'static str>, Vec<i64>, Vec<Timestamptz>, Vec<&'a str>),
     runs: (Vec<&'a str>, Vec<&'a str>, Vec<&'static str>, Vec<Timestamptz>, Vec<Option<String>>),
     labels: (Vec<&'a str>, Vec<&'a str>, Vec<&'a str>, Vec<Timestamptz>),
-    notifications: Vec<String>,
-    trims: (Vec<&'a str>, Vec<&'static str>, Vec<i64>),
+    trims: (Vec<&'a str>, Vec<&'static str>, Vec<i64>, Vec<i64>),
 }
 
 impl<'a> RunColumns<'a> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.records.0.is_empty() && self.runs.0.is_empty()
-    }
-
     pub(super) fn push(&mut self, change: &'a RowChange) {
         let (stored, request) = (&change.stored, &*change.stored.request);
         let (id, created_at) = (request.id.as_str(), Timestamptz(stored.created_at));
-        if change.before.as_ref().is_some_and(|before| before.kept() != stored.kept()) {
-            for (kind, first) in runs::first_keys(stored.kept()) {
+        if let Some(before) = change.before.as_ref().filter(|it| it.kept() != stored.kept()) {
+            let firsts = runs::first_keys(stored.kept());
+            for ((kind, low), (_, high)) in runs::first_keys(before.kept()).into_iter().zip(firsts)
+            {
                 self.trims.0.push(id);
                 self.trims.1.push(kind);
-                self.trims.2.push(first);
+                self.trims.2.push(low);
+                self.trims.3.push(high);
             }
         }
         for record in &change.run_records {
             // A statement cannot delete the rows that it inserts.
-            if !runs::is_kept(stored.kept(), (record.kind, record.version)) {
+            let is_kept = runs::is_kept(stored.kept(), (record.kind, record.version));
+            // The server numbers the messages of a tail.
+            if !is_kept || (change.is_tail && record.is_message()) {
                 continue;
             }
             self.records.0.push(id);
@@ -110,50 +81,19 @@ impl<'a> RunColumns<'a> {
             self.labels.2.push(value);
             self.labels.3.push(created_at);
         }
-        if change.publishes {
-            self.notifications.push(format!("{PUBLISHED}{id}"));
-        }
-        if change.notifies_others {
-            let messages = stored.run.as_ref().map_or(0, |run| run.messages);
-            self.notifications.push(format!("{} {messages} {id}", u8::from(stored.is_asleep())));
-        }
     }
 
-    pub(super) fn parameters(&self) -> [Parameter<'_>; PARAMETERS] {
-        let Self { records, runs, labels, notifications, trims } = self;
-        [
-            &records.0,
-            &records.1,
-            &records.2,
-            &records.3,
-            &records.4,
-            &runs.0,
-            &runs.1,
-            &runs.2,
-            &runs.3,
-            &runs.4,
-            &labels.0,
-            &labels.1,
-            &labels.2,
-            &labels.3,
-            notifications,
-            &trims.0,
-            &trims.1,
-            &trims.2,
-        ]
+    #[expect(clippy::many_single_char_names, reason = "they are the columns, in order")]
+    pub(super) fn add_to<'b>(&'b self, parts: &mut Composition<'b>) {
+        let (a, b, c, d, e) = &self.records;
+        parts.add(!a.is_empty(), &statement::RUN_RECORDS, &[a, b, c, d, e]);
+        let (a, b, c, d, e) = &self.runs;
+        parts.add(!a.is_empty(), &statement::RUNS, &[a, b, c, d, e]);
+        let (a, b, c, d) = &self.labels;
+        parts.add(!a.is_empty(), &statement::LABELS, &[a, b, c, d]);
+        let (a, b, c, d) = &self.trims;
+        parts.add(!a.is_empty(), &statement::TRIMMED, &[a, b, c, d]);
     }
-}
-
-/// Parses a notification into the run, the number of its messages, and whether it is suspended.
-pub(super) fn parse_notification(payload: &str) -> Option<(CoordinationId, u64, bool)> {
-    let (is_asleep, rest) = payload.split_once(' ')?;
-    let (messages, id) = rest.split_once(' ')?;
-    Some((CoordinationId::new(id).ok()?, messages.parse().ok()?, is_asleep == "1"))
-}
-
-/// The run, if a notification says that it has published a value.
-pub(super) fn parse_publisher(payload: &str) -> Option<CoordinationId> {
-    CoordinationId::new(payload.strip_prefix(PUBLISHED)?).ok()
 }
 
 /// The schema version of the journal.
@@ -199,19 +139,27 @@ pub(super) fn enable_sql() -> String {
     )
 }
 
-/// The suspended runs of these workflows that are due.
+/// The suspended runs of these workflows that are due, each with its workflow. With `among`, only
+/// those with these ids.
 pub(super) async fn due(
     connection: &Connection,
-    stores: &[StoreName],
+    stores: &[&str],
     now: Timestamp,
-) -> Result<Vec<String>> {
-    let sql = "SELECT due.run_id FROM unnest($1::text[]) AS known(workflow), \
-               LATERAL (SELECT r.run_id FROM workflow_runs r WHERE r.workflow = known.workflow \
-                   AND r.wake_at <= $2 ORDER BY r.wake_at LIMIT $3) AS due";
-    let stores: Vec<&str> = stores.iter().map(StoreName::as_str).collect();
-    let count = i64::try_from(WOKEN_MAX).unwrap_or(i64::MAX);
-    let rows = connection.query_prepared(sql, &[&stores, &Timestamptz(now), &count]).await?;
-    rows.iter().map(|row| get(row, 0)).collect()
+    among: Option<&[String]>,
+) -> Result<Vec<(String, String)>> {
+    const ALL: &str = "SELECT due.run_id, known.workflow \
+         FROM unnest($1::text[]) AS known(workflow), \
+         LATERAL (SELECT r.run_id FROM workflow_runs r WHERE r.workflow = known.workflow \
+             AND r.wake_at <= $2 ORDER BY r.wake_at LIMIT $3) AS due";
+    const AMONG: &str = "SELECT r.run_id, r.workflow \
+         FROM (SELECT * FROM workflow_runs WHERE run_id = ANY($3::text[]) OFFSET 0) AS r \
+         WHERE r.workflow = ANY($1::text[]) AND r.wake_at <= $2";
+    let (now, count) = (Timestamptz(now), i64::try_from(WOKEN_MAX).unwrap_or(i64::MAX));
+    let rows = match among {
+        Some(ids) => connection.query_prepared(AMONG, &[&stores, &now, &ids]).await?,
+        None => connection.query_prepared(ALL, &[&stores, &now, &count]).await?,
+    };
+    rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?))).collect()
 }
 
 /// Reads a run's records.
@@ -257,36 +205,6 @@ pub(super) async fn read(
     }
 }
 
-/// Reads the messages of many runs with one statement. A result is `None` unless `view` has the
-/// run's current row.
-pub(super) async fn read_inboxes(
-    connection: &Connection,
-    view: &View,
-    reads: &[(CoordinationId, RunQuery)],
-) -> Result<Vec<Option<RunLog>>> {
-    let sql = "SELECT CASE WHEN t.version = wanted.known THEN ARRAY(SELECT r.body \
-                   FROM workflow_records r WHERE r.run_id = wanted.id AND r.kind = 'message' \
-                   AND r.number >= wanted.first ORDER BY r.number) END \
-               FROM unnest($1::text[], $2::bigint[], $3::bigint[]) \
-                   WITH ORDINALITY AS wanted(id, known, first, rank) \
-               LEFT JOIN coordination_transactions t ON t.coordination_id = wanted.id \
-               ORDER BY wanted.rank";
-    let wanted = reads.iter().map(|(id, query)| {
-        let first = i64::try_from(query.messages_from).unwrap_or(i64::MAX);
-        (id.as_str(), view.get(id).map(|cached| cached.version), first)
-    });
-    let (ids, versions, firsts): (Vec<_>, Vec<_>, Vec<_>) = wanted.collect();
-    let rows = connection.query_prepared(sql, &[&ids, &versions, &firsts]).await?;
-    let logs = rows.iter().zip(reads).map(|(found, (id, query))| {
-        let bodies: Option<Vec<&str>> = get(found, 0)?;
-        let Some((bodies, cached)) = bodies.zip(view.get(id)) else { return Ok(None) };
-        let records = bodies.into_iter().map(|body| row::json("workflow_records.body", body));
-        let records: Vec<_> = records.collect::<Result<_, _>>().map_err(StorageError::Corrupt)?;
-        runs::log_of(&cached.stored, *query, records).map(Some).map_err(StorageError::Corrupt)
-    });
-    logs.collect()
-}
-
 /// Lists runs, newest first.
 pub(super) async fn list(
     connection: &Connection,
@@ -315,7 +233,9 @@ pub(super) async fn list(
     );
     let rows = connection.query(&sql, &parameters).await?;
     let found = rows.iter().map(|row| Ok(StoredRow::read(row)?.stored));
-    Ok(filter.select(found.collect::<Result<_>>()?))
+    let mut found: Vec<_> = found.collect::<Result<_>>()?;
+    tails::count(connection, found.iter_mut()).await?;
+    Ok(filter.select(found))
 }
 
 /// The runs that have a record with one of the strings.

@@ -1,7 +1,7 @@
 //! Implements the port for workflow runs on the PostgreSQL journal.
 //!
-//! A message for another process's run is announced with NOTIFY. Each process listens on the
-//! connection that sends its heartbeats, so waiting needs neither a query nor another connection.
+//! Each process sends and receives `notifications` on the connection for its heartbeats, so waiting
+//! needs neither a query nor another connection.
 
 use std::sync::atomic::Ordering;
 
@@ -14,7 +14,7 @@ use super::{PostgresJournal, instances, reader, run_table};
 use crate::db::instance::can_read_runs;
 use crate::db::postgres::migration::create_run_tables;
 use crate::journal::runs::{DUE_WORKFLOWS, RunFilter, RunQuery, RunSupport, Runs};
-use crate::journal::{JournalReply, OpenCoordination, StoredCoordination};
+use crate::journal::{Append, JournalReply, OpenCoordination, StoredCoordination};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::run::RunLog;
 use crate::model::sleep::{ASLEEP, READY, WOKEN};
@@ -33,6 +33,26 @@ impl Runs for PostgresJournal {
             return reply.send(Ok(RunSupport::Enabled));
         }
         self.inner.queue.submit(Request::EnableRuns(reply));
+    }
+
+    fn writes_chains(&self) -> bool {
+        true
+    }
+
+    fn append_chains(&self, batch: &mut Vec<Append>, chained: &[usize]) {
+        self.inner.queue.append(batch, chained);
+    }
+
+    fn is_unused(&self, id: CoordinationId, reply: JournalReply<bool>) {
+        self.inner.queue.submit(Request::IsUnused(id, reply));
+    }
+
+    fn adopt_woken(
+        &self,
+        wanted: Vec<(StoreName, usize)>,
+        reply: JournalReply<Vec<OpenCoordination>>,
+    ) {
+        self.inner.queue.submit(Request::AdoptWoken(wanted, reply));
     }
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {

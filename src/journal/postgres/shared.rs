@@ -3,16 +3,16 @@
 //! Invariant: no lock in this module is held across an await.
 
 use std::sync::atomic::{AtomicBool, AtomicU32};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use super::error::{Connection, Result, Session, StorageError};
+use super::notifications::{self, CHANNEL, Outbox, Woken};
 use super::options::PostgresJournalOptions;
 use super::queue::{Queue, Request};
-use super::run_table;
 use crate::base::sync::lock;
 use crate::db::postgres::{
     ConnectionOptions, Scope, Server, SynchronousCommit, confirm_visible_sql,
@@ -47,6 +47,10 @@ pub(super) struct Inner {
     /// Whether the tables of workflow runs exist, and whether runs may be recorded.
     pub(super) has_run_tables: AtomicBool,
     pub(super) are_runs_enabled: AtomicBool,
+    /// Whether queues could have tails at the latest heartbeat.
+    pub(super) has_tails: AtomicBool,
+    pub(super) outbox: Outbox,
+    pub(super) woken: Arc<Woken>,
     /// Whether this process has tried to create the index for reads of the stores.
     pub(super) has_tried_index: AtomicBool,
     /// The scope of the journal's schema, once it has been opened.
@@ -81,6 +85,9 @@ impl Inner {
             has_events: AtomicBool::new(false),
             has_run_tables: AtomicBool::new(false),
             are_runs_enabled: AtomicBool::new(false),
+            has_tails: AtomicBool::new(false),
+            outbox: Outbox::default(),
+            woken: Arc::default(),
             has_tried_index: AtomicBool::new(false),
             scope: OnceLock::new(),
             reader: OnceLock::new(),
@@ -151,21 +158,16 @@ impl Inner {
 
     /// The channel on which messages and published values are announced.
     pub(super) fn channel(&self) -> String {
-        self.scope.get().cloned().unwrap_or_default().name(run_table::CHANNEL)
+        self.scope.get().cloned().unwrap_or_default().name(CHANNEL)
     }
 
     /// Like [`Self::connect_for_keys`], and reports the messages that other processes announce.
     pub(super) async fn connect_to_listen(&self) -> Result<Session> {
         let options = ConnectionOptions { forces_indexes: true, ..CONNECTION_OPTIONS };
-        let listener = self.queue.listener.clone();
+        let (listener, woken) = (self.queue.listener.clone(), Arc::clone(&self.woken));
         let notified = move |notification: tokio_postgres::Notification| {
-            if let Some(run) = run_table::parse_publisher(notification.payload()) {
-                listener.published(&run);
-            } else if let Some((run, count, is_asleep)) =
-                run_table::parse_notification(notification.payload())
-            {
-                listener.message_arrived(&run, count, is_asleep);
-            }
+            // Another program may use the channel.
+            let _ = notifications::receive(notification.payload(), &listener, &woken);
         };
         let session = Session::open(&self.server, &options, notified).await?;
         if self.scope.get().is_none() {
@@ -173,8 +175,8 @@ impl Inner {
             self.scope.get_or_init(|| scope);
         }
         // Earlier releases announce on the same channel in every schema.
-        session.listen(run_table::CHANNEL).await?;
-        if self.channel() != run_table::CHANNEL {
+        session.listen(CHANNEL).await?;
+        if self.channel() != CHANNEL {
             session.listen(&self.channel()).await?;
         }
         Ok(session)

@@ -3,11 +3,12 @@
 //! Invariant: rows are read back exactly as `batch` wrote them.
 
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use tokio_postgres::Row;
 
 use super::error::{Connection, Result, StorageError};
+use super::tails;
 use super::values::{Timestamptz, stores_in};
 use crate::journal::row::{CoordinationRow, invalid, json};
 use crate::journal::texts::SEARCHED_COLUMNS;
@@ -24,6 +25,8 @@ pub(super) const COLUMNS: &str = "t.coordination_id, t.coordination_type, \
     t.reason_code, t.reason_message, t.outcome::text, t.stores_summary::text, \
     t.steps_summary::text, t.lock_tokens, t.version, t.begun_by, t.begun_epoch, t.position, \
     (SELECT (SELECT bytes FROM (SELECT t.*) AS own) FROM (SELECT NULL::bytea AS bytes) AS absent)";
+
+pub(super) const COLUMN_COUNT: usize = 25;
 
 /// A decoded row.
 pub(super) struct StoredRow {
@@ -128,11 +131,16 @@ pub(super) fn sort_key_of(row: &Row) -> Result<(Option<Timestamptz>, i64)> {
 
 /// Loads the rows with these ids.
 pub(super) async fn find(connection: &Connection, ids: &[&str]) -> Result<Vec<StoredRow>> {
-    let sql = format!(
-        "SELECT {COLUMNS} FROM unnest($1::text[]) AS id \
-         JOIN coordination_transactions t ON t.coordination_id = id"
-    );
-    connection.query(&sql, &[&ids]).await?.iter().map(StoredRow::read).collect()
+    static SQL: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "SELECT {COLUMNS} FROM unnest($1::text[]) AS id \
+             JOIN coordination_transactions t ON t.coordination_id = id"
+        )
+    });
+    let rows = connection.query_by_key(&SQL, &[&ids]).await?;
+    let mut found: Vec<_> = rows.iter().map(StoredRow::read).collect::<Result<_>>()?;
+    tails::count(connection, found.iter_mut().map(|it| &mut it.stored)).await?;
+    Ok(found)
 }
 
 /// Loads the records of open coordinations, except their begins, each with its coordination id.

@@ -9,10 +9,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::tails;
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, Append, JournalError, StoredCoordination, fold, rules, runs};
 use crate::model::ids::{CoordinationId, InstanceId};
-use crate::model::record::Record;
+use crate::model::record::{Durability, Record};
+use crate::model::run::Message;
 use crate::model::time::Timestamp;
 
 /// This process's cached copy of a coordination.
@@ -50,15 +52,19 @@ pub(super) struct RowChange {
     pub(super) records: Vec<RecordRow>,
     /// The rows for `workflow_records`. Their `version` is their number.
     pub(super) run_records: Vec<RecordRow>,
-    /// Whether it adds a message to a run, or offers the run to other processes.
-    pub(super) has_message: bool,
-    /// Whether that message must be announced, because this process does not own the run.
-    pub(super) notifies_others: bool,
-    /// Whether it adds a value to a stream of a run.
-    pub(super) publishes: bool,
+    /// The messages that it adds to a run.
+    pub(super) messages: Vec<Arc<Message>>,
+    /// Whether it only appends to the tail of a queue, and leaves the row as it is.
+    pub(super) is_tail: bool,
+    /// For a tail: the location of the row, if it is known.
+    pub(super) place: Option<String>,
 }
 
 impl RecordRow {
+    pub(super) fn is_message(&self) -> bool {
+        self.kind == "message"
+    }
+
     /// The row of `workflow_records` for a record, if it has one.
     pub(super) fn of_run(at: Timestamp, record: &Record) -> serde_json::Result<Option<Self>> {
         let Some((kind, version)) = runs::key_of(record) else { return Ok(None) };
@@ -84,9 +90,9 @@ impl RowChange {
             stores: Vec::new(),
             records,
             run_records: Vec::new(),
-            has_message: false,
-            notifies_others: false,
-            publishes: false,
+            messages: Vec::new(),
+            is_tail: false,
+            place: None,
         }
     }
 
@@ -102,8 +108,9 @@ impl RowChange {
             let mut record = append.record.clone();
             runs::number_message(&self.stored, &mut record);
             self.run_records.extend(RecordRow::of_run(append.at, &record)?);
-            self.publishes |= record.publishes();
-            self.has_message |= matches!(record, Record::Message { .. }) || record.offers_run();
+            if let Record::Message { message, .. } = &record {
+                self.messages.push(Arc::clone(message));
+            }
             self.version += 1;
             fold::apply(&mut self.stored, append.at, &record);
             return Ok(());
@@ -123,7 +130,7 @@ pub(super) struct Validator<'a> {
     pub(super) own: &'a InstanceId,
     pub(super) label: &'a str,
     /// The changes to write, ordered by their first record.
-    pub(super) changes: Vec<RowChange>,
+    changes: Vec<RowChange>,
     by_id: HashMap<CoordinationId, usize, foldhash::fast::RandomState>,
 }
 
@@ -132,9 +139,40 @@ impl<'a> Validator<'a> {
         Self { view, own, label, changes: Vec::new(), by_id: HashMap::default() }
     }
 
-    /// Validates one record, and adds it to a change if it must be written. `is_written` says
-    /// whether an earlier attempt has written it.
-    pub(super) fn validate(&mut self, pending: &Pending, is_written: bool) -> Answer {
+    /// Returns the response to each record. `written` has the positions of those that an earlier
+    /// attempt has written.
+    pub(super) fn validate_all(&mut self, batch: &[&Pending], written: &[usize]) -> Vec<Answer> {
+        let mut rest_of_chain: Option<Answer> = None;
+        let respond = |(position, pending): (usize, &&Pending)| {
+            rest_of_chain.take_if(|_| !pending.is_chained);
+            if let Some(answer) = &rest_of_chain {
+                return answer.clone();
+            }
+            let answer = self.validate(pending, written.contains(&position));
+            rest_of_chain = match &answer {
+                _ if pending.append.durability == Durability::Lazy => None,
+                Answer::Recorded | Answer::Closed => None,
+                Answer::Failed(_) => Some(answer.clone()),
+                _ => Some(Answer::Skipped),
+            };
+            answer
+        };
+        batch.iter().enumerate().map(respond).collect()
+    }
+
+    /// Returns the changes in the order in which all processes lock their rows. New rows stay in
+    /// the order of their begins. Unless the rows are locked already, queues only get a tail.
+    pub(super) fn into_changes(mut self, are_locked: bool) -> Vec<RowChange> {
+        for change in &mut self.changes {
+            change.is_tail =
+                !are_locked && change.before.as_deref().is_some_and(tails::may_have_tail);
+        }
+        self.changes.sort_by_key(|it| it.before.as_ref().map(|before| before.request.id.clone()));
+        self.changes
+    }
+
+    /// Validates one record, and adds it to a change if it must be written.
+    fn validate(&mut self, pending: &Pending, is_written: bool) -> Answer {
         let append = &pending.append;
         let stored = self.existing(&append.id);
         let Record::Begin { request, stores, .. } = &append.record else {
@@ -177,15 +215,11 @@ impl<'a> Validator<'a> {
     }
 
     fn add(&mut self, append: &Append) -> Answer {
-        let own = self.own;
         let Some(change) = self.change_of(&append.id) else {
             return self.failed(format!("unknown coordination '{}'", append.id));
         };
         match change.add(append) {
-            Ok(()) => {
-                change.notifies_others = change.has_message && change.stored.owner != *own;
-                Answer::Recorded
-            }
+            Ok(()) => Answer::Recorded,
             Err(error) => self.failed(format!("cannot serialize the record: {error}")),
         }
     }

@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::adopt::Wanted;
-use super::batch::Statements;
-use super::contention::{self, Contention};
+use super::batch::{Statements, Written};
 use super::error::{Connection, Result, StorageError};
 use super::queue::{Request, Work};
 use super::shared::{HealthSource, Inner, TEST_ROW};
 use super::streams::StreamQuery;
+use super::tails::{self, RecentQueues};
 use super::unconfirmed::{self, Undriven};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
-use super::{BATCH_BYTES_MAX, adopt, batch, reader, run_table, table};
+use super::{BATCH_BYTES_MAX, adopt, batch, contention, inboxes, reader, table};
 use crate::base::failpoint;
 use crate::db::postgres::{confirm_visible_sql, test_write_sql};
 use crate::journal::queue::{Pending, Request as _};
@@ -31,7 +31,7 @@ use crate::journal::{
     Answer, Append, HistoryFilter, JournalError, JournalReply, OpenCoordination,
     StoredCoordination, count_fitting,
 };
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(50);
@@ -55,7 +55,7 @@ pub(super) struct Writer<'a> {
     reader: UnboundedSender<Request>,
     streams: UnboundedSender<Box<dyn StreamQuery>>,
     view: View,
-    contention: Contention,
+    queues: RecentQueues,
     /// Coordinations that may have changed in the database. They are reloaded before the next
     /// validation.
     stale: HashSet<CoordinationId>,
@@ -86,7 +86,7 @@ impl<'a> Writer<'a> {
             reader,
             streams,
             view: View::default(),
-            contention: Contention::default(),
+            queues: RecentQueues::default(),
             stale: HashSet::new(),
             undriven: Undriven::default(),
             may_have_written: false,
@@ -106,6 +106,7 @@ impl<'a> Writer<'a> {
             self.requests.extend(work.requests);
             self.write().await;
             if self.backoff.is_none() {
+                self.check_ids().await;
                 self.read_inboxes().await;
                 for request in std::mem::take(&mut self.requests) {
                     self.serve(request).await;
@@ -128,12 +129,14 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes the pending records, in commits of at most `batch_size_max` records.
+    /// Writes the pending records, in commits of about `batch_size_max` records. A chain is never
+    /// split.
     async fn write(&mut self) {
         let most = self.inner.options.batch_size_max.max(1);
         while !self.batch.is_empty() || self.backoff.is_some() {
             let waiting = self.batch.iter().take(most).map(|pending| &pending.append);
             let count = count_fitting(waiting, BATCH_BYTES_MAX).min(self.batch.len());
+            let count = count + self.batch[count..].iter().take_while(|it| it.is_chained).count();
             let rest = self.batch.split_off(count);
             let mut first = std::mem::replace(&mut self.batch, rest);
             let awaited = first.iter().filter(|pending| pending.is_awaited());
@@ -183,14 +186,19 @@ impl<'a> Writer<'a> {
     }
 
     /// Commits each coordination separately, because the server rejected some data in the batch.
-    /// Only the coordinations with invalid data fail.
+    /// Only the coordinations with invalid data fail. A chain goes with its first record.
     async fn commit_separately(&mut self, batch: &[Pending]) -> Result<Vec<Answer>> {
         let mut answers: Vec<Option<Answer>> = batch.iter().map(|_| None).collect();
+        let mut firsts: Vec<&CoordinationId> = Vec::with_capacity(batch.len());
+        for pending in batch {
+            let of_chain = firsts.last().copied().filter(|_| pending.is_chained);
+            firsts.push(of_chain.unwrap_or(&pending.append.id));
+        }
         for (index, pending) in batch.iter().enumerate() {
             if answers[index].is_some() {
                 continue;
             }
-            let same = |(_, other): &(usize, &Pending)| other.append.id == pending.append.id;
+            let same = |(other, _): &(usize, &Pending)| firsts[*other] == firsts[index];
             let (indexes, group): (Vec<usize>, Vec<&Pending>) =
                 batch.iter().enumerate().filter(same).unzip();
             let group_answers = match self.commit(&group).await {
@@ -221,32 +229,26 @@ impl<'a> Writer<'a> {
         let mut conflicts = 0;
         loop {
             self.connect().await?;
-            let is_locking = self.contention.affects(batch);
-            if is_locking {
-                match self.lock_rows(batch).await {
-                    Err(StorageError::Aborted) => continue,
-                    locked => locked?,
-                }
-            } else {
-                self.load_missing(batch).await?;
-            }
+            let is_locking = match self.load_rows(batch, conflicts).await {
+                Err(StorageError::Aborted) => continue,
+                loaded => loaded?,
+            };
             let Some((connection, statements)) = &self.connection else { continue };
             let written = unconfirmed::find_written(connection, batch).await?;
             let mut validator = Validator::new(&self.view, &self.inner.own, self.inner.label());
-            let validate =
-                |(at, it): (usize, &&Pending)| validator.validate(it, written.contains(&at));
-            let mut answers: Vec<Answer> = batch.iter().enumerate().map(validate).collect();
-            let mut changes = validator.changes;
-            // Processes that send messages to each other's runs must lock the rows in one order.
-            // New rows stay in the order of their begins.
-            changes.sort_by_key(|it| it.before.as_ref().map(|before| before.request.id.clone()));
+            let mut answers = validator.validate_all(batch, &written);
+            let mut changes = validator.into_changes(is_locking);
+            for change in changes.iter_mut().filter(|it| it.is_tail) {
+                change.place = self.queues.place_of(&change.stored.request.id);
+            }
             let began = Instant::now();
             let mut written = if changes.is_empty() {
-                connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await.map(|()| Vec::new())
+                let confirmed = connection.batch_execute(&confirm_visible_sql(TEST_ROW)).await;
+                confirmed.map(|()| Written::default())
             } else {
                 hit_failpoints(&["before_record", "before_sync"], batch);
                 let has_runs = self.inner.are_runs_enabled.load(Ordering::Acquire);
-                batch::write(connection, statements, changes.iter(), has_runs).await
+                batch::write(connection, statements, &changes, has_runs).await
             };
             match &written {
                 Ok(_) if is_locking => {
@@ -263,7 +265,8 @@ impl<'a> Writer<'a> {
             self.may_have_written |=
                 !changes.is_empty() && matches!(written, Ok(_) | Err(StorageError::NoResponse(_)));
             let error = match written {
-                Ok(appended) => {
+                Ok(Written { appended, tails }) => {
+                    tails::apply_results(&mut changes, &tails);
                     if !changes.is_empty() {
                         self.inner.queue.meter.wrote(batch.len());
                         self.inner.queue.meter.synced(began.elapsed());
@@ -278,6 +281,7 @@ impl<'a> Writer<'a> {
                         set_begin_result(batch, &mut answers, &id, &answer);
                     }
                     self.update_view(changes);
+                    self.announce(batch, &answers);
                     self.remove_finished(batch);
                     return Ok(answers);
                 }
@@ -290,7 +294,6 @@ impl<'a> Writer<'a> {
                 self.stale.insert(change.stored.request.id.clone());
             }
             conflicts += 1;
-            self.contention.note_conflict(batch);
             if conflicts > CONFLICTS_MAX && has_begin && matches!(error, StorageError::Conflict) {
                 let reason = "the journal's tables still contain rows of a removed coordination \
                     with the same id";
@@ -308,31 +311,39 @@ impl<'a> Writer<'a> {
         if self.connection.as_ref().is_none_or(|(connection, _)| connection.client.is_closed()) {
             self.connection = None;
             let connection = self.inner.connect_for_keys().await?;
-            let has_bytes = self.inner.has_bytes.load(Ordering::Relaxed);
             let has_events = self.inner.has_events.load(Ordering::Relaxed);
-            let statements = batch::prepare(&connection, has_bytes, has_events).await?;
-            self.connection = Some((connection, statements.announcing_on(self.inner.channel())));
+            let statements = batch::prepare(&connection, false, has_events).await?;
+            self.connection = Some((connection, statements));
         }
         match &mut self.connection {
             Some((connection, statements)) => {
-                if !statements.has_bytes() && self.inner.has_bytes.load(Ordering::Relaxed) {
-                    // The column has been added since the statements were prepared.
-                    let has_events = self.inner.has_events.load(Ordering::Relaxed);
-                    let prepared = batch::prepare(connection, true, has_events).await?;
-                    *statements = prepared.announcing_on(self.inner.channel());
-                }
+                // The column may have been added since the connection was opened.
+                statements.has_bytes = self.inner.has_bytes.load(Ordering::Relaxed);
                 Ok(connection)
             }
             None => Err(StorageError::Unavailable("not connected".to_owned())),
         }
     }
 
+    /// Brings the batch's rows into the view. Returns whether it has locked them in a transaction.
+    async fn load_rows(&mut self, batch: &[&Pending], conflicts: u32) -> Result<bool> {
+        let has_tails = self.inner.has_tails.load(Ordering::Relaxed);
+        if !contention::is_contended(batch, conflicts) {
+            self.queues.expire(&mut self.view, &self.inner.own);
+            self.load_missing(batch).await?;
+            if !tails::need_lock(batch, &self.view, has_tails) {
+                return Ok(false);
+            }
+        }
+        self.lock_rows(batch, has_tails).await.map(|()| true)
+    }
+
     /// Like [`Self::load_missing`], in a new transaction that locks the rows.
-    async fn lock_rows(&mut self, batch: &[&Pending]) -> Result<()> {
+    async fn lock_rows(&mut self, batch: &[&Pending], has_tails: bool) -> Result<()> {
         let Some((connection, _)) = &self.connection else { return Ok(()) };
         let ids = batch.iter().flat_map(|pending| ids_of(&pending.append)).collect();
         // Stale coordinations are not in the view, so they are loaded too.
-        let locked = contention::lock(connection, &ids, &mut self.view).await;
+        let locked = contention::lock(connection, &ids, &mut self.view, has_tails).await;
         match locked {
             Ok(()) => self.stale.retain(|id| !ids.contains(id)),
             Err(_) => self.connection = None,
@@ -372,31 +383,66 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Applies the committed changes to the view.
+    /// Applies the committed changes to the view, and hands this process's runs their messages.
     fn update_view(&mut self, changes: Vec<RowChange>) {
         for change in changes {
+            let RowChange { stored, version, messages, .. } = change;
+            let id = stored.request.id.clone();
             if change.before.is_none() {
-                self.undriven.remove(&change.stored.request.id);
+                self.undriven.remove(&id);
             }
-            if let Some(run) = change.stored.run.as_ref().filter(|_| change.has_message) {
-                let (id, is_asleep) = (&change.stored.request.id, change.stored.is_asleep());
-                self.inner.queue.listener.message_arrived(id, run.messages, is_asleep);
+            if change.place.is_some() {
+                self.queues.note(&id, change.place);
             }
-            let (stored, version) = (Arc::new(change.stored), change.version);
-            self.view.insert(stored.request.id.clone(), CachedCoordination { stored, version });
+            let is_wanted = stored.owner == self.inner.own && !messages.is_empty();
+            if let Some((run, sink)) = stored.run.as_ref().zip(self.inner.queue.listener.get())
+                && is_wanted
+            {
+                sink.messages_written(&id, run.messages - messages.len() as u64, messages);
+            }
+            self.view.insert(id, CachedCoordination { stored: Arc::new(stored), version });
         }
     }
 
-    /// Evicts coordinations that have finished or belong to another process.
+    /// Announces the batch's values, and its messages for other processes. This includes those that
+    /// an unconfirmed attempt has written.
+    fn announce(&self, batch: &[&Pending], answers: &[Answer]) {
+        let inner = self.inner;
+        for (pending, _) in batch.iter().zip(answers).filter(|it| matches!(it.1, Answer::Recorded))
+        {
+            let Append { id, record, .. } = &pending.append;
+            if record.publishes() {
+                inner.outbox.published(id);
+            }
+            let is_message = matches!(record, Record::Message { .. }) || record.offers_run();
+            let Some(cached) = is_message.then(|| self.view.get(id)).flatten() else { continue };
+            let (stored, is_asleep) = (&cached.stored, cached.stored.is_asleep());
+            let messages = stored.run.as_ref().map_or(0, |run| run.messages);
+            if is_asleep {
+                inner.woken.add(id.as_str());
+            }
+            if is_asleep || pending.is_retry {
+                inner.queue.listener.message_arrived(id, messages, is_asleep);
+            }
+            if stored.owner != inner.own {
+                inner.outbox.message(id, messages, is_asleep);
+            }
+        }
+    }
+
+    /// Evicts coordinations that have finished or belong to another process, except busy queues.
     fn remove_finished(&mut self, batch: &[&Pending]) {
         for id in batch.iter().flat_map(|pending| ids_of(&pending.append)) {
-            let is_finished =
-                self.view.get(&id).is_some_and(|CachedCoordination { stored, .. }| {
-                    stored.completed_at.is_some() || stored.owner != self.inner.own
-                });
-            if is_finished {
-                self.view.remove(&id);
-            }
+            self.evict_unless_own(&id);
+        }
+    }
+
+    fn evict_unless_own(&mut self, id: &CoordinationId) {
+        let Some(CachedCoordination { stored, .. }) = self.view.get(id) else { return };
+        if tails::may_have_tail(stored) {
+            self.queues.note(id, None);
+        } else if stored.completed_at.is_some() || stored.owner != self.inner.own {
+            self.view.remove(id);
         }
     }
 
@@ -423,8 +469,14 @@ impl<'a> Writer<'a> {
     /// Fails the pending begins, messages and queries of callers.
     fn fail_pending(&mut self, error: &JournalError) {
         let mut answers = Vec::new();
-        for pending in self.batch.extract_if(.., |it| it.is_awaited() && it.append.is_request()) {
-            answers.push(failure_of(&pending, error));
+        let mut is_dropped = false;
+        let is_request = |it: &mut Pending| {
+            is_dropped =
+                if it.is_chained { is_dropped } else { it.is_awaited() && it.append.is_request() };
+            is_dropped
+        };
+        for pending in self.batch.extract_if(.., is_request) {
+            answers.extend(pending.is_awaited().then(|| failure_of(&pending, error)));
             let Append { id, at, record, .. } = pending.append;
             if pending.is_retry && matches!(record, Record::Begin { .. }) {
                 self.undriven.add_begin(id, at);
@@ -436,15 +488,34 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Serves the reads of messages that this process has written to its own runs, all together.
+    /// Serves the requests for whether an id is unused, all together.
+    async fn check_ids(&mut self) {
+        let checks = self.requests.extract_if(.., |it| matches!(it, Request::IsUnused(..)));
+        let parts = |request| match request {
+            Request::IsUnused(id, reply) => Some((id, reply)),
+            _ => None,
+        };
+        let (ids, replies): (Vec<_>, Vec<_>) = checks.filter_map(parts).unzip();
+        if ids.is_empty() {
+            return;
+        }
+        let unused = async { reader::find_unknown(self.connect().await?, &ids).await }.await;
+        self.connection.take_if(|_| unused.is_err());
+        let unused = unused.map(HashSet::<CoordinationId>::from_iter);
+        for (id, reply) in ids.iter().zip(replies) {
+            let is_unused = unused.as_ref().map(|unused| unused.contains(id));
+            reply.send(is_unused.map_err(|error| error.at(self.inner.label())));
+        }
+    }
+
+    /// Serves the reads of this process's runs, all together.
     async fn read_inboxes(&mut self) {
         let Some((connection, _)) = &self.connection else { return };
-        let count = |id: &CoordinationId| Some(self.view.get(id)?.stored.run.as_ref()?.messages);
         let (mut reads, mut replies) = (Vec::new(), Vec::new());
         for request in std::mem::take(&mut self.requests) {
             match request {
                 Request::ReadRun(id, query, reply)
-                    if !query.with_history && count(&id) > Some(query.messages_from) =>
+                    if self.view.get(&id).is_some_and(|it| inboxes::is_for_writer(it, query)) =>
                 {
                     reads.push((id, query));
                     replies.push(reply);
@@ -455,11 +526,12 @@ impl<'a> Writer<'a> {
         if reads.is_empty() {
             return;
         }
-        let logs = run_table::read_inboxes(connection, &self.view, &reads).await;
+        let logs = inboxes::read(connection, &mut self.view, &reads).await;
         // After an error, the reader repeats each read, and reports its own error.
         self.connection.take_if(|_| logs.is_err());
         let mut logs = logs.unwrap_or_default().into_iter();
         for ((id, query), reply) in reads.into_iter().zip(replies) {
+            self.evict_unless_own(&id);
             match logs.next().flatten() {
                 Some(log) => reply.send(Ok(Some(log))),
                 None => self.requests.push(Request::ReadRun(id, query, reply)),
@@ -470,6 +542,7 @@ impl<'a> Writer<'a> {
     async fn serve(&mut self, request: Request) {
         match request {
             Request::Adopt(stores, due_by, reply) => self.adopt((&stores, due_by), reply).await,
+            Request::AdoptWoken(wanted, reply) => self.adopt_woken(&wanted, reply).await,
             Request::Probe(reply) => reply.send(self.probe().await),
             Request::Streams(query) => {
                 if let Err(unsent) = self.streams.send(query) {
@@ -512,19 +585,35 @@ impl<'a> Writer<'a> {
     }
 
     async fn adopt(&mut self, wanted: Wanted<'_>, reply: JournalReply<Vec<OpenCoordination>>) {
-        match self.try_adopt(wanted).await {
-            Ok(open) => reply.send(Ok(open)),
-            Err(error) => {
-                self.connection = None;
-                reply.send(Err(error.at(self.inner.label())));
+        let adopted = match (self.connect().await.map(drop), &self.connection) {
+            (Ok(()), Some((connection, _))) => {
+                adopt::adopt(connection, self.inner, wanted, &mut self.undriven).await
             }
-        }
+            (connected, _) => connected.map(|()| Vec::new()),
+        };
+        reply.send(self.note_adopted(adopted));
     }
 
-    async fn try_adopt(&mut self, wanted: Wanted<'_>) -> Result<Vec<OpenCoordination>> {
-        self.connect().await?;
-        let Some((connection, _)) = &self.connection else { return Ok(Vec::new()) };
-        let adopted = adopt::adopt(connection, self.inner, wanted, &mut self.undriven).await?;
+    async fn adopt_woken(
+        &mut self,
+        wanted: &[(StoreName, usize)],
+        reply: JournalReply<Vec<OpenCoordination>>,
+    ) {
+        let adopted = match (self.connect().await.map(drop), &self.connection) {
+            (Ok(()), Some((connection, _))) => {
+                adopt::adopt_woken(connection, self.inner, wanted, &mut self.undriven).await
+            }
+            (connected, _) => connected.map(|()| Vec::new()),
+        };
+        reply.send(self.note_adopted(adopted));
+    }
+
+    fn note_adopted(
+        &mut self,
+        adopted: Result<Vec<(CachedCoordination, OpenCoordination)>>,
+    ) -> Result<Vec<OpenCoordination>, JournalError> {
+        self.connection.take_if(|_| adopted.is_err());
+        let adopted = adopted.map_err(|error| error.at(self.inner.label()))?;
         let mut open_coordinations = Vec::with_capacity(adopted.len());
         for (existing, open) in adopted {
             self.view.insert(open.id.clone(), existing);
@@ -637,7 +726,7 @@ mod tests {
             streams: unbounded_channel().0,
             view: View::default(),
             stale: HashSet::new(),
-            contention: Contention::default(),
+            queues: RecentQueues::default(),
             undriven: Undriven::default(),
             may_have_written: false,
             batch: Vec::new(),

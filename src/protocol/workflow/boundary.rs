@@ -351,6 +351,10 @@ pub enum RunInput {
     Read(Option<Box<RunLog>>),
     /// The inbox has at least this many messages.
     Notified(u64),
+    /// The inbox has these messages, from this number on. It may have later ones.
+    Received(u64, Vec<Arc<Message>>),
+    /// The response to [`RunEffect::CheckId`]: whether the id is certainly unused.
+    IdChecked(bool),
     /// The response to the activation with this number.
     Replied(u64, ActivationReply),
     /// The response to a call's task.
@@ -387,6 +391,8 @@ pub enum RunEffect {
         /// Whether to read the history.
         with_history: bool,
     },
+    /// Find out whether the journal has a coordination with the run's id.
+    CheckId,
     /// Run the function. Activations are numbered, and at most one is outstanding.
     Activate(u64, Activation),
     /// Work on a call. A call has at most one outstanding task.

@@ -129,9 +129,16 @@ impl Capacity {
         self.by_queue.values().map(|slots| slots.holders.len()).sum()
     }
 
-    /// The workflows whose runs might find no slot.
-    pub fn full_workflows(&self) -> BTreeSet<StoreName> {
-        let full = self.by_queue.values().filter(|slots| slots.holders.len() >= slots.most);
-        full.flat_map(|slots| slots.workflows.iter().cloned()).collect()
+    /// For each workflow that needs slots, the number of its runs that are certain to find one.
+    pub fn free_slots(&self) -> BTreeMap<StoreName, usize> {
+        let mut all = BTreeMap::new();
+        for slots in self.by_queue.values() {
+            let free = slots.most.saturating_sub(slots.holders.len());
+            for workflow in &slots.workflows {
+                let known = all.entry(workflow.clone()).or_insert(free);
+                *known = free.min(*known);
+            }
+        }
+        all
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::boundary::{Outgoing, RunEffect, Sent};
 use super::function::Function;
 use super::open::Group;
-use super::{Effects, PAUSE, Phase, RunMachine, Suspension, Workflow};
+use super::{CANCELLED, Effects, PAUSE, Phase, RunMachine, Suspension, Workflow};
 use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
 use crate::model::history::{CallNumber, Completion, Entry};
@@ -102,7 +102,10 @@ impl Workflow {
     /// The outcome of the run, once its function has finished or it was aborted.
     pub(super) fn completion(&self) -> Option<Cow<'_, Completion>> {
         match (&self.history.abort_reason, &self.function) {
-            (Some(reason), _) => Some(Cow::Owned(Completion::Stopped { message: reason.clone() })),
+            (Some(reason), _) => {
+                let message = reason.strip_prefix(CANCELLED).unwrap_or(reason).to_owned();
+                Some(Cow::Owned(Completion::Stopped { message }))
+            }
             (None, Function::Finished { completion }) => Some(Cow::Borrowed(completion)),
             _ => {
                 self.history.joined.as_ref().map(|_| Cow::Owned(Completion::Returned(Value::Null)))
@@ -144,6 +147,10 @@ impl Workflow {
             effects.early.push(Effect::Record { record, durability: Durability::Accepted });
             effects.early.push(Effect::Run(RunEffect::Send(messages)));
             self.phase = Phase::Reporting { retry_at: None };
+            // In a chain, the end depends on the messages. Only forwarding one may take two writes.
+            if self.settings.has_chains && self.status.joined.is_none() {
+                self.end(now, effects);
+            }
         }
         effects.early.append(&mut effects.late);
     }
@@ -173,7 +180,10 @@ impl Workflow {
         let tickets = self.history.tickets.all();
         let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
         if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
-            let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
+            let marked =
+                self.history.abort_reason.clone().map(|message| Completion::Stopped { message });
+            let completion = marked.unwrap_or_else(|| completion.into_owned());
+            let body = MessageBody::ChildEnded { call, completion };
             // The id says which incarnation of the parent the message is for.
             let incarnation = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
             let id = incarnation.map(|it| it.to_string().into()).unwrap_or_default();

@@ -42,6 +42,18 @@ impl Reads {
         self.announced = self.announced.max(messages);
     }
 
+    /// Handles messages that came without a read. Returns whether they are the next ones, and may
+    /// be used. Otherwise they are read.
+    pub(super) fn accept(&mut self, first: u64, count: usize, is_ready: bool) -> bool {
+        let is_next = is_ready && first == self.received && self.outstanding.is_none();
+        if is_next {
+            self.received += count as u64;
+        } else {
+            self.notified(first + count as u64);
+        }
+        is_next
+    }
+
     /// Requests a read of the inbox. If one is outstanding, the caller must ask again afterwards.
     pub(super) fn want_messages(&mut self) {
         self.wants_messages |= self.outstanding.is_none();
@@ -143,6 +155,10 @@ impl Workflow {
         if with_history {
             self.take_history(*log);
         }
+        self.receive(messages);
+    }
+
+    pub(super) fn receive(&mut self, messages: Vec<Arc<Message>>) {
         for message in messages {
             if Arc::make_mut(&mut self.history).receive(&message) {
                 self.jobs.push(PendingJob::Message(message));

@@ -56,7 +56,7 @@ pub use boundary::{
 pub use capacity::{Capacity, Reserver};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
-pub use roles::Role;
+pub use roles::{CANCELLED, Role};
 pub use slots::NEVER_BEGAN;
 pub use status::{NEEDS_CODE, running_outcome};
 pub use streams::{Streams, published_in};
@@ -149,6 +149,9 @@ pub struct Settings {
     /// Whether the journal accepts a record before it is on disk. The begin record then shares a
     /// sync with the first call.
     pub shares_first_sync: bool,
+    /// Whether consecutive writes share a commit, and each depends on the previous ones. The begin
+    /// record then waits for the first call, and the end does not wait for the last messages.
+    pub has_chains: bool,
     /// Whether the journal accepts histories. If not, a new run is left to an older release.
     pub can_record: bool,
 }
@@ -163,6 +166,7 @@ impl Default for Settings {
             code_retry_interval: Duration::from_secs(60),
             compensation_retries: 12,
             shares_first_sync: false,
+            has_chains: false,
             can_record: true,
         }
     }
@@ -196,6 +200,8 @@ pub struct Workflow {
     seed: u64,
     phase: Phase,
     awaits_response: bool,
+    /// Whether the begin record is waiting for the first batch.
+    is_begin_unwritten: bool,
     /// See [`SUCCESSION_WAIT`].
     respond_by: Option<Timestamp>,
     is_closing: bool,
@@ -277,6 +283,7 @@ impl Workflow {
             seed,
             phase: Phase::New,
             awaits_response: true,
+            is_begin_unwritten: false,
             is_closing: false,
             suspension: Suspension::Never,
             role: Role::Executor,
@@ -367,23 +374,36 @@ impl Workflow {
         stored
     }
 
-    fn start(&mut self, now: Timestamp) -> Vec<Effect> {
+    /// The begin record, and the event that follows it.
+    fn begin(&self, durability: Durability) -> [Effect; 2] {
         let Assignment { request, owner, epoch, .. } = self.assignment.clone();
         let (id, kind, stores) = (request.id.clone(), request.kind, request.stores.clone());
-        let is_shared = self.settings.shares_first_sync && self.settings.can_record;
-        let durability = if is_shared { Durability::Accepted } else { Durability::Forced };
         let record = Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
-        let started =
-            CoordinationEvent::Started { id, kind, stores, at: now, is_workflow_run: true };
-        let mut effects = vec![Effect::Record { record, durability }, Effect::Publish(started)];
+        let at = self.began_at;
+        let started = CoordinationEvent::Started { id, kind, stores, at, is_workflow_run: true };
+        [Effect::Record { record, durability }, Effect::Publish(started)]
+    }
+
+    fn start(&mut self, now: Timestamp) -> Vec<Effect> {
+        let is_shared = self.settings.shares_first_sync && self.settings.can_record;
         let is_deferred = self.is_queued() || !self.has_code();
-        if !is_shared && !is_deferred {
-            self.respond(&mut effects);
+        self.is_begin_unwritten =
+            self.settings.has_chains && self.settings.can_record && !is_deferred;
+        let mut effects = Vec::new();
+        if !self.is_begin_unwritten {
+            effects.extend(self.begin(if is_shared {
+                Durability::Accepted
+            } else {
+                Durability::Forced
+            }));
+            if !is_shared && !is_deferred {
+                self.respond(&mut effects);
+            }
         }
         if !self.settings.can_record {
             self.respond(&mut effects);
             self.phase = Phase::Leaving;
-            let record = Record::Adopted { owner: InstanceId::nobody(), epoch: epoch + 1 };
+            let record = Record::Adopted { owner: InstanceId::nobody(), epoch: self.epoch() + 1 };
             effects.push(Effect::Record { record, durability: Durability::Forced });
             return effects;
         }
@@ -395,6 +415,10 @@ impl Workflow {
             return self.advance(now, Effects { early: effects, late: Vec::new() });
         }
         self.write_by = Some(now + WRITE_DELAY_MAX);
+        if self.is_begin_unwritten {
+            self.function = Function::Busy { is_replay: false };
+            return vec![Effect::Run(RunEffect::CheckId)];
+        }
         effects.push(self.activate(self.run_time(now), vec![Job::Start]));
         effects
     }
@@ -411,10 +435,20 @@ impl Workflow {
         match input {
             RunInput::Read(log) => self.read(now, log),
             RunInput::Notified(messages) => self.reads.notified(messages),
+            RunInput::Received(first, messages) => {
+                if self.reads.accept(first, messages.len(), self.phase == Phase::Active) {
+                    self.receive(messages);
+                }
+            }
+            RunInput::IdChecked(is_unused) if self.activations == 0 => {
+                // The function of a repeated start is not called.
+                let out = if is_unused { &mut effects.early } else { &mut effects.late };
+                out.push(self.activate(time, vec![Job::Start]));
+            }
             RunInput::Replied(number, reply) if number == self.activations => {
                 self.replied(now, reply, effects);
             }
-            RunInput::Replied(..) | RunInput::FoundWorkers(_) => {}
+            RunInput::Replied(..) | RunInput::IdChecked(_) | RunInput::FoundWorkers(_) => {}
             RunInput::Reserved(number, is_granted) => {
                 if let Some(Holder::Call(call)) = self.reservations.responded(number, is_granted) {
                     self.open.update(call, |_| {});
@@ -486,7 +520,8 @@ impl Workflow {
         let is_urgent = !effects.late.is_empty()
             || self.is_closing
             || self.write_by.is_some_and(|at| at <= now)
-            || self.reads.wants_history();
+            || self.reads.wants_history()
+            || (self.is_begin_unwritten && self.reads.is_active());
         let is_busy = self.function.is_busy() || self.reservations.has(Reservation::Requested);
         if is_busy && !is_urgent {
             if self.has_news() {
@@ -508,6 +543,9 @@ impl Workflow {
     }
 
     fn write_batches(&mut self, status: RunStatus, durability: Durability, out: &mut Vec<Effect>) {
+        if std::mem::take(&mut self.is_begin_unwritten) {
+            out.extend(self.begin(Durability::Forced));
+        }
         let kept = std::mem::replace(&mut self.status, Arc::new(status)).kept;
         let entries = std::mem::take(&mut self.unwritten);
         batches::write(entries, &mut self.batches, (kept, &self.status), durability, out);

@@ -18,6 +18,10 @@ use crate::model::run::{CANCEL_ID, RunState, RunStatus};
 use crate::model::sleep::{READY, WOKEN};
 use crate::model::time::Timestamp;
 
+/// Marks the abort of a run that was cancelled without its code. The outcome omits it, as if the
+/// function had raised the cancellation.
+pub const CANCELLED: &str = "cancelled without its code: ";
+
 /// The relation of a process to a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
@@ -92,8 +96,10 @@ impl Workflow {
             // A process that is only being restarted can still run the function's cleanup.
             if !self.has_begun() {
                 self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
-            } else if self.was_parked() || sent_at + HANDOVER_WAIT <= self.run_time(now) {
+            } else if self.was_parked() {
                 self.abort(format!("aborted on request: {reason}"), effects);
+            } else if sent_at + HANDOVER_WAIT <= self.run_time(now) {
+                self.abort(format!("{CANCELLED}{reason}"), effects);
             }
         }
         if self.history.began_at.is_some() {

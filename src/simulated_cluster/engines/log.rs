@@ -113,7 +113,7 @@ impl Leader {
 
 pub(super) struct Cluster {
     name: ClusterId,
-    network: Arc<Network>,
+    pub(super) network: Arc<Network>,
     leader: Mutex<Leader>,
 }
 

@@ -13,6 +13,7 @@ mod claims;
 mod postgres;
 mod postgres_lost;
 mod postgres_owners;
+mod postgres_queues;
 mod run_claims;
 mod run_copies;
 mod sqlite;

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,8 @@ from unanimity import (
 )
 from waiting import until
 from wire_faults import WireFaults
+from workflow_journals import quick_suspension as quick_suspension
+from workflow_journals import until_suspended
 
 SITUATIONS = ["new", "finished", "finished elsewhere", "open", "open elsewhere"]
 
@@ -135,6 +138,55 @@ async def test_a_message_whose_confirmation_is_lost_counts_as_delivered(faults, 
             assert await run.result(timeout=60) == id
     messages = "SELECT run_id FROM workflow_records WHERE kind = 'message'"
     assert server.query(database, messages + " GROUP BY 1 HAVING count(*) > 1") == []
+
+
+@pytest.mark.parametrize(
+    "failing_process",
+    [
+        "the only one",
+        *(
+            pytest.param(it, marks=pytest.mark.long)
+            for it in ("the queue's owner", "another worker", "the producer", "a suspending one")
+        ),
+    ],
+)
+async def test_a_queued_run_takes_effect_once_and_frees_its_slots(faults, failing_process, request):
+    steps = Counter()
+
+    @durable.step(queue=durable.Queue("steps", max_running=1))
+    async def work(id: str):
+        steps[id] += 1
+
+    @durable.workflow(queue=durable.Queue("runs", max_running=1, max_starts=999, per_seconds=1))
+    async def job(id: str):
+        await work(id)
+
+    server, proxy = faults
+    database = server.create_database()
+    if failing_process == "a suspending one":
+        request.getfixturevalue("quick_suspension")
+    async with contextlib.AsyncExitStack() as stack:
+        await stack.enter_async_context(proxy)
+        # The first service owns the queues, and the last one starts the runs.
+        for via, workflows in {
+            "the queue's owner": [(proxy, [job]), (server, [])],
+            "another worker": [(server, [job]), (proxy, [job])],
+            "the producer": [(server, [job]), (proxy, [])],
+        }.get(failing_process, [(proxy, [job])]):
+            service = CoordinationService({}, journal=via.dsn(database), workflows=workflows)
+            await stack.enter_async_context(service)
+            await (await service.start_workflow(job, f"first {len(steps)}")).result()
+        async for id, failing in proxy.sweep():
+            with failing():
+                await (await service.start_workflow(job, id, id=id)).result(timeout=60)
+                if failing_process == "a suspending one":
+                    await until_suspended(service, "unanimity.queue/runs", "unanimity.queue/steps")
+
+        async def are_empty():
+            return [(it.waiting, it.running) for it in await service.queues()] == [(0, 0)] * 2
+
+        await until(are_empty)
+    assert set(steps.values()) == {1}
 
 
 @pytest.mark.parametrize("kind", EXPECTED)
@@ -253,7 +305,7 @@ async def test_a_start_is_not_acknowledged_before_the_standby_has_it():
             primary.query("postgres", "SELECT pg_reload_conf()")
             await until(waiting_commits)
             start = asyncio.ensure_future(service.start_workflow(order, "second", id="second"))
-            await until(lambda: any("workflow_runs" in it for it in waiting_commits()))
+            await until(lambda: any("coordination_transactions" in it for it in waiting_commits()))
             primary.kill()
             await asyncio.to_thread(primary.start)
             await until(lambda: start.done() or any("DO $$" in it for it in waiting_commits()))

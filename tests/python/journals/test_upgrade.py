@@ -475,6 +475,30 @@ def test_workflows_are_upgraded_under_load_and_kills(shop: Shop) -> None:
     assert shop.lines("refused") == []
 
 
+def test_a_queue_keeps_its_limit_while_the_last_release_comes_and_goes(shop: Shop) -> None:
+    program, old = SUPPORT / "upgrade_queue.py", released_python(LAST)
+
+    @contextlib.contextmanager
+    def working(python: Path, prefix: str) -> Iterator[None]:
+        command = [str(python), str(program), shop.journal, prefix]
+        with subprocess.Popen(command, cwd=shop.folder) as process:
+            try:
+                shop.until(lambda: sum(prefix in it for it in shop.lines("ended")) > 20, prefix)
+                yield
+            finally:
+                process.kill()
+
+    for number, (one, other) in enumerate([(old, NEW), (NEW, old), (NEW, NEW)] * 2):
+        if number and shop.journal.startswith("postgres"):
+            # The row of a killed older process would rule out tails for another minute.
+            database = shop.journal.rpartition("/")[2]
+            shop.server.query(database, "DELETE FROM journal_instances")
+        with working(one, f"early{number}"), working(other, f"late{number}"):
+            pass
+    subprocess.run([old, program, shop.journal], cwd=shop.folder, check=True, timeout=120)
+    assert shop.lines("overlaps") == []
+
+
 async def send_parts(journal: str, run_id: str) -> None:
     async with CoordinationService({}, journal=journal, workflows=[]) as service:
         for part in PARTS:

@@ -198,6 +198,33 @@ async def test_runs_of_a_removed_workflow_are_ended_and_free_their_slots(process
             await new.get_workflow(id).result()
 
 
+@pytest.mark.parametrize("has_code", [True, False])
+async def test_a_cancellation_has_the_same_text_with_and_without_the_code(tmp_path, has_code):
+    @durable.workflow
+    async def child():
+        await note("begun")
+        await durable.receive("never")
+
+    @durable.workflow
+    async def outer():
+        try:
+            await child()
+        except durable.WorkflowCancelled as error:
+            return str(error)
+
+    journal, both = tmp_path / "journal.db", [outer, child]
+    async with CoordinationService({}, journal=journal, workflows=both) as old:
+        await old.start_workflow(outer, id="outer")
+        await until(lambda: log)
+    async with CoordinationService({}, journal=journal, workflows=both[: 1 + has_code]) as new:
+        run = new.get_workflow("outer//0")
+        await run.cancel("the customer left")
+        with pytest.raises(durable.WorkflowCancelled, match=r"^the customer left$"):
+            await run.result()
+        assert (await run.describe()).message == "the customer left"
+        assert await new.get_workflow("outer").result() == "the customer left"
+
+
 @pytest.mark.parametrize("limited", ["runs", "steps"])
 async def test_awaited_runs_go_to_the_processes_that_have_capacity(process, limited):
     queue, running, gate = durable.Queue("gpu", max_per_process=2), Counter(), asyncio.Event()
@@ -225,11 +252,16 @@ async def test_awaited_runs_go_to_the_processes_that_have_capacity(process, limi
     assert max(log) == 2 and len(log) == 8
 
 
-async def test_synchronous_steps_get_as_many_threads_as_their_queue_allows():
+@pytest.mark.parametrize(
+    "limits",
+    [{"max_running": 40}, {"max_per_key": 40}, {"max_starts": 40, "per_seconds": 60}],
+    ids=min,
+)
+async def test_synchronous_steps_get_as_many_threads_as_their_queue_allows(limits):
     together = threading.Barrier(40)
 
-    @durable.step(queue=durable.Queue("wide", max_running=40), max_retries=0)
-    def meet(_):
+    @durable.step(queue=durable.Queue("wide", **limits), key="tenant", max_retries=0)
+    def meet(tenant):
         together.wait(PATIENCE / 4)
 
     @durable.workflow

@@ -9,8 +9,8 @@ use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::queue::QueueSpec;
 use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
-use unanimity::protocol::workflow::NEVER_BEGAN;
 use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
+use unanimity::protocol::workflow::{CANCELLED, NEVER_BEGAN};
 
 use super::activation::unknown;
 use super::history::records_of;
@@ -111,6 +111,7 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
     module.add("KEYS_PREFIX", KEYS_PREFIX)?;
+    module.add("CANCELLED", CANCELLED)?;
     module.add("NEVER_BEGAN", NEVER_BEGAN)?;
     module.add("OPTIONS_KEY", OPTIONS_KEY)?;
     module.add("OTHER_WORKFLOWS", OTHER_WORKFLOWS)?;

@@ -219,6 +219,16 @@ impl Dispatcher {
         match input {
             RunInput::Read(log) => self.read(now, log),
             RunInput::Notified(messages) => self.reads.notified(messages),
+            RunInput::Received(first, messages) => {
+                // Decisions are made as of the latest read, which suits only a queue.
+                let is_ready = self.phase == Phase::Active
+                    && self.reads.current_at().is_some()
+                    && matches!(self.kind, Kind::Queue(_));
+                if self.reads.accept(first, messages.len(), is_ready) {
+                    self.entries += messages.len();
+                    self.receive(self.run_time(now), &messages);
+                }
+            }
             RunInput::Sent(results) => {
                 let time = self.run_time(now);
                 self.rules().sent(time, &results);
@@ -246,7 +256,11 @@ impl Dispatcher {
             (self.phase, self.entries) = (Phase::Active, entries_of(&log).count());
         }
         self.entries += log.messages.len();
-        for message in log.messages.iter().skip(handled) {
+        self.receive(time, log.messages.get(handled..).unwrap_or_default());
+    }
+
+    fn receive(&mut self, time: Timestamp, messages: &[Arc<Message>]) {
+        for message in messages {
             self.wants_snapshot |= message.body == MessageBody::Compact;
             self.rules().receive(time, message);
         }
@@ -270,6 +284,15 @@ impl Dispatcher {
             let outgoing = self.rules().take_outgoing(time);
             self.is_sending = !outgoing.is_empty();
             out.extend(self.is_sending.then_some(Effect::Run(RunEffect::Send(outgoing))));
+        }
+        let is_bookkeeping =
+            matches!(self.kind, Kind::Queue(_)) && !self.is_sending && self.send_at.is_none();
+        if let [Effect::Record { durability, .. }] = &mut out[..]
+            && is_bookkeeping
+            && self.settings.has_chains
+        {
+            // The batch has no decision, and the next owner would derive it from the messages.
+            *durability = Durability::Lazy;
         }
         if self.next_due().is_some_and(|at| at <= time) {
             self.reads.want_messages();

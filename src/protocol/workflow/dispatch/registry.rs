@@ -34,7 +34,8 @@ pub struct Roster {
 
 impl Roster {
     /// A roster that rules nothing out.
-    pub fn unlisted() -> Self {
+    #[cfg(test)]
+    pub(super) fn unlisted() -> Self {
         Self { has_unlisted: true, ..Self::default() }
     }
 

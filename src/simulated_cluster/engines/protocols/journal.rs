@@ -1,10 +1,11 @@
 //! Wraps the journal of a process, to tell the disk which records are forced and to plant flaws.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::super::log::Cluster;
 use super::super::network::Flag;
+use super::chains::Chains;
 use super::model::Flaw;
 use super::rows;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
@@ -18,7 +19,9 @@ use crate::model::record::Record;
 use crate::model::run::RunLog;
 
 pub(in super::super) struct WrappedJournal {
-    pub(super) inner: ReplicatedJournal,
+    pub(super) inner: Arc<ReplicatedJournal>,
+    /// Set if it writes chains, and hands runs their messages, like a journal in PostgreSQL.
+    pub(super) chains: Option<Arc<Chains>>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) flaw: Option<Flaw>,
     pub(super) is_alone: bool,
@@ -33,17 +36,34 @@ impl WrappedJournal {
         syncs: bool,
     ) -> Self {
         let flaw = (!syncs).then_some(Flaw::NoSync);
-        Self { inner, cluster, flaw, is_alone: false, has_recovered: Flag::default() }
+        // Every other start of a process has chains.
+        let is_even = inner.instance().as_str().bytes().last().is_some_and(|it| it % 2 == 0);
+        let (inner, chains) = (Arc::new(inner), (syncs && is_even).then(Arc::default));
+        Self { inner, chains, cluster, flaw, is_alone: false, has_recovered: Flag::default() }
+    }
+
+    fn note_forced(&self, batch: &[Append]) {
+        let is_forced =
+            |it: &&Append| it.durability.is_on_disk() && self.flaw != Some(Flaw::NoSync);
+        for append in batch.iter().filter(is_forced) {
+            self.cluster.leader().disk.force(&append.id, append.at, &append.record);
+        }
     }
 }
 
 struct Sink {
     inner: Arc<dyn AnswerSink>,
     flaw: Option<Flaw>,
+    journal: Weak<ReplicatedJournal>,
+    chains: Option<Arc<Chains>>,
+    cluster: Arc<Cluster>,
 }
 
 impl AnswerSink for Sink {
-    fn answered(&self, answers: Vec<(u64, Answer)>) {
+    fn answered(&self, mut answers: Vec<(u64, Answer)>) {
+        if let Some((chains, journal)) = self.chains.as_ref().zip(self.journal.upgrade()) {
+            journal.append(&mut chains.advance(&mut answers));
+        }
         let distort = |(token, answer)| match (self.flaw, answer) {
             (Some(Flaw::SecondDecisionAccepted), Answer::Decided(_))
             | (Some(Flaw::ReplacedOwnerAccepted), Answer::Deposed) => (token, Answer::Recorded),
@@ -61,7 +81,19 @@ impl AnswerSink for Sink {
     }
 
     fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
-        self.inner.message_arrived(run, messages, is_suspended);
+        let is_at_hand = self.chains.is_some() && !is_suspended;
+        let row = is_at_hand.then(|| self.cluster.leader().replica.coordination(run)).flatten();
+        let latest = row.iter().flat_map(|row| &row.records).find_map(|(_, record)| match record {
+            Record::Message { number, message } if number + 1 == messages => Some(message.clone()),
+            _ => None,
+        });
+        match latest {
+            Some(message) => {
+                self.cluster.network.count("messages without a read");
+                self.inner.messages_written(run, messages - 1, vec![message]);
+            }
+            None => self.inner.message_arrived(run, messages, is_suspended),
+        }
     }
 
     fn health_changed(&self, error: Option<JournalError>) {
@@ -96,15 +128,13 @@ impl Journal for WrappedJournal {
     }
 
     fn attach(&self, sink: Arc<dyn AnswerSink>) {
-        self.inner.attach(Arc::new(Sink { inner: sink, flaw: self.flaw }));
+        let (journal, chains) = (Arc::downgrade(&self.inner), self.chains.clone());
+        let (flaw, cluster) = (self.flaw, Arc::clone(&self.cluster));
+        self.inner.attach(Arc::new(Sink { inner: sink, flaw, journal, chains, cluster }));
     }
 
     fn append(&self, batch: &mut Vec<Append>) {
-        let is_forced =
-            |it: &&Append| it.durability.is_on_disk() && self.flaw != Some(Flaw::NoSync);
-        for append in batch.iter().filter(is_forced) {
-            self.cluster.leader().disk.force(&append.id, append.at, &append.record);
-        }
+        self.note_forced(batch);
         self.inner.append(batch);
     }
 
@@ -174,7 +204,18 @@ impl Runs for WrappedJournal {
     }
 
     fn accepts_before_sync(&self) -> bool {
-        true
+        self.chains.is_none()
+    }
+
+    fn writes_chains(&self) -> bool {
+        self.chains.is_some()
+    }
+
+    fn append_chains(&self, batch: &mut Vec<Append>, chained: &[usize]) {
+        self.cluster.network.count("chains");
+        self.note_forced(batch);
+        let chains = self.chains.as_ref().expect("it writes chains");
+        self.inner.append(&mut chains.begin(std::mem::take(batch), chained));
     }
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {

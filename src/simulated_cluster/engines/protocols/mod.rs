@@ -8,6 +8,7 @@
 
 mod atomicity;
 mod bus;
+mod chains;
 mod events;
 mod journal;
 mod model;

@@ -63,7 +63,8 @@ impl Model {
             (Arc::clone(&self.journals[0]), self.flaw, self.processes == 1);
         let wrap: JournalWrapper = Box::new(move |inner| {
             Arc::new(WrappedJournal {
-                inner,
+                inner: Arc::new(inner),
+                chains: None,
                 cluster,
                 flaw,
                 is_alone,

@@ -11,6 +11,7 @@ const SEEDS: (u64, u64) = (16, 300);
 const HAPPENS: &[&str] = &[
     "cancelled runs",
     "carried messages",
+    "chains",
     "consecutive times",
     "crashes",
     "delayed runs",
@@ -22,6 +23,7 @@ const HAPPENS: &[&str] = &[
     "limit of a process's steps",
     "limit of runs",
     "limit of steps",
+    "messages without a read",
     "missed times",
     "pause",
     "power failures",

@@ -1,0 +1,103 @@
+//! Tells other processes about messages and published values, with NOTIFY.
+//!
+//! A transaction that notifies holds a lock of the entire server until its commit is on disk. So
+//! notifications follow their records in a transaction that writes nothing, and those that
+//! accumulate in the meantime are merged. Invariant: a notification is only a hint. If the process
+//! dies before it is sent, the receiver finds the record by polling.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+
+use tokio::sync::Notify;
+
+use super::error::{Connection, Result, StorageError};
+use crate::base::sync::lock;
+use crate::journal::queue::Listener;
+use crate::model::ids::CoordinationId;
+
+/// The channel, without its scope.
+pub(super) const CHANNEL: &str = "unanimity_runs";
+/// The prefix of the notification that a run has published a value.
+const PUBLISHED: &str = "published:";
+const SEND: &str = "SELECT count(pg_notify($1, it)) FROM unnest($2::text[]) AS it";
+/// The number of woken runs that are remembered individually.
+const WOKEN_IDS_MAX: usize = 256;
+
+/// The notifications that have not been sent, by their run and whether they are for its readers.
+#[derive(Default)]
+pub(super) struct Outbox {
+    payloads: Mutex<BTreeMap<(CoordinationId, bool), String>>,
+    added: Notify,
+}
+
+impl Outbox {
+    pub(super) fn message(&self, run: &CoordinationId, messages: u64, is_asleep: bool) {
+        let payload = format!("{} {messages} {run}", u8::from(is_asleep));
+        lock(&self.payloads).insert((run.clone(), false), payload);
+        self.added.notify_one();
+    }
+
+    pub(super) fn published(&self, run: &CoordinationId) {
+        lock(&self.payloads).insert((run.clone(), true), format!("{PUBLISHED}{run}"));
+        self.added.notify_one();
+    }
+
+    /// Waits until there may be something to send.
+    pub(super) async fn wait(&self) {
+        self.added.notified().await;
+    }
+
+    /// Sends the notifications. If the connection is lost, they are kept for the next one.
+    pub(super) async fn send(&self, connection: &Connection, channel: &str) -> Result<()> {
+        let taken = std::mem::take(&mut *lock(&self.payloads));
+        if taken.is_empty() {
+            return Ok(());
+        }
+        let payloads: Vec<&str> = taken.values().map(String::as_str).collect();
+        let sent = connection.query_prepared(SEND, &[&channel, &payloads]).await;
+        if matches!(sent, Err(StorageError::NoResponse(_))) {
+            let mut unsent = lock(&self.payloads);
+            for (key, payload) in taken {
+                unsent.entry(key).or_insert(payload);
+            }
+            self.added.notify_one();
+        }
+        sent.map(drop)
+    }
+}
+
+/// Passes a notification to the listener.
+pub(super) fn receive(payload: &str, listener: &Listener, woken: &Woken) -> Option<()> {
+    if let Some(run) = payload.strip_prefix(PUBLISHED) {
+        listener.published(&CoordinationId::new(run).ok()?);
+        return Some(());
+    }
+    let (is_asleep, rest) = payload.split_once(' ')?;
+    let (messages, run) = rest.split_once(' ')?;
+    let (run, is_asleep) = (CoordinationId::new(run).ok()?, is_asleep == "1");
+    if is_asleep {
+        woken.add(run.as_str());
+    }
+    listener.message_arrived(&run, messages.parse().ok()?, is_asleep);
+    Some(())
+}
+
+/// The suspended runs that were reported as woken, and that may not have been adopted. Finding them
+/// by id costs the same however many dead entries the index of due runs has.
+#[derive(Default)]
+pub(super) struct Woken(Mutex<BTreeSet<String>>);
+
+impl Woken {
+    pub(super) fn add(&self, run: &str) {
+        let mut ids = lock(&self.0);
+        if ids.len() <= WOKEN_IDS_MAX {
+            ids.insert(run.to_owned());
+        }
+    }
+
+    /// Takes the ids. `None` if there were too many.
+    pub(super) fn take(&self) -> Option<Vec<String>> {
+        let ids = std::mem::take(&mut *lock(&self.0));
+        (ids.len() <= WOKEN_IDS_MAX).then(|| ids.into_iter().collect())
+    }
+}

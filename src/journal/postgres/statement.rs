@@ -1,0 +1,250 @@
+//! Composes the statement for a batch from the parts that it needs.
+//!
+//! The server starts every part of a statement, even one without rows, and with one caller that
+//! takes longer than the work itself. Invariant: the results of the parts are evaluated in order,
+//! and the clauses without a result afterwards. So all writers lock rows in the same order.
+
+use std::collections::HashMap;
+use std::fmt::Write as _;
+use std::sync::Mutex;
+
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, Statement};
+
+use super::error::{Connection, Result};
+use crate::base::sync::lock;
+
+/// The number of compositions that a connection keeps prepared.
+const PREPARED_MAX: usize = 64;
+
+pub(super) type Parameter<'a> = &'a (dyn ToSql + Sync);
+
+/// A part of a statement. Its placeholders start at `$1`, and `$*` stands for all of them.
+pub(super) struct Part {
+    name: &'static str,
+    /// The query for the WITH clause, or empty.
+    clause: &'static str,
+    /// The expression for the SELECT list, or empty. `$!` reports a conflict.
+    result: &'static str,
+}
+
+impl Part {
+    const fn call(name: &'static str, result: &'static str) -> Self {
+        Self { name, clause: "", result }
+    }
+
+    const fn clause(name: &'static str, clause: &'static str) -> Self {
+        Self { name, clause, result: "" }
+    }
+}
+
+/// Does the work of the next five parts, and inserts into `coordination_records`. The functions
+/// after it see its rows.
+pub(super) const ANY_ROWS: Part = Part::call("any_rows", "unanimity_journal_write($*)");
+
+pub(super) const BEGUN: Part = Part {
+    name: "begun",
+    clause: "INSERT INTO coordination_transactions (coordination_id, coordination_type, \
+         participating_stores, operations, state, consistency_level, metadata, created_at, \
+         updated_at, completed_at, error_message, version, owner, epoch, begun_by, begun_epoch, \
+         timeout_us, timeout_seconds, lock_tokens, decision, reason_code, reason_message, outcome, \
+         stores_summary, steps_summary) \
+         SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::text[])::text[], \
+         unnest($4::text[])::json, unnest($5::text[]), unnest($6::text[]), \
+         unnest($7::text[])::json, unnest($8::timestamptz[]), unnest($9::timestamptz[]), \
+         unnest($10::timestamptz[]), unnest($11::text[]), unnest($12::bigint[]), \
+         unnest($13::text[]), unnest($14::int[]), unnest($15::text[]), unnest($16::int[]), \
+         unnest($17::bigint[]), (unnest($17::bigint[]) + 999999) / 1000000, \
+         unnest($18::text[])::bigint[], unnest($19::text[]), unnest($20::text[]), \
+         unnest($21::text[]), unnest($22::text[])::json, unnest($23::text[])::json, \
+         unnest($24::text[])::json RETURNING 1",
+    result: "(SELECT count(*) FROM begun)",
+};
+
+pub(super) const CHANGED: Part = Part {
+    name: "changed",
+    clause: "UPDATE coordination_transactions t SET version = s.version, state = s.state, \
+         updated_at = s.updated, completed_at = s.completed, error_message = s.error, \
+         owner = s.owner, epoch = s.epoch, decision = s.decision, reason_code = s.reason_code, \
+         reason_message = s.reason_message, outcome = s.outcome::json, \
+         stores_summary = s.stores::json, steps_summary = s.steps::json \
+         FROM (SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::bigint[]), \
+             unnest($4::text[]), unnest($5::timestamptz[]), unnest($6::timestamptz[]), \
+             unnest($7::text[]), unnest($8::text[]), unnest($9::int[]), unnest($10::text[]), \
+             unnest($11::text[]), unnest($12::text[]), unnest($13::text[]), unnest($14::text[]), \
+             unnest($15::text[])) \
+         AS s(id, known, version, state, updated, completed, error, owner, epoch, decision, \
+             reason_code, reason_message, outcome, stores, steps) \
+         WHERE t.coordination_id = s.id AND t.version = s.known RETURNING 1",
+    result: "CASE WHEN (SELECT count(*) FROM changed) <> cardinality($1::text[]) THEN $! END",
+};
+
+/// Like [`CHANGED`], for runs that only have new batches or messages.
+pub(super) const CONTINUED: Part = Part {
+    name: "continued",
+    clause: "UPDATE coordination_transactions t SET version = s.version, updated_at = s.updated, \
+         steps_summary = s.steps::json \
+         FROM (SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::bigint[]), \
+             unnest($4::timestamptz[]), unnest($5::text[])) \
+         AS s(id, known, version, updated, steps) \
+         WHERE t.coordination_id = s.id AND t.version = s.known RETURNING 1",
+    result: "CASE WHEN (SELECT count(*) FROM continued) <> cardinality($1::text[]) THEN $! END",
+};
+
+pub(super) const OPERATIONS: Part = Part::clause(
+    "operations",
+    "INSERT INTO coordination_operations (coordination_id, operation_id, store_name, \
+     operation_type, operation_data, sequence_number, max_retries, created_at, state, retry_count, \
+     error_message, executed_at, completed_at) \
+     SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::text[]), unnest($4::text[]), \
+     unnest($5::text[])::json, unnest($6::int[]), unnest($7::bigint[]), unnest($8::timestamptz[]), \
+     unnest($9::text[]), unnest($10::bigint[]), unnest($11::text[]), unnest($12::timestamptz[]), \
+     unnest($13::timestamptz[])",
+);
+
+pub(super) const PROGRESS: Part = Part::clause(
+    "progress",
+    "UPDATE coordination_operations t SET state = p.state, retry_count = p.retries, \
+     error_message = p.error, executed_at = p.executed, completed_at = p.completed \
+     FROM (SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::text[]), \
+         unnest($4::bigint[]), unnest($5::text[]), unnest($6::timestamptz[]), \
+         unnest($7::timestamptz[])) \
+     AS p(coordination, id, state, retries, error, executed, completed) \
+     WHERE t.coordination_id = p.coordination AND t.operation_id = p.id",
+);
+
+pub(super) const ENDED: Part = Part::clause(
+    "ended",
+    "DELETE FROM coordination_records WHERE coordination_id = ANY($1::text[])",
+);
+
+pub(super) const BYTES: Part = Part::call("bytes", "unanimity_journal_write_bytes($*)");
+
+pub(super) const RUN_RECORDS: Part = Part::clause(
+    "run_records",
+    "INSERT INTO workflow_records SELECT unnest($1::text[]), unnest($2::text[]), \
+     unnest($3::bigint[]), unnest($4::timestamptz[]), unnest($5::text[])",
+);
+
+pub(super) const RUNS: Part = Part::clause(
+    "runs",
+    "INSERT INTO workflow_runs SELECT unnest($1::text[]), unnest($2::text[]), unnest($3::text[]), \
+     unnest($4::timestamptz[]), unnest($5::text[])::timestamptz \
+     ON CONFLICT (run_id) DO UPDATE SET state = excluded.state, wake_at = excluded.wake_at",
+);
+
+pub(super) const LABELS: Part = Part::clause(
+    "labels",
+    "INSERT INTO workflow_labels SELECT unnest($1::text[]), unnest($2::text[]), \
+     unnest($3::text[]), unnest($4::timestamptz[]) ON CONFLICT DO NOTHING",
+);
+
+/// The lower bound skips the deleted records that an old snapshot keeps.
+pub(super) const TRIMMED: Part = Part::clause(
+    "trimmed",
+    "DELETE FROM workflow_records r \
+     USING unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[]) AS gone(id, kind, low, high) \
+     WHERE r.run_id = gone.id AND r.kind = gone.kind AND r.number >= gone.low \
+     AND r.number < gone.high",
+);
+
+/// Its result has one element per queue.
+pub(super) const TAILS: Part = Part::call(
+    "tails",
+    "ARRAY(SELECT unanimity_journal_append_to_queue(q.id, q.epoch, q.place::tid, \
+         ($6::timestamptz[])[q.low:q.high], ($7::text[])[q.low:q.high]) \
+     FROM (SELECT unnest($1::text[]), unnest($2::int[]), unnest($3::text[]), unnest($4::int[]), \
+         unnest($5::int[])) AS q(id, epoch, place, low, high))",
+);
+
+pub(super) const EVENTS: Part = Part::call("events", "unanimity_journal_append_events($*)");
+
+/// A statement that is being composed.
+#[derive(Default)]
+pub(super) struct Composition<'a> {
+    /// Each part, with the number of its parameters.
+    parts: Vec<(&'static Part, usize)>,
+    parameters: Vec<Parameter<'a>>,
+}
+
+impl<'a> Composition<'a> {
+    pub(super) fn add(&mut self, is_needed: bool, part: &'static Part, values: &[Parameter<'a>]) {
+        if is_needed {
+            self.parts.push((part, values.len()));
+            self.parameters.extend(values);
+        }
+    }
+
+    /// The column with the result of a part.
+    pub(super) fn column_of(&self, part: &Part) -> Option<usize> {
+        let mut results = self.parts.iter().filter(|(it, _)| !it.result.is_empty());
+        results.position(|(it, _)| it.name == part.name)
+    }
+
+    fn sql(&self) -> String {
+        let (mut clauses, mut results, mut before) = (Vec::new(), Vec::new(), 0);
+        for (part, count) in &self.parts {
+            if !part.clause.is_empty() {
+                clauses.push(format!("{} AS ({})", part.name, placed(part.clause, before, *count)));
+            }
+            if !part.result.is_empty() {
+                results.push(placed(part.result, before, *count));
+            }
+            before += count;
+        }
+        let with = if clauses.is_empty() { "" } else { "WITH " };
+        format!("{with}{} SELECT {}", clauses.join(", "), results.join(", "))
+    }
+}
+
+/// Renumbers the `count` placeholders of a part that follows `before` others.
+fn placed(sql: &str, before: usize, count: usize) -> String {
+    let mut pieces = sql.split('$');
+    let mut text = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let rest = piece.trim_start_matches(|it: char| it.is_ascii_digit());
+        let _ = if let Ok(number) = piece[..piece.len() - rest.len()].parse::<usize>() {
+            write!(text, "${}{rest}", before + number)
+        } else if let Some(rest) = piece.strip_prefix('*') {
+            let all: Vec<_> = (before + 1..=before + count).map(|it| format!("${it}")).collect();
+            write!(text, "{}{rest}", all.join(","))
+        } else {
+            // Only a function can raise an error. This one does for a change of a missing row.
+            let (first, last) = ("NULL,".repeat(24), ",NULL".repeat(40));
+            write!(text, "unanimity_journal_write({first}'{{\"\"}}'{last}){}", &piece[1..])
+        };
+    }
+    text
+}
+
+/// The compositions that have been prepared on one connection, by the names of their parts.
+#[derive(Default)]
+pub(super) struct Prepared(Mutex<HashMap<Vec<&'static str>, Statement>>);
+
+impl Prepared {
+    pub(super) async fn get(
+        &self,
+        connection: &Connection,
+        composition: &Composition<'_>,
+    ) -> Result<Statement> {
+        let names: Vec<_> = composition.parts.iter().map(|(part, _)| part.name).collect();
+        if let Some(statement) = lock(&self.0).get(&names) {
+            return Ok(statement.clone());
+        }
+        let statement = connection.prepare(&composition.sql()).await?;
+        let mut all = lock(&self.0);
+        if all.len() >= PREPARED_MAX {
+            all.clear();
+        }
+        all.insert(names, statement.clone());
+        Ok(statement)
+    }
+
+    pub(super) async fn run(
+        &self,
+        connection: &Connection,
+        composition: &Composition<'_>,
+    ) -> Result<Vec<Row>> {
+        connection.query(&self.get(connection, composition).await?, &composition.parameters).await
+    }
+}

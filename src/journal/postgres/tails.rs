@@ -1,0 +1,172 @@
+//! Lets a busy queue grow without updates of its row.
+//!
+//! Every process writes to a queue several times per run. With a version check, most of these
+//! writes would conflict, and an old snapshot would make each one slower than the last. The records
+//! of a queue that has an owner are therefore only inserted, under the lock of its row and a check
+//! of its epoch (`added_queue_tails.sql`). Those beyond the counts in the row are its *tail*.
+//!
+//! Invariants: whoever loads the row of a queue counts its tail; the row of a queue that may have a
+//! tail is updated only under its lock, except by an adoption, which leaves the counts unchanged; a
+//! suspended queue has no tail.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use super::error::{Connection, Result, StorageError};
+use super::statement::Parameter;
+use super::table::get;
+use super::validation::{RowChange, View};
+use super::values::Timestamptz;
+use crate::journal::queue::Pending;
+use crate::journal::{StoredCoordination, fold, row};
+use crate::model::dispatcher::{self, QUEUE, REGISTRY};
+use crate::model::ids::{CoordinationId, InstanceId};
+use crate::model::record::Record;
+
+/// How long the row of another process's queue is used without being read again. An idle queue is
+/// suspended later than that.
+const FRESH_FOR: Duration = Duration::from_secs(2);
+/// Follows the number in the JSON of a message's record.
+const AFTER_NUMBER: &str = ",\"message\":";
+
+const LATEST: &str = "SELECT batch.recorded_at, batch.body, (SELECT r.number + 1 \
+         FROM workflow_records r WHERE r.run_id = known.id AND r.kind = 'message' \
+         AND r.number >= known.messages ORDER BY r.number DESC LIMIT 1) \
+     FROM unnest($1::text[], $2::bigint[], $3::bigint[]) \
+         WITH ORDINALITY AS known(id, batches, messages, rank) \
+     LEFT JOIN LATERAL (SELECT r.recorded_at, r.body FROM workflow_records r \
+         WHERE r.run_id = known.id AND r.kind = 'history' AND r.number >= known.batches \
+         ORDER BY r.number DESC LIMIT 1) AS batch ON true \
+     ORDER BY known.rank";
+
+/// Whether this is the id of a queue. The registry of workers rarely changes, and has no tail.
+pub(super) fn is_queue(id: &CoordinationId) -> bool {
+    dispatcher::kind_of(id) == Some(QUEUE) && id.as_str()[QUEUE.len() + 1..] != *REGISTRY
+}
+
+pub(super) fn may_have_tail(stored: &StoredCoordination) -> bool {
+    is_queue(&stored.request.id) && stored.run.is_some() && !stored.is_asleep()
+}
+
+/// Brings the queues among these coordinations up to date with their tails.
+pub(super) async fn count(
+    connection: &Connection,
+    all: impl Iterator<Item = &mut StoredCoordination>,
+) -> Result<()> {
+    let queues: Vec<_> = all.filter(|it| may_have_tail(it)).collect();
+    if queues.is_empty() {
+        return Ok(());
+    }
+    let known = queues.iter().filter_map(|it| {
+        let run = it.run.as_ref()?;
+        Some((it.request.id.as_str(), run.batches.cast_signed(), run.messages.cast_signed()))
+    });
+    let (ids, batches, messages): (Vec<_>, Vec<_>, Vec<_>) = known.collect();
+    let rows = connection.query_by_key(LATEST, &[&ids, &batches, &messages]).await?;
+    for (queue, found) in queues.into_iter().zip(&rows) {
+        if let Some(Timestamptz(at)) = get(found, 0)? {
+            let batch = row::json("workflow_records.body", get(found, 1)?);
+            fold::apply(queue, at, &batch.map_err(StorageError::Corrupt)?);
+        }
+        if let Some(messages) = get::<Option<i64>>(found, 2)? {
+            count_messages(queue, messages.cast_unsigned());
+        }
+    }
+    Ok(())
+}
+
+/// Notes that a queue's inbox has at least this many messages.
+pub(super) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
+    if let Some(run) = &mut queue.run {
+        run.messages = run.messages.max(messages);
+    }
+}
+
+/// Whether a record of the batch changes the row of a queue that may have a tail.
+pub(super) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bool {
+    batch.iter().filter(|pending| is_queue(&pending.append.id)).any(|pending| {
+        let Some(queue) = view.get(&pending.append.id).map(|it| &it.stored) else { return false };
+        let fits_tail = match &pending.append.record {
+            Record::Begin { .. } => return false,
+            Record::Message { .. } => true,
+            Record::History { status, .. } => status.kept == queue.kept(),
+            _ => false,
+        };
+        let has_history = queue.run.as_ref().is_some_and(|run| run.batches > 0);
+        may_have_tail(queue) && !(can_append && fits_tail && has_history)
+    })
+}
+
+/// The queues that a writer has used recently, each with the location of its row.
+#[derive(Default)]
+pub(super) struct RecentQueues(HashMap<CoordinationId, (Instant, Option<String>)>);
+
+impl RecentQueues {
+    pub(super) fn note(&mut self, id: &CoordinationId, place: Option<String>) {
+        let known = self.0.entry(id.clone()).or_insert((Instant::now(), None));
+        *known = (Instant::now(), place.or(known.1.take()));
+    }
+
+    /// Evicts the queues of other processes that may have been suspended by now.
+    pub(super) fn expire(&mut self, view: &mut View, own: &InstanceId) {
+        self.0.retain(|id, (used_at, _)| {
+            let is_fresh = used_at.elapsed() < FRESH_FOR;
+            if !is_fresh && view.get(id).is_some_and(|it| it.stored.owner != *own) {
+                view.remove(id);
+            }
+            is_fresh
+        });
+    }
+
+    pub(super) fn place_of(&self, id: &CoordinationId) -> Option<String> {
+        self.0.get(id)?.1.clone()
+    }
+}
+
+/// The arguments for `unanimity_journal_append_to_queue`.
+#[derive(Default)]
+pub(super) struct TailColumns<'a> {
+    ids: Vec<&'a str>,
+    epochs: Vec<i32>,
+    places: Vec<Option<&'a str>>,
+    /// The range of each queue's messages in the last two arrays.
+    firsts: Vec<i32>,
+    lasts: Vec<i32>,
+    times: Vec<Timestamptz>,
+    bodies: Vec<&'a str>,
+}
+
+impl<'a> TailColumns<'a> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.ids.is_empty()
+    }
+
+    pub(super) fn push(&mut self, change: &'a RowChange) -> Result<()> {
+        let length = |it: &Self| i32::try_from(it.bodies.len()).unwrap_or(i32::MAX);
+        self.ids.push(change.stored.request.id.as_str());
+        self.epochs.push(i32::try_from(change.stored.epoch).unwrap_or(i32::MAX));
+        self.places.push(change.place.as_deref());
+        self.firsts.push(length(self) + 1);
+        for record in change.run_records.iter().filter(|it| it.is_message()) {
+            let invalid = || StorageError::InvalidData("a message has no content".to_owned());
+            self.bodies.push(&record.body[record.body.find(AFTER_NUMBER).ok_or_else(invalid)?..]);
+            self.times.push(Timestamptz(record.at));
+        }
+        self.lasts.push(length(self));
+        Ok(())
+    }
+
+    pub(super) fn parameters(&self) -> [Parameter<'_>; 7] {
+        let Self { ids, epochs, places, firsts, lasts, times, bodies } = self;
+        [ids, epochs, places, firsts, lasts, times, bodies]
+    }
+}
+
+/// Applies the results of `unanimity_journal_append_to_queue` to their changes.
+pub(super) fn apply_results(changes: &mut [RowChange], results: &[String]) {
+    for (change, result) in changes.iter_mut().filter(|it| it.is_tail).zip(results) {
+        let (messages, place) = result.split_once(' ').unwrap_or_default();
+        count_messages(&mut change.stored, messages.parse().unwrap_or(0));
+        (change.version, change.place) = (change.version_before, Some(place.to_owned()));
+    }
+}

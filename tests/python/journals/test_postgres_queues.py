@@ -1,0 +1,249 @@
+"""What runs and queues cost a journal in PostgreSQL, and what their shortcuts must not change."""
+
+import asyncio
+import json
+from collections import Counter
+
+import psycopg
+import pytest
+
+from cli_process import run as command
+from postgres_cluster import PostgresCluster
+from unanimity import CoordinationService, InvalidRequest, durable
+from unanimity._engine import COMPACT_TOPIC
+from waiting import until
+
+QUEUE = "unanimity.queue/work"
+OLDER_INSTANCE = "0123456789ab72756e31000000000000"
+calls = Counter()
+
+
+@durable.step
+async def step(n: int) -> int:
+    return n
+
+
+async def three_steps(key: str) -> str:
+    calls[key] += 1
+    for n in range(3):
+        await step(n)
+    return key
+
+
+work = durable.Queue("work", max_running=8, max_per_key=8, max_starts=10**6, per_seconds=1)
+plain = durable.workflow(name="plain")(three_steps)
+queued = durable.workflow(name="queued", queue=work, key="key")(three_steps)
+
+
+@pytest.fixture
+def database(postgres):
+    calls.clear()
+    return postgres.create_database()
+
+
+def service_on(server, database):
+    return CoordinationService({}, journal=server.dsn(database), workflows=[plain, queued])
+
+
+async def repeat(service, workflow, runs):
+    for _ in range(runs):
+        assert await (await service.start_workflow(workflow, "a")).result() == "a"
+
+
+def tail_of(server, database):
+    """The numbers of the queue's batches and messages that its row does not count."""
+    ((summary, batches, messages),) = server.query(
+        database,
+        "SELECT steps_summary, max(number + 1) FILTER (WHERE kind = 'history'), "
+        "max(number + 1) FILTER (WHERE kind = 'message') "
+        f"FROM coordination_transactions, workflow_records WHERE coordination_id = '{QUEUE}' "
+        "AND run_id = coordination_id GROUP BY coordination_id",
+    )
+    counted = json.loads(summary)["run"]
+    return int(batches) - counted["batches"], int(messages) - counted["messages"]
+
+
+@pytest.mark.parametrize(
+    ("workflow", "commits"), [(plain, 4), (queued, 6)], ids=["plain", "queued"]
+)
+async def test_commits_per_run_of_three_steps(postgres, database, workflow, commits):
+    def transactions():
+        sql = "SELECT txid_snapshot_xmax(txid_current_snapshot())"
+        return int(postgres.query(database, sql)[0][0])
+
+    async with service_on(postgres, database) as service:
+        await repeat(service, workflow, 3)
+        before = transactions()
+        await repeat(service, workflow, 30)
+        # The fraction is for heartbeats.
+        assert (transactions() - before) // 30 == commits
+
+
+@pytest.mark.long
+async def test_a_queued_run_reads_at_most_twice_the_pages_behind_an_old_snapshot():
+    with (
+        PostgresCluster(shared_preload_libraries="pg_stat_statements") as server,
+        psycopg.connect(server.dsn(), autocommit=True) as admin,
+    ):
+        admin.execute("CREATE EXTENSION pg_stat_statements")
+
+        async def pages_per_run():
+            admin.execute("SELECT pg_stat_statements_reset()")
+            await repeat(service, queued, 200)
+            # The periodic polls cost per second, not per run.
+            sql = "SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements "
+            return admin.execute(sql + "WHERE query !~ 'completed_at IS NULL'").fetchone()[0] / 200
+
+        async with service_on(server, "postgres") as service:
+            await repeat(service, queued, 10)
+            usual = await pages_per_run()
+            with psycopg.connect(server.dsn(), autocommit=True) as report:
+                report.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+                await asyncio.gather(*(repeat(service, queued, 150) for _ in range(4)))
+                assert await pages_per_run() <= 2 * usual
+
+
+@pytest.mark.parametrize("workflow", [plain, queued], ids=["plain", "queued"])
+async def test_a_repeated_start_neither_calls_the_function_nor_writes(postgres, database, workflow):
+    def records():
+        sql = f"SELECT count(*) FROM workflow_records WHERE run_id IN ('once', '{QUEUE}')"
+        return postgres.query(database, sql + " AND (kind = 'message' OR run_id = 'once')")
+
+    async with service_on(postgres, database) as one, service_on(postgres, database) as two:
+        await (await one.start_workflow(workflow, "a", id="once")).result()
+        before = records()
+        for service in (one, two):
+            assert await (await service.start_workflow(workflow, "a", id="once")).result() == "a"
+            with pytest.raises(InvalidRequest, match="already used"):
+                await service.start_workflow(workflow, "b", id="once")
+        assert (calls, records()) == ({"a": 1}, before)
+
+
+async def test_a_message_follows_a_start_that_has_not_returned(postgres, database):
+    @durable.workflow
+    async def listener():
+        return await durable.receive("word")
+
+    async with CoordinationService({}, journal=postgres.dsn(database), workflows=[listener]) as it:
+        await it.ready()
+        run, _ = await asyncio.gather(it.start_workflow(listener, id="a"), it.send("a", "word", 7))
+        assert await run.result() == 7
+
+
+async def test_a_replaced_owner_returns_the_recorded_result(postgres, database):
+    gate, attempts = asyncio.Event(), []
+
+    @durable.step
+    async def attempt() -> int:
+        attempts.append(number := len(attempts))
+        if not number:
+            await gate.wait()
+        return number
+
+    @durable.workflow
+    async def job():
+        return await attempt()
+
+    journal = postgres.dsn(database)
+    async with CoordinationService({}, journal=journal, workflows=[job]) as service:
+        result = asyncio.ensure_future((await service.start_workflow(job, id="job")).result())
+        await until(lambda: attempts)
+        postgres.query(
+            database,
+            "UPDATE coordination_transactions SET owner = 'nobody', epoch = epoch + 1, "
+            "version = version + 1 WHERE coordination_id = 'job'",
+        )
+        gate.set()
+        assert await result == 1
+
+
+async def test_a_queue_has_no_tail_while_an_older_release_is_running(postgres, database):
+    async with service_on(postgres, database) as service:
+        await repeat(service, queued, 3)
+        assert min(tail_of(postgres, database)) > 0
+        postgres.query(
+            database,
+            "INSERT INTO journal_instances (instance_id, lock_key, machine, process) "
+            f"VALUES ('{OLDER_INSTANCE}', 0, '', '')",
+        )
+        for _ in range(3):
+            assert tail_of(postgres, database) == (0, 0)
+            await repeat(service, queued, 1)
+        postgres.query(database, "DELETE FROM journal_instances WHERE lock_key = 0")
+
+        async def has_tail():
+            await repeat(service, queued, 1)
+            return min(tail_of(postgres, database)) > 0
+
+        await until(has_tail)
+
+
+async def test_other_processes_and_backups_see_the_tail_of_a_queue(postgres, database, tmp_path):
+    @durable.workflow(queue=durable.Queue("work", max_per_key=1), key="key")
+    async def held(key: str, is_first: bool):
+        return await durable.receive("go") if is_first else key
+
+    journal, restored = postgres.dsn(database), postgres.create_database()
+    async with (
+        CoordinationService({}, journal=journal, workflows=[held]) as worker,
+        CoordinationService({}, journal=journal, workflows=[]) as web,
+    ):
+        for id in "abc":
+            await worker.start_workflow(held, "key", id == "a", id=id)
+
+        async def is_listed():
+            return [it.waiting for it in await web.queues()] == [2]
+
+        await until(is_listed)
+        made = await asyncio.to_thread(
+            command, "backup", str(tmp_path / "copy"), "--journal", journal
+        )
+        assert made.returncode == 0, made.stderr
+    assert not command(
+        "restore", str(tmp_path / "copy"), "--journal", postgres.dsn(restored)
+    ).returncode
+    assert tail_of(postgres, restored) == (0, 0)
+    async with CoordinationService({}, journal=postgres.dsn(restored), workflows=[held]) as service:
+        await service.send("a", "go")
+        assert [await service.get_workflow(id).result() for id in "bc"] == ["key", "key"]
+
+
+async def test_processes_share_a_queue_across_its_snapshots(postgres, database):
+    async with service_on(postgres, database) as one, service_on(postgres, database) as two:
+
+        async def caller(service):
+            for _ in range(4):
+                await repeat(service, queued, 1)
+                await service.send(QUEUE, COMPACT_TOPIC)
+
+        await asyncio.gather(*map(caller, [one, two] * 4))
+
+        async def is_empty():
+            return [(it.waiting, it.running) for it in await two.queues()] == [(0, 0)]
+
+        await until(is_empty)
+    first = (
+        f"SELECT min(number) FROM workflow_records WHERE run_id = '{QUEUE}' AND kind = 'history'"
+    )
+    assert int(postgres.query(database, first)[0][0]) > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("holder", ["snapshot", "prepared"])
+async def test_a_transaction_that_holds_back_vacuum_is_reported(holder, caplog):
+    with PostgresCluster() as server, psycopg.connect(server.dsn(), autocommit=True) as other:
+        database = "postgres" if holder == "snapshot" else server.create_database()
+        async with service_on(server, database) as service:
+            if holder == "snapshot":
+                other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+                expected = f"pg_terminate_backend({other.info.backend_pid})"
+            else:
+                other.execute("BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'forgotten'")
+                expected = "the prepared transaction 'forgotten' in the database postgres"
+            await repeat(service, plain, 260)
+            await until(lambda: "vacuum" in caplog.text)
+            assert expected in caplog.text
+            doctor = await asyncio.to_thread(
+                command, "doctor", "--json", "--journal", server.dsn(database)
+            )
+            assert expected in doctor.stdout
