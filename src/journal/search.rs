@@ -104,7 +104,8 @@ impl Search {
     ) -> Result<Vec<Traced>, JournalError> {
         let words =
             [self.subject.words(), names.clone(), self.ids.texts().cloned().collect()].concat();
-        let texts = Texts::with_fragments(&words, &self.subject.fragments());
+        let fragments = [self.subject.fragments(), self.ids.uuids().cloned().collect()].concat();
+        let texts = Texts::with_fragments(&words, &fragments);
         let names: HashSet<String> = names.into_iter().collect();
         let is_wanted = |traced: &Traced| {
             let has_name = |change: &Change| {
@@ -256,6 +257,7 @@ impl Search {
             let progress = Progress { request, steps, history, is_aborted, is_finished };
             changes = progress.changes(&self.syntaxes, subject);
             mention = mention.max(subject.in_id(request.id.as_str()));
+            mention = changes.iter().map(|change| change.mention).fold(mention, Mention::max);
             has_id |= self.ids.occur_in("", &request.id.as_str().into());
         }
         let messages = log.messages.iter().map(|message| message.id.to_string()).collect();

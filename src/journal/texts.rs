@@ -9,6 +9,7 @@ use aho_corasick::AhoCorasick;
 
 use super::StoredCoordination;
 use super::row::RequestColumns;
+use crate::model::words::is_word;
 
 /// The positions of the searched columns in a selected row, which are the same in SQLite and
 /// PostgreSQL: the id, the operations, the metadata, the reason, the outcome and the summaries.
@@ -50,11 +51,8 @@ impl Texts {
 
     /// Whether any of the strings occurs in this JSON.
     pub(super) fn match_json(&self, json: &str) -> bool {
-        let bytes = json.as_bytes();
-        self.finder.find_overlapping_iter(json).any(|found| {
-            found.pattern().as_usize() < self.fragments
-                || is_word_start(bytes, found.start()) && is_word_end(bytes, found.end())
-        })
+        let mut matches = self.finder.find_overlapping_iter(json);
+        matches.any(|it| it.pattern().as_usize() < self.fragments || is_word(json, it.range()))
     }
 
     /// Whether any of the strings occurs in a coordination. A coordination that cannot be encoded
@@ -68,17 +66,6 @@ impl Texts {
         let id = stored.request.id.as_str();
         self.match_columns([id, &request.operations, &request.metadata, &results])
     }
-}
-
-/// Whether a word can start at `at`: after any character other than a letter or digit, or after an
-/// escape such as `\n`.
-fn is_word_start(json: &[u8], at: usize) -> bool {
-    let before = |count: usize| at.checked_sub(count).and_then(|at| json.get(at));
-    !before(1).is_some_and(u8::is_ascii_alphanumeric) || before(2) == Some(&b'\\')
-}
-
-fn is_word_end(json: &[u8], at: usize) -> bool {
-    !json.get(at).is_some_and(u8::is_ascii_alphanumeric)
 }
 
 #[cfg(test)]

@@ -25,3 +25,4 @@ pub mod time;
 pub mod trace;
 pub mod traceback;
 pub mod value;
+pub mod words;

@@ -41,8 +41,8 @@ from .conversations import Conversations
 from .dispatchers import Dispatchers
 from .draft_erasure import DraftErasure
 from .fact_erasure import FactErasure
-from .free_space import files_of, overwrite_free_space
-from .id_mentions import IdMentions
+from .free_space import overwrite_free_space
+from .id_mentions import IdMentions, singulars_of
 from .journal_erasure import ERASING, ERASING_IDS, JournalErasure
 from .keys import KeyValueKeys, StoreKeys, TableKeys, keys_of, syntaxes_of
 from .leftovers import REVIEW, Leftovers, Location, listed
@@ -171,7 +171,7 @@ class Eraser:
             service, person, self._note, stores, table, self._id_mentions
         )
         self._conversations = Conversations(service, table.name, person)
-        self._facts = FactErasure(table._table, person)
+        self._facts = FactErasure(table._table, person, self._journal)
         self._drafts = DraftErasure(service, person, table.name, self._id_mentions)
 
     async def run(self) -> Erasure:
@@ -181,6 +181,7 @@ class Eraser:
         self._drafts.of_runs = self._leftovers.of_kind("draft")
         with _reading(self._table.name, "nothing was deleted"):
             await self._conversations.revoke_buffered_writes()
+            await self._find_linked_rows()
         locks = await self._lock_subject(receipt)
         try:
             receipt.left += await self._drafts.find_tables()
@@ -203,10 +204,18 @@ class Eraser:
         ]
         for name, store in self._service.stores.items():
             if isinstance(store, FileStore):
-                await purge_files(name, store, self._person, self._deleted_keys(name), receipt)
-            for file in files_of(store):
-                receipt.left += filter(None, [await in_thread(overwrite_free_space, file)])
+                deleted = self._deleted_keys(name)
+                await purge_files(name, store, self._person, deleted, self._deleted_ids, receipt)
+            await overwrite_free_space(name, store, self._person, receipt)
         return receipt
+
+    async def _find_linked_rows(self) -> None:
+        """Look at other tables first, because the deletion may clear or delete their links."""
+        if traces := self._journal.with_statements:
+            self._deleted_ids.update(await self._table.ids_of(self._column, self._person.spellings))
+            uncovered = UncoveredChanges(self._stores, self._table, ())
+            await uncovered.add_tables_to(self._leftovers, traces)
+            await self._leftovers.find_rows()
 
     def _report_facts_and_drafts(self, receipt: Erasure) -> None:
         person, rows = self._person, self._table.name
@@ -316,7 +325,8 @@ class Eraser:
         journal, leftovers, note = self._journal, self._leftovers, self._note
         await journal.find(self._conversations, self._drafts.ids, self._timeout_seconds)
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
-        uncovered = UncoveredChanges(self._stores, self._table, self._facts.logged)
+        stale = self._facts.stale | self._facts.were_stale
+        uncovered = UncoveredChanges(self._stores, self._table, stale)
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()
@@ -510,9 +520,10 @@ def _reading(store: str, done: str) -> Iterator[None]:
 
 def _fields_of(table: TableKeys, column: str) -> list[str]:
     """Return the names under which a small number stands for a person, such as `user`."""
-    stem = table._table.bare_name.removesuffix("s") if column.lower() == "id" else column
-    stem = stem.removesuffix("_id").removesuffix("Id")
-    return [stem, f"{stem}_id", "subject"]
+    stems = [column.removesuffix("_id").removesuffix("Id")]
+    if column.lower() == "id":
+        stems = singulars_of(table._table.bare_name)
+    return [*stems, *(f"{it}_id" for it in stems), "subject"]
 
 
 def _journal_file(service: ServiceCore) -> Path | None:

@@ -11,6 +11,7 @@ import json
 from collections.abc import Collection
 
 from .._facts.change_log import ChangeLog
+from .._facts.lifetimes import Lifetimes
 from .._facts.links import DOCUMENT, FACT, Links, LinkTable
 from .._facts.provenance import (
     SourceKey,
@@ -21,6 +22,7 @@ from .._facts.provenance import (
     propagate,
 )
 from .._tables import Operation, Table
+from .journal_erasure import JournalErasure
 from .person import Person
 
 __all__ = ["FactErasure"]
@@ -29,14 +31,16 @@ __all__ = ["FactErasure"]
 class FactErasure:
     """Plans the consequences of deleting a subject's facts. The caller holds the erasure lock."""
 
-    def __init__(self, table: Table, person: Person) -> None:
+    def __init__(self, table: Table, person: Person, journal: JournalErasure) -> None:
         """`table` maps ids to subjects."""
-        self._table, self._person = table, person
+        self._table, self._person, self._journal = table, person, journal
         self._erasures = table.companion("erasures")
         self._links, self._log = LinkTable(table), ChangeLog(table)
         self._subjects: dict[str, str | None] = {}
         self.stale: set[str] = set()
         """The facts that remain, but were partly derived from deleted ones."""
+        self.were_stale: set[str] = set()
+        """The facts that earlier erasures have reported as stale."""
         self.logged: set[str] = set()
         """The facts whose changes are removed from the log and the journal."""
 
@@ -53,11 +57,19 @@ class FactErasure:
                     operations += self._links.write(id, self._subjects[id], links)
         deleted = {*ids, *derived}
         logged = await self._with_descendants(pending) if has_links else set(pending)
+        self.were_stale |= pending
+        reused: set[str] = set()
         if has_log := await self._log.exists():
+            seeds = deleted | await self._forgotten(self._journal.mentioning_facts)
             for subject in self._person.spellings:
-                logged |= await self._log.ids_about(subject, deleted | logged)
-            operations += self._log.erase(sorted(logged))
-        remaining = sorted(logged - deleted)
+                logged |= await self._log.ids_about(subject, seeds | logged)
+            lifetimes = await Lifetimes.read(self._log, logged)
+            lifetimes.find_own(self._person.spellings, deleted, seeds - deleted)
+            operations += self._log.erase(*lifetimes.rows_to_delete())
+            logged, reused = logged - lifetimes.unrelated(), lifetimes.reused()
+        elif has_links:
+            logged |= await self._journal.derived_from(deleted | logged, self._links.name)
+        remaining = sorted(logged - deleted - reused)
         if remaining and has_links:
             # These may have lost their source before this erasure.
             found = await self._links.read(remaining)
@@ -65,8 +77,14 @@ class FactErasure:
         self.stale -= deleted
         self.logged |= logged | self.stale
         if has_log:
-            operations += await self._old_versions(remaining, pending - self.stale)
+            operations += await self._old_versions(remaining, pending - self.stale - reused)
         return derived, operations + await self._replace_pending(pending)
+
+    async def _forgotten(self, ids: set[str]) -> set[str]:
+        table = self._table
+        select = f"SELECT {table.id_as_text} AS id FROM {table.name} WHERE {table.id_as_text}"
+        rows = await table.fetch_among(f"{select} IN (...)", sorted(ids))
+        return ids - {row["id"] for row in rows}
 
     async def _pending(self) -> set[str]:
         """Read the facts that earlier erasures of the person have left stale."""

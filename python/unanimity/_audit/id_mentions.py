@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
+from itertools import product
 from typing import Any
 
 from .._engine import Change, is_short_number
@@ -18,9 +19,27 @@ from ..stores import SqlStore
 from .keys import StoreKeys, TableKeys
 from .person import CERTAIN, POSSIBLE, Person
 
-__all__ = ["IdMentions"]
+__all__ = ["IdMentions", "singulars_of"]
 
 _UNKNOWN = ""
+_PLURALS = {"s": "", "es": "", "ies": "y", "ves": "f", "people": "person", "children": "child"}
+_REFERENCES = {
+    "sqlite": "SELECT lower(own.name) AS t, lower(`from`) AS c FROM sqlite_master AS own, "
+    "pragma_foreign_key_list(own.name) WHERE own.type = 'table' AND lower(`table`) = lower(?)",
+    "postgresql": "SELECT lower(own.relname) AS t, lower(attname) AS c FROM pg_constraint "
+    "JOIN pg_class own ON own.oid = conrelid JOIN pg_class other ON other.oid = confrelid "
+    "JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey) "
+    "WHERE other.relname::text = ?",
+    "mysql": "SELECT lower(table_name) AS t, lower(column_name) AS c "
+    "FROM information_schema.key_column_usage WHERE referenced_table_name = ?",
+}
+
+
+def singulars_of(table: str) -> list[str]:
+    """Return what a row of a table may be called, such as `entry` for `blog_entries`."""
+    names = {table.lower(), table.lower().rpartition("_")[2]}
+    ends = ((name, end) for name in names for end in _PLURALS if name.endswith(end))
+    return sorted(filter(None, names | {it.removesuffix(end) + _PLURALS[end] for it, end in ends}))
 
 
 class IdMentions:
@@ -38,8 +57,9 @@ class IdMentions:
         self._stores, self._keys = stores, {it.name: it for it in keys}
         self._table, self._column, self._person = table, column.lower(), person
         self._columns: dict[tuple[str, ...], list[str]] = {}
-        stem = table._table.bare_name.lower().removesuffix("s")
-        self.fields = [stem, f"{stem}_id", f"{stem}id"]
+        self._references: set[tuple[str, str]] | None = None
+        stems = singulars_of(table._table.bare_name)
+        self.fields = [f"{stem}{end}" for stem in stems for end in ("", "_id", "id")]
         """The names under which other tables and values refer to a row."""
 
     async def in_change(self, change: Change, ids: AbstractSet[str]) -> int:
@@ -56,6 +76,10 @@ class IdMentions:
             others = set(change.names).difference(it.lower() for it in change.table)
             names = columns | others if _UNKNOWN in columns else columns
             is_reference = not is_short_number(id) or not names.isdisjoint(self.fields)
+            if not is_reference and change.store == self._table.name:
+                references = await self._read_references()
+                tables = (it[-1].lower() for it in change.tables)
+                is_reference = not references.isdisjoint(product(tables, names))
             if is_reference and not change.stores_nothing:
                 mention = max(mention, POSSIBLE)
             if id in own:
@@ -77,7 +101,16 @@ class IdMentions:
             owners = bound[self._column] if keys is self._table else set()
             return guess if owners and owners.isdisjoint(self._person.spellings) else CERTAIN
         is_explained = id not in bound[_UNKNOWN] and any(id in it for it in bound.values())
-        return 0 if rows or is_explained else guess
+        # The statement may compute something from the value, or exclude the row.
+        return 0 if rows or is_explained else POSSIBLE
+
+    async def _read_references(self) -> set[tuple[str, str]]:
+        """Return the tables and columns that have a foreign key to the first table."""
+        if self._references is None:
+            table = self._table._table
+            rows = await table.fetch(_REFERENCES[table.store._dialects[0]], table.bare_name)
+            self._references = {(row["t"], row["c"]) for row in rows}
+        return self._references
 
     async def _values_by_column(self, change: Change) -> dict[str, set[str]]:
         bound = defaultdict(set)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
+from itertools import pairwise
 from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING
@@ -18,7 +19,9 @@ from .._base.workflow_names import INBOX_STORE, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
+from .._facts.links import DOCUMENT, FACT
 from .._facts.marks import NOTED_IDS
+from .._facts.provenance import document_of
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
 from .draft_tables import DRAFT_NAMES, DRAFT_PREFIX
@@ -68,6 +71,10 @@ class JournalErasure:
         """Everything that the search has returned, including queues and schedules."""
         self.traces: list[Trace] = []
         """The person's coordinations, with their parts."""
+        self.with_statements: list[Trace] = []
+        """The finished coordinations that certainly mention the person, and write to tables."""
+        self.mentioning_facts: set[str] = set()
+        """The facts without a subject that have certainly mentioned the person."""
         self._uncertain: list[Trace] = []
         self._found_by_id: set[str] = set()
 
@@ -75,7 +82,7 @@ class JournalErasure:
         """Find the person's previously deleted ids, which now exist only in the journal."""
         note, spellings = self._note, self._person.spellings
         key_values = [it for it in self._stores if not isinstance(it, TableKeys)]
-        found = await self._person.find([self._person.digest])
+        found = await self._person.find([self._person.digest, "rename", "Rename", "RENAME"])
         runs = [it.id for it in found if it.is_run and it.mention == CERTAIN]
         for id in await self.drafts_of(await self._person.read(runs) if runs else ()):
             note.leftovers.add(Location("draft", "", id))
@@ -86,7 +93,15 @@ class JournalErasure:
             # An operation may have been rejected because its id belongs to someone else.
             if not (applied := [it for it in trace.changes if it.is_applied]):
                 continue
+            for change in applied:
+                note.leftovers.note_renames(change)
             noted = trace.metadata.get(NOTED_IDS, ())
+            if noted:
+                naming = {it.listed_as or it.key for it in applied if it.mention == CERTAIN}
+                owned = {id for id, subject in noted if subject is not None}
+                self.mentioning_facts |= ({id for id, _ in noted} - owned) & naming
+            elif trace.mention == CERTAIN and trace.is_finished and _has_own_statements(trace):
+                self.with_statements.append(trace)
             note.deleted_ids.update(id for id, subject in noted if subject in spellings)
             if trace.metadata.get(ERASING) in spellings:
                 note.journal_ids.update(trace.metadata.get(ERASING_IDS, ()))
@@ -95,6 +110,23 @@ class JournalErasure:
             # If there are several ids, it is unknown which of them belong to the subject.
             if is_certain and len(_ids_in(trace, trace.changes, key_values)) == 1:
                 note.journal_ids.update(_ids_in(trace, applied, key_values))
+
+    async def derived_from(self, ids: set[str], links: str) -> set[str]:
+        """Return the facts that records have derived from these, or from the deleted ids."""
+        known = level = ids | self._note.deleted_ids
+        derived: set[str] = set()
+        while level:
+            sources = {(FACT, id) for id in level}
+            sources |= {(DOCUMENT, it) for it in map(document_of, level) if it}
+            level = {
+                it.listed_as
+                for trace in await self._person.find(name for _, name in sources)
+                for it in trace.changes
+                if it.listed_as and it.is_applied and it.table[-1:] == [links]
+                if not sources.isdisjoint(pairwise(it.values))
+            } - known
+            known, derived = known | level, derived | level
+        return derived
 
     async def drafts_of(self, traces: Iterable[Trace]) -> set[str]:
         """Return the drafts that these runs have created, which need not name the person."""
@@ -323,6 +355,12 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
     keys = {store.name: store for store in stores}
     ids = {id for it in changes if it.store in keys for id in keys[it.store].ids_in(it)}
     return ids.union(id for id, _ in trace.metadata.get(NOTED_IDS, ()))
+
+
+def _has_own_statements(trace: Trace) -> bool:
+    """Whether a coordination has written to tables, and is not one of a memory or an erasure."""
+    is_ours = not trace.metadata.keys().isdisjoint((NOTED_IDS, CHECKPOINT_NOTE))
+    return not is_ours and any(it.tables for it in trace.changes)
 
 
 def _read_run(id: str, engine: Coordinator, future: asyncio.Future[str | None]) -> None:

@@ -6,13 +6,17 @@ checked it. A read that fails shows nothing.
 
 from __future__ import annotations
 
+import sqlite3
+import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from inspect import isawaitable
 from typing import TYPE_CHECKING, NamedTuple
 
 from .._base.batches import batches
 from .._base.formatting import count_of
+from .._exceptions import StoreError
 from .._stores import own_method
 from ..stores import SqlStore
 from .keys import KeyValueKeys, StoreKeys, TableKeys
@@ -29,6 +33,7 @@ REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase 
 
 _IDS_PER_BATCH = 200
 _NAMED_MAX = 10
+_RENAMES = (["alter"], ["table"])
 
 
 class Location(NamedTuple):
@@ -64,23 +69,38 @@ class Leftovers:
         self.locations: set[Location] = set()
         self._rows: dict[Location, WrittenRows] = {}
         self._errors: dict[str, str] = {}
+        self._new_names: dict[tuple[str, str], set[str]] = defaultdict(set)
 
-    def add(self, location: Location, change: Change | None = None) -> None:
-        """Add a location that a change has written to."""
+    def add(self, location: Location, change: Change | None = None, id: str = "") -> None:
+        """Add a location that a change of the coordination `id` has written to."""
         self.locations.add(location)
         if location.kind != "table" or change is None:
             return
-        rows, values = self._rows.setdefault(location, WrittenRows()), set(change.values)
+        values = set(change.values)
         links = values.intersection(self._person.spellings) or values.intersection(self.ids)
-        rows.were_seen &= rows.links is not None and links <= rows.links
-        rows.links = rows.links | links if links and rows.links is not None else None
-        is_plain = rows.values is not None and "select" not in change.names
-        rows.values = values.union(rows.values or ()) if is_plain else None
+        # The rows may now be in a table of another name.
+        renamed = self._new_names[location.store, location.table[-1].lower()]
+        tables = [(*location.table[:-1], it) for it in renamed]
+        for it in (
+            location,
+            *(Location("table", location.store, ".".join(it), it) for it in tables),
+        ):
+            self.locations.add(it)
+            rows = self._rows.setdefault(it, WrittenRows())
+            rows.add((id, change.operation_id, *change.values), change, links)
+
+    def note_renames(self, change: Change) -> None:
+        """Remember the new names that a statement gives to tables."""
+        names = [it for it in change.names if it != "rename"]
+        if len(names) < len(change.names) and change.is_applied and names[:1] in _RENAMES:
+            for old, word, new in zip(names, names[1:], names[2:], strict=False):
+                if word == "to":
+                    self._new_names[change.store, old].add(new)
 
     def restore(self, location: Location, links: set[str], marks: dict[Mark, int]) -> None:
         """Add a location that an earlier erasure has listed, with the result of `seen_in`."""
         self.locations.add(location)
-        known = self._rows.setdefault(location, WrittenRows(were_seen=True))
+        known = self._rows.setdefault(location, WrittenRows(seen=sys.maxsize))
         # An interrupted erasure leaves several notes.
         known.links = known.links | links if links and known.links is not None else None
         known.marks |= marks
@@ -88,9 +108,16 @@ class Leftovers:
     def seen_in(self, location: Location) -> tuple[list[str], dict[Mark, int]]:
         """Return the values by which the person's rows in a table were found, and their marks."""
         rows = self._rows.get(location)
-        return (
-            (sorted(rows.links), rows.marks) if rows and rows.links and rows.were_seen else ([], {})
-        )
+        return (sorted(rows.links), rows.marks) if rows and rows.links and rows.seen else ([], {})
+
+    async def find_rows(self) -> None:
+        """Find the person's rows in other tables, before a foreign key's action unlinks them."""
+        for it in sorted(it for it in self.locations if it.kind == "table"):
+            store = self._service.stores.get(it.store)
+            # `check` repeats the read, and reports its error.
+            with suppress(StoreError, sqlite3.Error):
+                if isinstance(store, SqlStore) and not await self._is_first_table(it):
+                    await self._has_rows(store, it)
 
     def of_kind(self, kind: str) -> set[str]:
         """Return the names of the locations of one kind."""
@@ -109,7 +136,8 @@ class Leftovers:
                 self.locations.remove(it)
             elif it.store in self._service.stores:
                 groups[it.kind, it.store, it.name if it.kind == "table" else ""].append(it)
-        for (kind, store, _), group in groups.items():
+        # Whether a key is dropped depends on its row.
+        for (kind, store, _), group in sorted(groups.items(), key=lambda it: it[0][0] != "row"):
             try:
                 for some in batches(group, _IDS_PER_BATCH):
                     present = await self._present(kind, store, some)
@@ -128,7 +156,7 @@ class Leftovers:
             return await self._table.present(names, null_column=self._column)
         if kind == "id" and keys is not None:
             found = list(await keys.present(names))
-            return set(found).difference(await self._table.present(found))
+            return set(found) - (set(await self._table.present(found)) - self.of_kind("row"))
         if kind == "key" and own_method(store, "get") is not None:
             present = []
             for key in names:
@@ -142,10 +170,12 @@ class Leftovers:
     async def _has_rows(self, store: SqlStore, location: Location) -> bool:
         """Whether a table may still have a row that the person's statements wrote."""
         scan = Scan(store, location.table, self._person.digest)
-        if location.store == self._table.name and await self._table.is_own(location.table):
-            # The person's rows are deleted, and the others are someone else's.
-            scan.only_without(self._column)
+        if await self._is_first_table(location):
+            scan.only_without(self._column, is_explained=bool(self.ids))
         return await self._rows[location].may_remain(scan)
+
+    async def _is_first_table(self, location: Location) -> bool:
+        return location.store == self._table.name and await self._table.is_own(location.table)
 
     def _name_of(self, location: Location) -> str:
         keys = self._keys.get(location.store)
@@ -155,8 +185,11 @@ class Leftovers:
 
     def report(self, left: list[str], locations: list[str]) -> None:
         """Add the locations in stores to a receipt."""
-        groups = defaultdict(list)
+        groups, rows = defaultdict(list), self.of_kind("row")
         for it in sorted(it for it in self.locations if it.store and it.kind != "deleted"):
+            if it.kind == "id" and it.name in rows:
+                # It shares the fate of its row, unless only the row is deleted.
+                continue
             groups[it.kind not in ("id", "row"), it.store, it.kind].append(self._name_of(it))
         for (_, store, kind), names in sorted(groups.items()):
             own = [self._person.location("store", store, name) for name in names]
@@ -165,7 +198,8 @@ class Leftovers:
             left.append(
                 f"{self._describe(kind, store, len(names), shown)}, and erase again. "
                 + (
-                    f"It could not be checked, because a read failed with {error}. "
+                    f"It could not be checked, because a read failed with {error}; it may have "
+                    "been renamed or dropped. "
                     if error
                     else ""
                 )

@@ -28,7 +28,7 @@ POSSIBLE, CERTAIN = 1, 2
 
 _ROWS_PER_TURN = 200
 _MASK = "{subject}"
-_ERASABLE = ("journal", "events", "drafts", "space")
+_ERASABLE = ("journal", "events", "drafts", "space", "vacuum")
 
 
 class TracedEvent(NamedTuple):

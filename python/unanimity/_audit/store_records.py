@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
@@ -22,13 +21,13 @@ _TOKENS = "fencing_tokens.log"
 
 
 async def purge_files(
-    name: str, store: FileStore, person: Person, deleted: Iterable[str], receipt: Erasure
+    name: str, store: FileStore, person: Person, keys: list[str], ids: set[str], receipt: Erasure
 ) -> None:
     """Remove deleted keys from a folder's own records, and add to the receipt what remains."""
     root = Path(store._path)
     try:
         await call_engine(store._native.purge)
-        await in_thread(_remove_folders, root, person, list(deleted))
+        await in_thread(_remove_folders, root, person, keys, ids)
         locks = await in_thread(_locked_names, root / ".unanimity" / _TOKENS)
     except (UnanimityError, OSError) as error:
         receipt.left.append(
@@ -46,10 +45,15 @@ async def purge_files(
         receipt.locations.append(location)
 
 
-def _remove_folders(root: Path, person: Person, keys: list[str]) -> None:
-    """Remove the empty folders that are named after the person."""
-    folders = {str(folder) for key in keys for folder in PurePosixPath(key).parents}
-    for folder in sorted(filter(person.mention_in, folders), reverse=True):
+def _remove_folders(root: Path, person: Person, keys: list[str], ids: set[str]) -> None:
+    """Remove the empty folders that are named after the person, or after one of their ids."""
+
+    def is_own(folder: PurePosixPath) -> bool:
+        has_id = not ids.isdisjoint(folder.parts) or person.has_id_in({"key": str(folder)})
+        return has_id or bool(person.mention_in(str(folder)))
+
+    folders = {folder for key in keys for folder in PurePosixPath(key).parents[:-1]}
+    for folder in sorted(filter(is_own, folders), reverse=True):
         # It has other files, or is already gone.
         with suppress(OSError):
             (root / folder).rmdir()

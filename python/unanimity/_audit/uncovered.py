@@ -55,7 +55,15 @@ class UncoveredChanges:
                 # A compensation may only mark a row as cancelled, so its table must be read.
                 if is_lasting or (change.is_applied and change.tables and not trace.is_run):
                     async for location in self._locations(trace, change):
-                        leftovers.add(location, change)
+                        leftovers.add(location, change, trace.id)
+
+    async def add_tables_to(self, leftovers: Leftovers, traces: list[Trace]) -> None:
+        """Add only the tables that the lasting changes of these coordinations have written to."""
+        for trace in traces:
+            for change in (it for it in trace.changes if it.is_lasting and it.tables):
+                async for location in self._locations(trace, change):
+                    if location.kind == "table":
+                        leftovers.add(location, change, trace.id)
 
     async def _locations(self, trace: Trace, change: Change) -> AsyncIterator[Location]:
         store, keys = change.store, self._keys.get(change.store)

@@ -1,25 +1,30 @@
 """Finds the rows that a person's statements wrote to a table that the erasure's keys do not cover.
 
 A row is first found by its link: the subject, or one of the person's ids. Its other values are then
-remembered as digests. Invariant: clearing the link does not hide a row that was once seen.
+remembered as digests. Invariants: clearing the link does not hide a row that was once seen; a row
+that was never seen is gone only if the table can be searched for all of its data.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import Collection
-from contextlib import closing
+from collections.abc import Collection, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .._base.batches import batches
 from .._runtime.bridge import in_thread
 from .._tables import Table
 from ..stores import SqliteStore, SqlStore
 from .keys import as_text, is_number
+
+if TYPE_CHECKING:
+    from .._engine import Change
 
 __all__ = ["Scan", "WrittenRows"]
 
@@ -30,7 +35,10 @@ _ROWS_MAX = 2000
 _DIGEST_LENGTH = 16
 _SQLITE_SECONDS = 30
 _SQLITE_FUNCTION = "unanimity_digest"
-_ESCAPABLE = re.compile(r"[^A-Za-z0-9 @.-]+")
+_ESCAPABLE = re.compile(r"[^A-Za-z0-9 @.\x80-\U0010ffff-]+")
+# A shorter number occurs in other people's rows by chance.
+_DIGITS_MIN = 6
+_UPSERTS = {"conflict", "duplicate", "ignore", "replace"}
 
 Mark = tuple[str, str]
 """A column, and the digest of a value in it."""
@@ -44,10 +52,29 @@ class WrittenRows:
     """Forms of the subject, and ids of the person. Each row has one. None if that is not known."""
     values: set[str] | None = field(default_factory=set)
     """The strings that this erasure has seen written. None if a statement may have copied some."""
-    were_seen: bool = False
-    """Whether a read has found rows by these links."""
+    is_verbatim: bool = True
+    """Whether the table would show all data of these statements as it is in `values`."""
+    inserted: dict[object, int] = field(default_factory=dict)
+    """The number of rows that each statement has certainly added."""
+    seen: int = 0
+    """The number of rows that a read has found by these links."""
+    shown: set[str] = field(default_factory=set)
+    """The strings that these rows had."""
     marks: dict[Mark, int] = field(default_factory=dict)
     """Values of the rows that were seen, each with the number of other rows that had it."""
+
+    def add(self, name: object, change: Change, links: set[str]) -> None:
+        """Add a statement that has a unique name, and these links among its values."""
+        if self.links is None or not links <= self.links:
+            self.seen = 0
+        self.links = self.links | links if links and self.links is not None else None
+        is_plain = self.values is not None and "select" not in change.names
+        self.values = {*change.values, *(self.values or ())} if is_plain else None
+        computed = {it for column, it in change.columns if not column} - links
+        self.is_verbatim &= is_plain and change.is_verbatim and not _searchable(computed)
+        if "insert" in change.names and _UPSERTS.isdisjoint(change.names):
+            columns = Counter(column for column, it in change.columns if it in links)
+            self.inserted[name] = max(columns.values(), default=0)
 
     async def may_remain(self, scan: Scan) -> bool:
         """Whether the table may still have one of the rows."""
@@ -55,7 +82,7 @@ class WrittenRows:
             return False
         if self.links is None:
             return True
-        texts = {it for it in self.values or () if not is_number(it)} - self.links
+        texts = _searchable(self.values or ()) - self.links
         if rows := await scan.linked_rows(self.links):
             shown = "\n".join(str(it) for row in rows for it in row.values()).lower()
             missing = {it for it in texts if it.lower() not in shown}
@@ -63,15 +90,41 @@ class WrittenRows:
                 self.links = None
             else:
                 self.marks = await scan.marks_of(self.links) | self.marks
-                self.were_seen = True
+                self.seen, self.shown = max(self.seen, len(rows)), texts - missing
+            if not self.is_verbatim and self.seen < sum(self.inserted.values()):
+                self.links = None
             return True
         # A row may have lost its link, as by ON DELETE SET NULL, or have it inside a longer value.
-        if self.were_seen:
-            is_untraced = await scan.has_like(texts)
+        if self.seen:
+            is_untraced = await scan.has_like(texts - self.shown)
+            is_untraced |= not self.is_verbatim and self.seen < sum(self.inserted.values())
         else:
-            is_untraced = not (texts or scan.condition) or await scan.has_like(texts | self.links)
-        self.were_seen &= not is_untraced
+            is_searchable = scan.is_explained or (self.is_verbatim and texts)
+            is_untraced = not is_searchable or await scan.has_like(texts | self.links)
+        self.seen *= not is_untraced
         return is_untraced or await scan.has_more_than(self.marks)
+
+
+def _searchable(values: Collection[str]) -> set[str]:
+    """Return the strings by which a row with these values can be told from others."""
+    texts = {it.strip() for value in values for it in _scalars_in(value)}
+    return {
+        it
+        for it in texts
+        if any(map(str.isalnum, it)) and (len(it) >= _DIGITS_MIN or not is_number(it))
+    }
+
+
+def _scalars_in(value: object) -> Iterator[str]:
+    """Take JSON apart, because a column may store it with another order and spacing."""
+    if isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+        with suppress(ValueError):
+            value = json.loads(value, parse_float=str)
+    if isinstance(value, (dict, list)):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _scalars_in(inner)
+    elif value is not None and not isinstance(value, bool):
+        yield str(value)
 
 
 class Scan:
@@ -82,15 +135,17 @@ class Scan:
         self._table, self._salt = Table(store, "table.id", "the table"), salt
         self._name = ".".join(map(self._table.quoted, name))
         self._texts: dict[str, str] = {}
-        self.condition = ""
-        """Excludes the rows that are known to be someone else's."""
+        self._condition = ""
+        self.is_explained = False
+        """Whether the erasure itself has deleted the person's rows in this table."""
 
-    def only_without(self, column: str) -> None:
-        """Ignore the rows that have a value in this column."""
-        self.condition = f"{self._table.quoted(column)} IS NULL AND "
+    def only_without(self, column: str, is_explained: bool) -> None:
+        """Ignore the rows that have a value in this column, because they are someone else's."""
+        self._condition = f"{self._table.quoted(column)} IS NULL AND "
+        self.is_explained = is_explained
 
     def _select(self, what: str, condition: str) -> str:
-        return f"SELECT {what} FROM {self._name} WHERE {self.condition}({condition})"
+        return f"SELECT {what} FROM {self._name} WHERE {self._condition}({condition})"
 
     async def read_columns(self) -> bool:
         """Read the names of the columns. Returns whether the table has a row."""
@@ -118,7 +173,10 @@ class Scan:
 
     async def has_like(self, texts: Collection[str]) -> bool:
         """Whether a value contains one of these strings, in any case and with any escapes."""
-        patterns = {f"%{_ESCAPABLE.sub('%', it.lower())}%" for it in texts}
+        # SQLite changes only the case of ASCII letters.
+        forms = ((it.lower(), it.encode().lower().decode(), json.dumps(it).lower()) for it in texts)
+        patterns = {f"%{_ESCAPABLE.sub('%', it)}%" for some in forms for it in some}
+        patterns = {re.sub("%+", "%", it) for it in patterns}
         return bool(await self._matching("1 AS found", "lower({}) LIKE ?", patterns, 1))
 
     async def marks_of(self, links: Collection[str]) -> dict[Mark, int]:

@@ -162,13 +162,25 @@ class ChangeLog:
         rows = await self._table.fetch_among(select, ids)
         return {row["id"]: json.loads(row["new_fact"]) for row in rows}
 
-    def erase(self, ids: Sequence[str]) -> list[Operation]:
-        """Return the operations that delete these facts' rows, and mark their changes."""
-        own = f"FROM {self._name} WHERE id IN (...)"
-        mark = (
-            f"UPDATE {self._name} SET is_erased = 1, transaction_id = NULL "
-            f"WHERE change IN (SELECT change {own} AND {_HAS_EFFECT})"
+    async def outline(self, ids: Sequence[str]) -> list[dict[str, Any]]:
+        """Read these facts' rows, with their states only where they are created or deleted."""
+        select = (
+            "SELECT position, id, old_subject, new_subject, sources, "
+            "CASE old_fact WHEN 'null' THEN new_fact END AS created, "
+            f"CASE new_fact WHEN 'null' THEN old_fact END AS deleted FROM {self._name} "
+            "WHERE id IN (...) ORDER BY position"
         )
-        return self._table.execute_among(mark, ids) + self._table.execute_among(
-            f"DELETE {own}", ids
-        )
+        return await self._table.fetch_among(select, ids)
+
+    def erase(self, ids: Sequence[str], positions: Sequence[int]) -> list[Operation]:
+        """Return the operations that delete these facts' and these rows, and mark their changes."""
+        operations = []
+        for column, values in (("id", ids), ("position", positions)):
+            own = f"FROM {self._name} WHERE {column} IN (...)"
+            mark = (
+                f"UPDATE {self._name} SET is_erased = 1, transaction_id = NULL "
+                f"WHERE change IN (SELECT change {own} AND {_HAS_EFFECT})"
+            )
+            for statement in (mark, f"DELETE {own}"):
+                operations += self._table.execute_among(statement, values)
+        return operations

@@ -30,8 +30,15 @@ impl Bindings {
         let all: Vec<Token<'_>> = tokens(statement, syntax).collect();
         let (mut values, mut placeholders) = (Vec::new(), Vec::new());
         let (mut rows, mut list) = (Rows::default(), None);
+        let mut negated_at: Option<usize> = None;
         for (index, token) in all.iter().enumerate() {
             rows.advance(&all, index, syntax);
+            let ends_term =
+                |depth| rows.depth < depth || rows.depth == depth && token.is(&["and", "or"]);
+            negated_at = negated_at.filter(|depth| !ends_term(*depth));
+            if token.is(&["not"]) && !at(&all, index + 1).is(&["null", "matched"]) {
+                negated_at.get_or_insert(rows.depth);
+            }
             let source = match token.kind {
                 Kind::Placeholder => Source::Parameter(parameter(token.text, &mut placeholders)),
                 Kind::String | Kind::Number => Source::Literal(token.content(syntax).into_owned()),
@@ -43,10 +50,10 @@ impl Bindings {
                 }
             };
             let next = at(&all, index + 1);
-            let is_operand = next.kind == Kind::Operator && !next.is(&["::"])
-                || next.is(&["+", "-", "*", "/", "%", "|", "&"]);
+            let is_operand = is_operator(next) && !next.is(&["::"]);
             let column = match before(&all, index, 1).text {
-                _ if is_operand => None,
+                _ if is_operand || negated_at.is_some() => None,
+                "=" if is_operator(before(&all, index, 3)) => None,
                 "=" => name(before(&all, index, 2), syntax),
                 "(" | "," => rows.column().or_else(|| list.clone()),
                 _ => None,
@@ -145,6 +152,10 @@ fn only_table(all: &[Token<'_>], syntax: Syntax) -> TableName {
     found.unwrap_or_default()
 }
 
+fn is_operator(token: Token<'_>) -> bool {
+    token.kind == Kind::Operator || token.is(&["+", "-", "*", "/", "%", "|", "&"])
+}
+
 fn before<'a>(all: &[Token<'a>], index: usize, count: usize) -> Token<'a> {
     index.checked_sub(count).map_or(Token::EDGE, |index| all[index])
 }
@@ -180,6 +191,8 @@ mod tests {
             ),
             (Postgres, "DELETE FROM a WHERE id = ANY($1) AND b = 1 + c", "a: id=$0 =1"),
             (Postgres, "UPDATE a SET b = 1 WHERE c IN (SELECT 2 FROM d)", ": b=1 =2"),
+            (Sqlite, "DELETE FROM a WHERE NOT (b = 1 OR id = 2) AND c = 3", "a: =1 =2 c=3"),
+            (Sqlite, "DELETE FROM a WHERE NOT id = 1 OR b + id = 2", "a: =1 =2"),
             (Postgres, "SELECT 1 FROM a x, b y WHERE y.id = $1", ": =1 id=$0"),
             (Mysql, "INSERT a SET id = ? ON DUPLICATE KEY UPDATE b = ?", "a: id=$0 b=$1"),
         ] {

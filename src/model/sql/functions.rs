@@ -244,7 +244,8 @@ pub(super) fn may_store_through_a_call(all: &[Token<'_>]) -> bool {
         }
         // The parentheses after a table, an alias or a type have no arguments.
         let before = start.checked_sub(1).map_or(Token::EDGE, |before| all[before]);
-        let is_table = before.is(&["insert", "replace", "as", "::", ")"]) || before.is(MODIFIERS);
+        let is_alias = before.is(&[")"]) && !is_before_expression(&all[..start]);
+        let is_table = before.is(&["insert", "replace", "as", "::"]) || before.is(MODIFIERS);
         let mut rest = all[index..].iter().skip_while(|token| !token.is(&[")"])).skip(1);
         let is_common_table = before.is(&["with", "recursive", ","])
             && rest.next().is_some_and(|token| token.is(&["as"]))
@@ -252,8 +253,21 @@ pub(super) fn may_store_through_a_call(all: &[Token<'_>]) -> bool {
         let word = all[index].text.to_ascii_lowercase();
         let is_built_in = (start == index || all[start].is(&["pg_catalog"]))
             && [PURE_WORDS, WORDS_THAT_STORE_NOTHING].iter().any(|it| it.contains(&word.as_str()));
-        !(is_table || is_common_table || is_built_in)
+        !(is_alias || is_table || is_common_table || is_built_in)
     })
+}
+
+/// Whether these tokens end with `DISTINCT ON (...)` or `OPERATOR(...)`.
+fn is_before_expression(all: &[Token<'_>]) -> bool {
+    let mut depth = 0;
+    let opening = all.iter().rposition(|token| {
+        depth += i32::from(token.is(&[")"])) - i32::from(token.is(&["("]));
+        depth == 0
+    });
+    match &all[..opening.unwrap_or_default()] {
+        [.., first, second] if first.is(&["distinct"]) && second.is(&["on"]) => true,
+        before => before.last().is_some_and(|word| word.is(&["operator"])),
+    }
 }
 
 /// Checks each name that precedes an opening parenthesis.

@@ -33,6 +33,7 @@ pub enum Fate {
 
 /// The footprint of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub struct Change {
     /// The operation's fields that are short strings, such as `store`, `type` and `key`.
     pub fields: BTreeMap<String, String>,
@@ -46,6 +47,8 @@ pub struct Change {
     pub table: TableName,
     /// The columns of `values`, as in [`Bindings`], each with its value.
     pub columns: Vec<(String, String)>,
+    /// Whether `values` has all that the statement passes, and the statement has no `::` cast.
+    pub is_verbatim: bool,
     /// Whether it has a statement, even if the journal has only the digest.
     pub has_statement: bool,
     /// Whether it passes a value or arguments.
@@ -62,14 +65,17 @@ impl Change {
     /// Reads an operation. A statement for a store of unknown syntax is not understood.
     pub fn of(operation: &Value, syntaxes: &Syntaxes, subject: Option<&Subject>) -> Self {
         let text = |field: &str| operation.get(field).and_then(Value::as_text);
-        let mention = subject.map_or(Mention::None, |subject| subject.in_value(operation));
+        let mut mention = subject.map_or(Mention::None, |subject| subject.in_value(operation));
         let (mut writes, mut names, mut values) = (Writes::default(), Vec::new(), Vec::new());
         let mut bindings = Bindings::default();
+        let mut is_verbatim = operation.get("parameters").is_none_or(has_only_scalars);
         if let Some(parameters) = operation.get("parameters") {
             add_scalars(parameters, &mut values);
         }
         if let Some(statement) = text("statement") {
-            add_scalars(&Value::List(literals(statement)), &mut values);
+            let literals = Value::List(literals(statement));
+            is_verbatim &= has_only_scalars(&literals) && !statement.contains("::");
+            add_scalars(&literals, &mut values);
             if let Some(syntax) = text("store").and_then(|store| syntaxes.get(store)) {
                 writes = Writes::of(statement, *syntax);
                 writes.is_understood &= !writes.is_definition || mention != Mention::Certain;
@@ -80,6 +86,11 @@ impl Change {
                     bindings = Bindings::of(statement, *syntax);
                 }
             }
+        }
+        let columns = columns_of(&bindings, operation);
+        if let Some(subject) = subject {
+            let in_columns = columns.iter().map(|(column, value)| subject.in_column(column, value));
+            mention = in_columns.fold(mention, Mention::max);
         }
         let has_statement = operation.get("statement").is_some();
         let stores_nothing = match text("type") {
@@ -102,7 +113,8 @@ impl Change {
             writes,
             names,
             values,
-            columns: columns_of(&bindings, operation),
+            columns,
+            is_verbatim,
             table: bindings.table,
             has_statement,
             has_payload,
@@ -147,7 +159,10 @@ impl Progress<'_> {
                 let store = ("store".into(), operation.store.as_str().into());
                 let body = Value::Map(entries.iter().cloned().chain([store]).collect());
                 let restoring = change(&body, Fate::Lasting);
-                changes.extend((restoring.mention == Mention::Certain).then_some(restoring));
+                let is_located = restoring.has_statement || restoring.fields.contains_key("key");
+                let may_store = is_located && !restoring.stores_nothing;
+                changes
+                    .extend((may_store || restoring.mention != Mention::None).then_some(restoring));
             }
         }
         for call in self.history.calls.values() {
@@ -247,6 +262,22 @@ fn add_scalars(value: &Value, found: &mut Vec<String>) {
         Value::List(values) => values.iter().for_each(|it| add_scalars(it, found)),
         Value::Map(entries) => entries.iter().for_each(|(_, it)| add_scalars(it, found)),
         _ => {}
+    }
+}
+
+/// Whether `add_scalars` omits no data of a value, and the database would show the same text.
+fn has_only_scalars(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(_) | Value::Int(_) => true,
+        Value::Text(text) => text.len() <= ID_BYTES_MAX,
+        Value::List(values) => values.iter().all(has_only_scalars),
+        Value::Map(entries) => {
+            value.get("$omitted").is_none() && entries.iter().all(|(_, it)| has_only_scalars(it))
+        }
+        Value::Typed(typed) => {
+            matches!(typed.name(), "uuid" | "tuple") && has_only_scalars(&typed.value)
+        }
+        Value::Float(_) | Value::Bytes(_) => false,
     }
 }
 

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use super::changes::literals;
 use crate::model::traceback::TRACEBACK_KEY;
 use crate::model::value::{Typed, Value};
+use crate::model::words::is_word;
 
 /// A shorter number may as well be a quantity, or the id of something else.
 const DISTINCTIVE_DIGITS: usize = 9;
@@ -53,15 +54,9 @@ pub struct Subject {
 impl Subject {
     /// A short number is the subject only in one of the `fields`, as a string or as a number.
     pub fn new(text: &str, fields: &[String]) -> Self {
-        let (mut spellings, uuid) = (vec![text.to_owned()], parse_uuid(text));
+        let (spellings, uuid) = (spellings_of(text), parse_uuid(text));
         let mut values = vec![Value::from(text)];
-        if uuid.is_some() {
-            let hex = text.replace('-', "").to_ascii_lowercase();
-            let dashed = [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &hex[part]).join("-");
-            values.push(Typed::new("uuid", dashed.as_str()).into());
-            let others = [dashed.to_ascii_uppercase(), hex.to_ascii_uppercase(), dashed, hex];
-            spellings.extend(others.into_iter().filter(|other| other != text));
-        }
+        values.extend(uuid.map(|_| Value::from(Typed::new("uuid", dashed(text).as_str()))));
         Self {
             spellings,
             number: text.parse().ok().filter(|number: &i64| number.to_string() == text),
@@ -92,7 +87,7 @@ impl Subject {
         self.spellings.iter().cloned().chain(escaped).chain(digests).collect()
     }
 
-    /// The base64 of the subject at each offset in a value of bytes.
+    /// The base64 of the subject at each offset in a value of bytes, and the forms of a UUID.
     pub fn fragments(&self) -> Vec<String> {
         if self.spellings[0].len() < BINARY_BYTES_MIN {
             return vec!["$bytes\":\"".to_owned(), "$bytes\": \"".to_owned()];
@@ -103,7 +98,8 @@ impl Subject {
             let encoded = STANDARD_NO_PAD.encode([&[0; 2][..offset], form].concat());
             encoded[(offset * 8).div_ceil(6)..(offset + form.len()) * 8 / 6].to_owned()
         };
-        forms.flat_map(|form| [0, 1, 2].map(|offset| encode(form, offset))).collect()
+        let encoded = forms.flat_map(|form| [0, 1, 2].map(|offset| encode(form, offset)));
+        encoded.chain(self.spellings.iter().filter(|_| self.uuid.is_some()).cloned()).collect()
     }
 
     /// Searches a value, including the JSON in its strings and the statements of its operations.
@@ -178,6 +174,11 @@ impl Subject {
         }
     }
 
+    /// Judges a value that a statement stores in a column, or compares with it.
+    pub(super) fn in_column(&self, column: &str, value: &str) -> Mention {
+        if self.spellings[0] == value { self.as_equal(column) } else { Mention::None }
+    }
+
     fn in_statement(&self, statement: &str) -> Mention {
         let in_literals = strongest(literals(statement).iter().map(|it| self.in_value(it)));
         // A comment or the name of a table may have the subject too, but `$1` is not a number.
@@ -188,7 +189,10 @@ impl Subject {
         if self.spellings.iter().any(|spelling| spelling == text) {
             return self.as_equal(field);
         }
-        let has_word = self.spellings.iter().any(|spelling| has_word(text, spelling));
+        let has_word = self.spellings.iter().any(|spelling| {
+            let mut found = text.match_indices(spelling.as_str());
+            found.any(|(at, _)| self.uuid.is_some() || is_word(text, at..at + spelling.len()))
+        });
         let may_be_encoded = text.contains('\\') || text.contains("$bytes");
         if (has_word || may_be_encoded)
             && text.trim_start().starts_with(['{', '[', '"'])
@@ -238,14 +242,23 @@ pub(super) fn normalized(field: &str) -> String {
     field.replace('_', "").to_lowercase().trim_end_matches('s').to_owned()
 }
 
-fn has_word(text: &str, word: &str) -> bool {
-    let is_letter = |c: char| c.is_ascii_alphanumeric();
-    text.match_indices(word).any(|(at, _)| {
-        !text[..at].ends_with(is_letter) && !text[at + word.len()..].starts_with(is_letter)
-    })
+/// A text, followed by its other forms if it is a UUID.
+pub(super) fn spellings_of(text: &str) -> Vec<String> {
+    let mut spellings = vec![text.to_owned()];
+    if parse_uuid(text).is_some() {
+        let (dashed, hex) = (dashed(text), text.replace('-', "").to_ascii_lowercase());
+        let others = [dashed.to_ascii_uppercase(), hex.to_ascii_uppercase(), dashed, hex];
+        spellings.extend(others.into_iter().filter(|other| other != text));
+    }
+    spellings
 }
 
-fn parse_uuid(text: &str) -> Option<[u8; 16]> {
+fn dashed(uuid: &str) -> String {
+    let hex = uuid.replace('-', "").to_ascii_lowercase();
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &hex[part]).join("-")
+}
+
+pub(super) fn parse_uuid(text: &str) -> Option<[u8; 16]> {
     let is_dashed =
         text.len() == 36 && [8, 13, 18, 23].iter().all(|at| text.as_bytes()[*at] == b'-');
     let hex = if is_dashed { text.replace('-', "") } else { text.to_owned() };
@@ -271,6 +284,8 @@ mod tests {
             ("o'neil", r#"{"type": "execute", "statement": "VALUES ('o''neil')"}"#, Certain),
             ("ann", r#""no account for ann.""#, Possible),
             ("ann", r#"["joann", "planning"]"#, None),
+            ("ann", r#""next=%2Fusers%2Fann""#, Possible),
+            ("ann", r#""{\"to\": \"dear\\nann\"}\n{}""#, Possible),
             ("ann", r#"{"store": "ann", "type": "execute", "statement": "TABLE a"}"#, None),
             ("ann", r#"{"type": "execute", "statement": "TABLE notes_ann"}"#, Possible),
             (UUID, r#""users/0F8FAD5BD9CB469FA16570867728950E.json""#, Certain),

@@ -91,33 +91,31 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
         assert not files, (person.number, person.subject, person.ways)
 
 
-@pytest.mark.parametrize("has_agents", [False, pytest.param(True, marks=pytest.mark.long)])
-async def test_every_marker_is_gone_or_listed(place, has_agents: bool) -> None:
-    batches = HISTORIES // ERASED
+@pytest.mark.parametrize("batch", range(HISTORIES // ERASED))
+async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
     # A tenth of the histories uses the agent frameworks, which are slow.
-    for batch in range(max(1, batches // 10) if has_agents else batches - batches // 10):
-        print("seed", seed(), "batch", batch)
-        random = Random(f"{seed()} {batch} {has_agents}")
-        everyone = [new_person(it, random, has_agents or None) for it in range(ERASED + BYSTANDERS)]
-        async with World(*place(), has_agents=has_agents) as world:
-            for person in everyone:
-                await world.live(person)
-                # The bytes in a draft are encoded, which would leave a person without a marker.
-                if set(person.ways) == {"draft"}:
-                    await world.live(person, [canary.customer])
-            await world.until_quiet()
-            random.shuffle(everyone)
-            people, others = everyone[:ERASED], everyone[ERASED:]
-            before = await world.markers()
-            assert all(markers_of([it], before) for it in everyone)
-            receipts = {it.number: await world.erase(it) for it in people}
-            found, stored = await world.markers(), world.stored_markers()
-            for person in people:
-                assert_listed(person, receipts[person.number], found, stored)
-            again = await world.erase(people[0])
-            assert_listed(people[0], again, found, stored)
-            await assert_advice_completes(world, receipts, people)
-            assert markers_of(others, await world.markers()) == markers_of(others, before)
+    has_agents = batch % 10 == 1
+    random = Random(f"{seed()} {batch} {has_agents}")
+    everyone = [new_person(it, random, has_agents or None) for it in range(ERASED + BYSTANDERS)]
+    async with World(*place(), has_agents=has_agents) as world:
+        for person in everyone:
+            await world.live(person)
+            # The bytes in a draft are encoded, which would leave a person without a marker.
+            if set(person.ways) == {"draft"}:
+                await world.live(person, [canary.customer])
+        await world.until_quiet()
+        random.shuffle(everyone)
+        people, others = everyone[:ERASED], everyone[ERASED:]
+        before = await world.markers()
+        assert all(markers_of([it], before) for it in everyone)
+        receipts = {it.number: await world.erase(it) for it in people}
+        found, stored = await world.markers(), world.stored_markers()
+        for person in people:
+            assert_listed(person, receipts[person.number], found, stored)
+        again = await world.erase(people[0])
+        assert_listed(people[0], again, found, stored)
+        await assert_advice_completes(world, receipts, people)
+        assert markers_of(others, await world.markers()) == markers_of(others, before)
 
 
 async def survives(arguments, person: Person, point: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import subprocess
 from contextlib import closing, suppress
 from datetime import datetime, timezone
 from hashlib import sha256
@@ -529,6 +530,9 @@ async def test_a_function_in_a_writing_statement_is_listed(postgres):
         await execute(service, ("INSERT INTO customer (subject) VALUES (lower($1))", "bob"))
         assert (await service.erase("ann", KEYS)).locations == ["store/rows/unknown"]
         assert (await service.erase("bob", KEYS)).is_complete
+        distinct = "SELECT DISTINCT ON (id) keep($1) FROM customer"
+        await execute(service, (distinct, "carl"))
+        assert (await service.erase("carl", KEYS)).locations == ["store/rows/unknown"]
 
 
 @pytest.mark.parametrize(
@@ -587,3 +591,242 @@ async def test_a_draft_of_a_confirmed_run_is_listed(service, is_deleted):
     receipt = await service.erase("ann", KEYS, confirmed=[location])
     assert receipt.locations == ["store/files/letter"]
     assert "a secret" not in (await service.history()).to_json()
+
+
+@pytest.mark.parametrize(
+    ("expression", "value"),
+    [
+        ("json(?)", '{"pin":   "abcd"}'),
+        ("trim(?)", " abcd"),
+        ("hex(?)", "abcd"),
+        ("?", "abcd " * 300),
+        ("?", "4155550123"),
+        ("?", b"abcd"),
+        ("?", 0.5),
+    ],
+    ids=["json", "trimmed", "encoded", "long", "digits", "bytes", "float"],
+)
+@pytest.mark.sampled(every=4)
+async def test_a_row_that_was_never_seen_by_its_link_is_listed(service, expression, value):
+    await execute(service, ("CREATE TABLE note (n INTEGER PRIMARY KEY, owner, state, body)",))
+    await add_ann(service, (f"INSERT INTO note VALUES (1, 'ann', 'open', {expression})", value))
+    await execute(service, ("UPDATE note SET owner = NULL, state = 'done'",))
+    assert (await service.erase("ann", KEYS)).locations == ["store/rows/note"]
+
+
+@pytest.mark.parametrize("action", ["SET NULL", "CASCADE"])
+@pytest.mark.sampled(every=2)
+async def test_rows_are_found_before_a_foreign_key_changes_them(postgres, action):
+    database = postgres.database_with(
+        "CREATE TABLE customer (id int PRIMARY KEY, subject text); "
+        f"CREATE TABLE card (holder int REFERENCES customer ON DELETE {action}, data jsonb); "
+        "INSERT INTO card VALUES (NULL, '1')"
+    )
+    async with CoordinationService({"rows": PostgresStore(database)}, journal="memory:") as service:
+        await execute(
+            service,
+            ("INSERT INTO customer VALUES (7, 'ann')",),
+            ("INSERT INTO card VALUES (7, $1::text::jsonb)", '{"pin":"abcd","n":1}'),
+        )
+        if action == "SET NULL":
+            assert (await service.erase("ann", KEYS)).locations == ["store/rows/card"]
+            await execute(service, ("DELETE FROM card WHERE data <> '1'",))
+        assert (await service.erase("ann", KEYS)).is_complete
+
+
+async def test_a_deleted_row_without_ascii_text_is_not_listed(service):
+    await add_ann(service, ("INSERT INTO customer_address VALUES (1, 'ann', ?)", "東京 Ж"))
+    await service.erase("ann", KEYS)
+    await execute(service, ("DELETE FROM customer_address WHERE id = 1",))
+    await execute(service, ("INSERT INTO customer_address VALUES (2, 'ann', ?)", "大阪"))
+    await execute(service, ("DELETE FROM customer_address WHERE id = 2",))
+    assert (await service.erase("ann", KEYS)).is_complete
+
+
+async def test_a_renamed_table_is_listed(service):
+    await add_ann(service, ("INSERT INTO card VALUES (1, 'ann', 'abcd')",))
+    await execute(service, ("ALTER TABLE card RENAME TO old",), (TABLES[2],))
+    assert (await service.erase("ann", KEYS)).locations == ["store/rows/old"]
+
+
+@pytest.mark.parametrize("answer", ["checked", "confirmed"])
+@pytest.mark.sampled(every=2)
+async def test_free_space_is_listed_only_if_vacuum_may_change_rowids(service, tmp_path, answer):
+    await execute(
+        service,
+        ("CREATE TABLE tag (name TEXT PRIMARY KEY)",),
+        ("INSERT INTO tag (rowid, name) VALUES (5, 'tea')",),
+        ("CREATE TABLE log (line)",),
+        ("INSERT INTO log VALUES ('first'), ('second')",),
+    )
+    assert (await service.erase("ann", KEYS)).is_complete
+    rowids = "SELECT rowid FROM tag UNION ALL SELECT rowid FROM log"
+    assert [it["rowid"] for it in await service.stores["rows"].fetch(rowids)] == [5, 1, 2]
+    await execute(service, ("DELETE FROM log WHERE rowid = 1",))
+    assert (await service.erase("ann", KEYS)).locations == ["vacuum/rows"]
+    assert (await service.erase("ann", KEYS, **{answer: ["vacuum/rows"]})).is_complete
+
+
+async def test_the_key_of_a_row_without_a_subject_is_listed_once_the_row_is_gone(service):
+    keys = KEYS | {"files": "customers/{}.txt"}
+    async with service.transaction() as tx:
+        tx.on("rows").execute("INSERT INTO customer VALUES (7, 'ann', NULL)")
+        tx.on("files").put("customers/7.txt", "a secret")
+    await execute(service, ("UPDATE customer SET subject = NULL",))
+    assert "store/rows/7" in (await service.erase("ann", keys)).locations
+    await execute(service, ("DELETE FROM customer",))
+    assert (await service.erase("ann", keys)).locations == ["store/files/customers/7.txt"]
+
+
+@pytest.mark.parametrize(
+    ("id", "key", "value", "is_listed"),
+    [
+        ("tea", "thumbs/tea.png", "", True),
+        ("tea", "thumbs/teapot.png", "green tea", False),
+        ("c-1234", "letter", "about c-1234.", True),
+        ("7", "customers/7/photo.png", "", True),
+        ("7", "orders/7/photo.png", "7", False),
+        (USER.hex, "letter", f"?next=%2F{USER}", True),
+    ],
+)
+@pytest.mark.sampled(every=3)
+async def test_an_id_in_a_key_or_a_text_is_listed(service, id, key, value, is_listed):
+    await execute(service, ("CREATE TABLE customers (id TEXT PRIMARY KEY, subject)",))
+    await execute(service, ("INSERT INTO customers VALUES (?, 'ann')", id))
+    async with service.transaction("other") as tx:
+        tx.on("files").put(key, value)
+    receipt = await service.erase("ann", {"rows": "customers.id"})
+    assert receipt.locations == ["journal/other"] * is_listed
+
+
+@pytest.mark.parametrize(
+    ("table", "column"),
+    [
+        ("addresses", "address_id"),
+        ("shop_entries", "entry_id"),
+        ("people", "payer REFERENCES people"),
+    ],
+)
+@pytest.mark.sampled(every=2)
+async def test_a_column_that_refers_to_the_table_is_recognized(service, table, column):
+    await execute(
+        service,
+        (f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, subject)",),
+        (f"CREATE TABLE visit (n INTEGER PRIMARY KEY, {column})",),
+    )
+    await execute(service, (f"INSERT INTO {table} VALUES (7, 'ann')",))
+    async with service.transaction("visit") as tx:
+        tx.on("rows").execute("INSERT INTO visit VALUES (1, ?)", [7])
+    assert (await service.erase("ann", {"rows": f"{table}.id"})).locations == ["journal/visit"]
+
+
+@pytest.mark.parametrize("condition", ["NOT id = ?", "id <> ?", "NOT (id IN (?) OR 0)"])
+@pytest.mark.parametrize("id", [7, 7_000_000_000])
+@pytest.mark.sampled(every=5)
+async def test_a_statement_that_excludes_the_persons_row_is_kept(service, condition, id):
+    await execute(service, ("INSERT INTO customer VALUES (?, 'ann', NULL)", id))
+    async with service.transaction("other") as tx:
+        tx.on("rows").execute(f"UPDATE customer SET user_id = 1 WHERE {condition}", [id])
+    await service.erase("ann", KEYS)
+    assert await service.describe("other")
+
+
+async def test_a_short_number_in_a_column_named_like_the_subjects_is_certain(service):
+    await execute(service, ("INSERT INTO customer (id, user_id) VALUES (1, ?)", 7))
+    await execute(service, ("UPDATE customer SET subject = 'x' WHERE user_id = 7",))
+    receipt = await service.erase(7, KEYS, column="user_id")
+    assert receipt.is_complete and receipt.journal >= 2
+
+
+async def test_what_a_compensation_has_written_is_listed(service):
+    step = {"store": "rows", "type": "execute"}
+    undo = {"type": "execute", "statement": "INSERT INTO card (pin) VALUES ('abcd')"}
+    operations = [
+        {**step, "statement": "INSERT INTO customer VALUES (7, 'ann', 0)", "compensation": undo},
+        {**step, "statement": "INSERT INTO stock VALUES (100, 1)", "compensation": None},
+    ]
+    kind = CoordinationType.SAGA_ORCHESTRATION
+    await service.coordinate_transaction(CoordinationRequest("saga", kind, ["rows"], operations))
+    assert (await service.erase("ann", KEYS)).locations == ["store/rows/card"]
+
+
+@pytest.mark.parametrize("subject", ["ann", USER])
+@pytest.mark.parametrize("text", ['{{"to": "dear\\n{}"}}\n{{}}', "?next=%2Fusers%2F{}"])
+@pytest.mark.sampled(every=3)
+async def test_a_subject_after_an_escape_is_found(service, subject, text):
+    async with service.transaction() as tx:
+        tx.on("files").put("letter", text.format(subject))
+    receipt = await service.erase(subject, KEYS, confirmed=["journal"])
+    assert receipt.locations == ["store/files/letter"]
+
+
+async def test_an_empty_folder_that_is_named_after_an_id_is_removed(service, tmp_path):
+    await add_ann(service)
+    async with service.transaction() as tx:
+        tx.on("files").put("customers/7/name.txt", "a secret")
+    await service.erase("ann", KEYS | {"files": "customers/{}/name.txt"})
+    assert list((tmp_path / "files" / "customers").iterdir()) == []
+
+
+@pytest.fixture(params=[True, False], ids=["history", "no history"])
+async def memory(request, tmp_path):
+    rows, journal = SqliteStore(tmp_path / "facts.db"), tmp_path / "memory.db"
+    async with Memory(rows, journal=journal, history=request.param, graph=True) as memory:
+        yield memory
+
+
+def has_secret(folder):
+    # Closing a database's file in this process would release SQLite's locks on it.
+    return subprocess.run(["grep", "-rqs", "-D", "skip", "a secret", folder]).returncode == 0
+
+
+@pytest.mark.sampled(every=2)
+async def test_a_fact_that_has_lost_its_subject_is_listed(memory):
+    await memory.remember("home", "a secret", subject="ann")
+    await memory.put("home", "a newer secret")
+    assert (await memory.erase("ann")).locations == ["store/rows/home"]
+
+
+@pytest.mark.parametrize("forgotten", ["home", "summary"])
+@pytest.mark.sampled(every=3)
+async def test_a_forgotten_derived_fact_leaves_the_journal(memory, tmp_path, forgotten):
+    await memory.remember("home", "Rome", subject="ann")
+    await memory.remember("summary", "Italy", derived_from=["home"])
+    await memory.remember("digest", "a secret", derived_from=["summary"])
+    await memory.forget(forgotten)
+    assert (await memory.erase("ann")).is_complete
+    assert not has_secret(tmp_path)
+
+
+@pytest.mark.sampled(every=2)
+async def test_a_forgotten_fact_with_the_subject_in_its_metadata_is_erased(memory, tmp_path):
+    await memory.remember("note", "a secret", metadata={"by": "ann"})
+    assert (await memory.erase("ann")).locations == ["store/rows/note"]
+    await memory.forget("note")
+    assert (await memory.erase("ann")).is_complete
+    assert not has_secret(tmp_path)
+
+
+@pytest.mark.parametrize("memory", [True], indirect=True)
+async def test_the_history_of_someone_who_reuses_an_id_is_kept(memory, tmp_path):
+    for subject, text in ("carl", "Bern"), ("ann", "a secret"):
+        await memory.remember("home", text, subject=subject)
+        await memory.forget("home")
+    await memory.remember("home", "Oslo", subject="bob")
+    await memory.revise("home", "Bergen")
+    await memory.remember("summary", "Norway", derived_from=["home"])
+    assert (await memory.erase("ann")).is_complete
+    assert [it.text for it in await memory.history("home")] == ["Oslo", "Bergen"]
+    assert [len(await memory.changes(id)) for id in ("home", "summary")] == [4, 1]
+    assert not has_secret(tmp_path)
+
+
+@pytest.mark.parametrize("memory", [True], indirect=True)
+async def test_versions_that_a_revert_has_restored_are_erased(memory, tmp_path):
+    await memory.remember("home", "a secret", subject="ann")
+    await memory.put("home", "Bern")
+    await memory.put("home", "Oslo", subject="bob")
+    await memory.forget("home")
+    await memory.revert((await memory.changes("home", limit=1))[0].id)
+    assert (await memory.erase("ann")).is_complete
+    assert not has_secret(tmp_path)

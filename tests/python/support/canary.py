@@ -294,6 +294,8 @@ class World:
                     location = f"store/{name}/{table['name']}"
                     if "draft" in table["name"]:
                         location = f"drafts/{row.get('draft') or row['id']}"
+                    elif str(row.get("id")).endswith("-node"):
+                        location = f"store/{name}/{row['id']}"
                     texts[location] += repr(row)
         return texts
 
@@ -498,6 +500,7 @@ async def purchase(world: World, person: Person) -> None:
 
 async def run(world: World, person: Person) -> None:
     places = ["step", "large value", "stream", "caught error", "error", "message", "generation"]
+    places += ["traceback of an error", "traceback of a retried error"]
     in_arguments = ["children", "arguments", "draft"]
     where, id = person.random.choice([*places, *in_arguments, "label"]), person.new_id()
     is_error = "error" in where
@@ -699,8 +702,8 @@ async def pydantic_ai(world: World, person: Person) -> None:
 
 
 SHOP_WAYS = [
-    *(customer, reference, coordination, purchase, run, run, run, passed_on, debounced),
-    *(schedule, events, aggregate, draft, reverted_draft),
+    *(customer, reference, coordination, saga, purchase, run, run, run, passed_on),
+    *(debounced, schedule, events, aggregate, draft, reverted_draft),
 ]
 MEMORY_WAYS = [fact, forgotten_fact, derived_fact, drafted_fact, document, run]
 AGENT_WAYS = [conversation, session, langchain, llama_index, pydantic_ai]
