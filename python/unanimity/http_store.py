@@ -72,6 +72,8 @@ class HttpStore(IStorageStore):
         ...                               journal="memory:")
     """
 
+    _numbers_operations = True
+
     def __init__(
         self,
         url: str,

@@ -171,6 +171,7 @@ class NativeStore(IStorageStore):
     """The base class of the native stores. A store created before a fork can be used after it."""
 
     _kind: ClassVar[StoreKind]
+    _numbers_operations = True
     _native: _engine.NativeStore
 
     def __init__(self, native: _engine.NativeStore, name: str) -> None:

@@ -7,9 +7,9 @@
 //! Invariant: a left-behind lock is released only after the journal has confirmed that its
 //! coordination is not open.
 //!
-//! A repeated request is the same requester, so its locks can replace the orphaned ones; if its
-//! begin finds the coordination open, it keeps them until the end record. If no survivor has all
-//! stores, or the adopter dies, the locks stay.
+//! A repeated request is the same requester, so in a cluster its locks replace the orphaned ones;
+//! if its begin finds the coordination open, it keeps them until the end record. If no survivor has
+//! all stores, or the adopter dies, the locks stay.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -73,20 +73,14 @@ impl Core {
     pub(super) fn give_back(&self, id: &CoordinationId, grants: Vec<Grant>) {
         let Some(manager) = &self.ports.locks else { return };
         let requester = RequesterId::from(id);
-        let known: Vec<_> = grants.iter().map(|it| manager.has_superseded(&it.lock_id)).collect();
-        if !manager.keeps_orphaned() || known.iter().all(|it| *it == Some(false)) {
+        if !manager.keeps_orphaned() || !grants.iter().any(|it| manager.has_superseded(&it.lock_id))
+        {
             return release_grants(manager.as_ref(), &requester, &grants);
         }
-        let has_superseded = known.contains(&Some(true));
         let (this, manager, same_id) = (self.this.clone(), Arc::downgrade(manager), id.clone());
         let reply = Reply::new(move |found: Result<Option<Found>, EngineError>| {
-            let is_needed = match found {
-                Ok(found) => found.is_some_and(|found| found.stored.completed_at.is_none()),
-                // Otherwise a process that cannot reach its journal would keep the locks of every
-                // request that it rejects.
-                Err(_) => has_superseded,
-            };
-            if is_needed {
+            let is_open = |found: Found| found.stored.completed_at.is_none();
+            if found.map_or(true, |found| found.is_some_and(is_open)) {
                 if let Some(core) = this.upgrade() {
                     core.post(Message::KeepLocks { id: same_id, grants });
                 }

@@ -417,7 +417,7 @@ impl EngineState {
             return;
         }
         let keeps_orphaned = manager.keeps_orphaned();
-        let has_superseded = |grant: &Grant| manager.has_superseded(&grant.lock_id) == Some(true);
+        let has_superseded = |grant: &Grant| manager.has_superseded(&grant.lock_id);
         // An entry that is still waiting for a permit has not started anything.
         let is_released = |entry: &&Entry| {
             !keeps_orphaned

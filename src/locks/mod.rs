@@ -21,12 +21,13 @@
 //!    any thread, possibly before the method returns.
 //! 7. **A coordination's locks outlive its process.** When a session ends, the locks that it
 //!    acquired for a coordination ([`LockRequest::journal`]) are *orphaned*: the same requester
-//!    still holds them, and they are not granted to anyone else. The next grant of such a lock to
-//!    this requester, in any session, supersedes it. An orphaned lock is freed by releasing that
-//!    grant, or by [`LockManager::release_orphaned`]. Until then, the manager repeatedly notifies
-//!    the journal's engines through [`LockListener::left`]. A manager whose table is lost with its
-//!    process asks for the table's locks through [`LockListener::table_lost`], and grants nothing
-//!    new until [`LockManager::restore`] is called.
+//!    still holds them, and they are not granted to anyone else. This requester can be granted
+//!    the same lock again, in any session, and releasing that grant leaves the orphaned one in
+//!    place. It is freed by [`LockManager::release_all`] or [`LockManager::release_orphaned`].
+//!    Until then, the manager repeatedly notifies the journal's engines through
+//!    [`LockListener::left`]. A manager whose table is lost with its process asks for the table's
+//!    locks through [`LockListener::table_lost`], and grants nothing new until
+//!    [`LockManager::restore`] is called.
 //!
 //! Processes of older releases lose their locks with the session. In PostgreSQL they respect
 //! orphaned locks, because the rules are database functions; in a cluster the rule applies once
@@ -182,10 +183,10 @@ pub trait LockManager: Send + Sync {
         false
     }
 
-    /// Whether this grant may have superseded an orphaned lock, or `None` if the manager does not
-    /// keep track of that. Releasing such a grant leaves an open coordination without its lock.
-    fn has_superseded(&self, _lock_id: &LockId) -> Option<bool> {
-        None
+    /// Whether this grant has replaced an orphaned lock, as the rules of a cluster require.
+    /// Releasing such a grant leaves an open coordination without its lock.
+    fn has_superseded(&self, _lock_id: &LockId) -> bool {
+        false
     }
 
     /// Reacquires the locks of open coordinations, without a session, after

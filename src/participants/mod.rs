@@ -273,6 +273,17 @@ pub fn mistake_in(store: &dyn Participant, operation: &Operation) -> Option<Stri
     store.check_operation(operation).err()
 }
 
+/// Parses the time at which a store was created, which is its identity. An empty text is none.
+fn parse_creation(text: &str) -> Result<Option<Timestamp>, String> {
+    let invalid = |_| {
+        "it does not contain the time at which the store was created; restore it from a backup, \
+         or delete it if no coordination is open"
+            .to_owned()
+    };
+    let micros = Some(text.trim()).filter(|it| !it.is_empty()).map(str::parse).transpose();
+    Ok(micros.map_err(invalid)?.map(Timestamp))
+}
+
 /// The vote for an id that was already committed.
 pub(crate) fn committed_before(id: &CoordinationId) -> Vote {
     Vote::CommittedBefore {

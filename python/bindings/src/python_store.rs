@@ -46,6 +46,8 @@ pub(crate) struct PythonStore {
     compensable: HashSet<String>,
     /// The allowed types of a `compensation`, or `None` for any.
     compensation_types: Option<HashSet<String>>,
+    /// Whether the store's messages number the operations that it receives from 0.
+    numbers_operations: bool,
     /// Set if the store stands for a workflow.
     worker: Option<PythonWorker>,
 }
@@ -87,6 +89,7 @@ impl PythonStore {
             cancel,
             compensable: adapter.getattr("compensable")?.extract()?,
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
+            numbers_operations: adapter.getattr("numbers_operations")?.extract()?,
             worker: worker.map(|it| PythonWorker::adapt(bridge, it, owner.clone())).transpose()?,
             name,
         })
@@ -134,6 +137,27 @@ impl PythonStore {
             reply: CallReply::Acknowledgement(decision, reply),
         }));
     }
+}
+
+/// Makes a rejection name operations by their ids in the request. The store received only its own
+/// operations, so it has assigned other default ids.
+fn with_request_ids(call: &PrepareCall, reply: Reply<Vote>) -> Reply<Vote> {
+    let (request, store) = (Arc::clone(&call.request), call.store.clone());
+    reply.from_answer(move |vote| {
+        let Vote::Abort { reason } = vote else { return vote };
+        let prefix = format!("operation '{}:", request.id);
+        let corrected = |part: &str| {
+            let (number, rest) = part.split_once('\'')?;
+            let mut own = request.operations.iter().filter(|it| it.store == store);
+            let operation = own.nth(number.parse().ok()?)?;
+            let has_own_id = operation.body.get("operation_id").and_then(Value::as_text).is_some();
+            (!has_own_id).then(|| format!("operation '{}'{rest}", operation.id))
+        };
+        let mut parts = reason.split(&prefix);
+        let mut reason = parts.next().unwrap_or_default().to_owned();
+        reason.extend(parts.map(|it| corrected(it).unwrap_or_else(|| format!("{prefix}{it}"))));
+        Vote::Abort { reason }
+    })
 }
 
 impl Participant for PythonStore {
@@ -192,6 +216,7 @@ impl Participant for PythonStore {
             return reply.send(Vote::Abort { reason });
         };
         let request = Arc::clone(&call.request);
+        let reply = if self.numbers_operations { with_request_ids(&call, reply) } else { reply };
         self.bridge.push(Item::Call(Call {
             method: Arc::clone(method),
             attachment: call.attachment.clone(),

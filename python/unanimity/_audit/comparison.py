@@ -98,7 +98,9 @@ class Comparer:
     async def _list(self, spool: Spool, at: int) -> None:
         store = self._stores[at]
         async for page in store.pages():
-            await in_thread(spool.add, at, page)
+            # A content of NULL differs from all others, but the spool ignores a missing digest.
+            null = None if store.content is None else b""
+            await in_thread(spool.add, at, [(id, digest or null) for id, digest in page])
             self.report.keys[store.name] += len(page)
 
     # ---- open coordinations ---------------------------------------------------------------------
@@ -240,7 +242,7 @@ class Repair:
                 # The user's function failed for this id. The other ids are still repaired.
                 return f"it cannot be rebuilt: {type(error).__name__}: {error}"
             # Another caller may have written newer content since the read.
-            operations.insert(0, self.store.check(self.id, self.current))
+            operations.insert(0, self.store.lock(self.id, self.current))
         truth, store = self.truth.name, self.store.name
         request = CoordinationRequest(
             mint(),

@@ -46,6 +46,8 @@ class StoredContent:
     """A store's content for an id. The value is None if contents are not compared."""
 
     value: Any
+    version: str | None = None
+    """What a database compares to tell that the content is unchanged."""
 
     def __eq__(self, other: object) -> bool:
         # Compare digests, because `==` on numpy arrays returns an array.
@@ -96,6 +98,10 @@ class StoreKeys(ABC):
     @abstractmethod
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Return an operation that aborts the coordination if the content has changed."""
+
+    def lock(self, id: str, found: StoredContent | None) -> Operation:
+        """Like `check`, and keep others from changing the content until the coordination ends."""
+        return self.check(id, found)
 
     @abstractmethod
     def delete(self, id: str, found: StoredContent) -> list[Operation]:
@@ -174,7 +180,7 @@ class KeyValueKeys(StoreKeys):
 
     def write(self, id: str, found: StoredContent | None, value: Any) -> list[Operation] | None:
         """Write the value, if this store's contents are compared."""
-        if self.content is None:
+        if self.content is None or value is None:
             return None
         put = {"type": "put", "key": self._pattern.key_of(id), "value": value}
         return [self.check(id, found), put]
@@ -195,6 +201,21 @@ class TableKeys(StoreKeys):
     def _select(self) -> str:
         content = "" if self._content is None else f", {self._content}"
         return f"SELECT {self._table.id}{content} FROM {self._table.name} WHERE {self._table.id}"
+
+    @property
+    def _select_with_version(self) -> str:
+        table, columns = self._table, f"{self._content} AS c, {self._version} AS v"
+        return f"SELECT {table.id} AS i, {columns} FROM {table.name} WHERE {table.name}.{table.id}"
+
+    @property
+    def _version(self) -> str:
+        """An expression that changes with the content, whatever its type and collation."""
+        if self._table.is_postgres:
+            text = f"convert_to(CAST({self._content} AS TEXT), 'UTF8')"
+            return f"coalesce(encode(sha256({text}), 'hex'), '')"
+        if isinstance(self._table.store, SqliteStore):
+            return f"(typeof({self._content}) || hex({self._content}))"
+        return f"coalesce(sha2(concat({self._content}), 256), '')"
 
     async def pages(self) -> AsyncIterator[list[tuple[str, bytes | None]]]:
         """Yield all ids, in the order of the column's index."""
@@ -217,7 +238,7 @@ class TableKeys(StoreKeys):
                     f"column {self._table.id} of '{self.name}' contains bytes; use a view that "
                     "converts them to text"
                 )
-        return [(id, StoredContent(content[0] if content else None)) for id, *content in rows]
+        return [(id, StoredContent(*content or [None])) for id, *content in rows]
 
     def _native_ids(self, ids: list[str]) -> list[Any]:
         """Convert ids to the column's type, omitting those that it cannot hold."""
@@ -233,7 +254,8 @@ class TableKeys(StoreKeys):
         if self._has_numbers is None or not native_ids:
             return {}
         placeholders = ", ".join(self._table.placeholders(len(native_ids)))
-        rows = await self._rows(f"{self._select} IN ({placeholders})", native_ids)
+        select = self._select if self._content is None else self._select_with_version
+        rows = await self._rows(f"{select} IN ({placeholders})", native_ids)
         return {str(id): found for id, found in rows}
 
     async def present(self, ids: list[str], null_column: str | None = None) -> Collection[str]:
@@ -289,22 +311,33 @@ class TableKeys(StoreKeys):
             yield from change.values
 
     def check(self, id: str, found: StoredContent | None) -> Operation:
-        """Check that the row still exists, or is still absent."""
-        native_ids = self._native_ids([id])
-        # A non-numeric id cannot match any row of a numeric column.
-        condition = (
-            f"{self._table.id} = {self._table.placeholders(1)[0]}" if native_ids else "1 = 0"
-        )
-        return {
-            "type": "execute",
-            "statement": f"SELECT DISTINCT 1 FROM {self._table.name} WHERE {condition}",
-            "parameters": native_ids,
-            "expect_rows": 0 if found is None else 1,
-        }
+        """Check that the row is unchanged, or still absent."""
+        return self._check("SELECT DISTINCT 1 FROM {} WHERE {}", id, found)
+
+    def lock(self, id: str, found: StoredContent | None) -> Operation:
+        """Check and lock the row. A transaction in SQLite locks the entire file."""
+        if isinstance(self._table.store, SqliteStore) or found is None or found.version is None:
+            return self.check(id, found)
+        select = "SELECT DISTINCT 1 FROM (SELECT 1 AS one FROM {} WHERE {} FOR UPDATE) AS locked"
+        return self._check(select, id, found)
+
+    def _check(self, select: str, id: str, found: StoredContent | None) -> Operation:
+        condition, parameters = self._condition(id, found)
+        operation = self._table.execute(select.format(self._table.name, condition), *parameters)
+        return {**operation, "expect_rows": 0 if found is None else 1}
+
+    def _condition(self, id: str, found: StoredContent | None) -> tuple[str, list[Any]]:
+        """Match the row, if it still has this content."""
+        if not (native_ids := self._native_ids([id])):
+            # A non-numeric id cannot match any row of a numeric column.
+            return "1 = 0", []
+        if found is None or found.version is None:
+            return f"{self._table.id} = ?", native_ids
+        return f"{self._table.id} = ? AND {self._version} = ?", [*native_ids, found.version]
 
     def delete(self, id: str, found: StoredContent) -> list[Operation]:
-        """Delete the row."""
-        return self.delete_all([id])
+        """Delete the row, unless its content has changed."""
+        return [self.lock(id, found)] * (found.version is not None) + self.delete_all([id])
 
     def delete_all(self, ids: list[str]) -> list[Operation]:
         """Delete the rows."""
@@ -317,16 +350,9 @@ class TableKeys(StoreKeys):
             return None
         if isinstance(found.value, str) and isinstance(value, bytes):
             value = value.decode()
-        content, id_placeholder = self._table.placeholders(2)
-        return [
-            {
-                "type": "execute",
-                "statement": f"UPDATE {self._table.name} SET {self._content} = {content} "
-                f"WHERE {self._table.id} = {id_placeholder}",
-                "parameters": [value, *self._native_ids([id])],
-                "expect_rows": 1,
-            }
-        ]
+        condition, parameters = self._condition(id, found)
+        update = f"UPDATE {self._table.name} SET {self._content} = ? WHERE {condition}"
+        return [{**self._table.execute(update, value, *parameters), "expect_rows": 1}]
 
 
 def as_text(table: Table, column: str) -> str:

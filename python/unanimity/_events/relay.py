@@ -40,6 +40,8 @@ class Offer:
     """The number of attempts so far."""
     trouble: str | None = None
     """The error from the last attempt."""
+    is_invalid: bool = False
+    """Whether `trouble` says why no handler can receive the event."""
 
 
 class Relay:
@@ -97,6 +99,14 @@ class Relay:
 
     async def _handle(self, offer: Offer) -> bool:
         """Retry an event until it succeeds or runs out of attempts. Returns False if stopped."""
+        if offer.is_invalid:
+            _LOG.error(
+                "event %s was parked because %s; fix its publisher. The parked event has the "
+                "message's bytes in 'raw_message'",
+                offer.event_id,
+                offer.trouble,
+            )
+            return True
         while offer.attempts < self._attempts_max:
             async with self._concurrency:
                 if self._stopping.is_set():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 from .._base.batches import batches
@@ -22,6 +23,7 @@ _STORED = "stored"
 _BINARY_COLLATION = {False: "BINARY", True: '"C"'}
 _IDS_PER_QUERY = 1000
 _ROWS_PER_PAGE = 2000
+_STRING_OR_LARGE_FLOAT = re.compile(r'("[^"\\]*(?:\\.[^"\\]*)*")|[0-9.]+e\+[0-9]+')
 # Keys that need no escaping in a SQLite JSON path.
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_ -]+")
 # A relative tolerance, because SQLite may parse a decimal number as a neighbouring float.
@@ -103,8 +105,14 @@ class Rows:
         return [self._encoded(name, fact[name]) for name in self._columns]
 
     def _encoded(self, name: str, value: Any) -> Any:
-        # PostgreSQL accepts a dict as jsonb; SQLite needs text.
-        return json.dumps(value) if name == "metadata" and not self._table.is_postgres else value
+        if name != "metadata":
+            return value
+        text = json.dumps(value)
+        if not self._table.is_postgres:
+            return text
+        # `jsonb` would turn 1e+16 into an integer, but keeps a decimal point.
+        exact = _STRING_OR_LARGE_FLOAT.sub(lambda it: it[1] or f"{Decimal(it[0]):f}.0", text)
+        return value if exact == text else exact
 
     def insert(
         self, id: str, fact: Mapping[str, Any], further: Sequence[tuple[str, str, Any]] = ()

@@ -150,8 +150,6 @@ class VectorDatabase(Vectors):
         self._pattern = KeyPattern(pattern, "the keys of vectors")
         # A custom store may not support the `among` argument.
         self._takes_keys = "among" in inspect.signature(store.nearest).parameters
-        # For each vector name: 1 or -1 if a score is a cosine similarity or distance.
-        self._scales: dict[str | None, int | None] = {}
         self._is_sampled = self._has_other_order = False
 
     async def write(
@@ -326,9 +324,8 @@ class VectorDatabase(Vectors):
         found = await self.store.nearest(embedding, limit=limit, **more)
         scale = None
         if found and dense is not None and hasattr(self.store, "_cosine_scale"):
-            if dense[0] not in self._scales:
-                self._scales[dense[0]] = await in_thread(self.store._cosine_scale, dense[0])
-            scale = self._scales[dense[0]]
+            # The collection may have been created again with another metric since the last search.
+            scale = await in_thread(self.store._cosine_scale, dense[0])
         if scale is None:
             return [(match.key, match.score, None) for match in found]
         return [(it.key, it.score, it.score if scale > 0 else 1 - it.score) for it in found]

@@ -349,6 +349,8 @@ class PythonStore:
     compensable: set[str]
     compensation_types: set[str] | None
     list_is_exclusive: bool
+    numbers_operations: bool
+    """Whether the store's messages number the operations that it receives from 0."""
     worker: object | None = None
     """If the store stands for a workflow: the object that runs its code."""
 
@@ -357,6 +359,7 @@ class PythonStore:
         """Discover the methods that the object implements."""
         from .._runtime.one_at_a_time import OneAtATime
         from .._runtime.steps import CancellableSteps, as_step
+        from .projection_check import with_position_check
         from .upcasting import with_latest_events
 
         found = {own: own_method(store, own) for own in _METHODS}
@@ -370,7 +373,10 @@ class PythonStore:
         ):
             method = found[own]
             if method is not None:
-                found[own] = wrap(method if is_async(method) else calls.wrap(method, identify))
+                method = method if is_async(method) else calls.wrap(method, identify)
+                if own == "apply_event" and (read := getattr(store, "projected_position", None)):
+                    method = with_position_check(name, method, read)
+                found[own] = wrap(method)
         return cls(
             name,
             {own: (call, is_async(call)) for own, call in found.items() if call is not None},
@@ -378,6 +384,7 @@ class PythonStore:
             compensable=_types_in(store, "compensable_operations") or set(),
             compensation_types=_types_in(store, "compensation_types"),
             list_is_exclusive=getattr(store, "prepared_list_is_exclusive", False) is True,
+            numbers_operations=getattr(store, "_numbers_operations", False) is True,
         )
 
 

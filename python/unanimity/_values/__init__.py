@@ -35,7 +35,7 @@ from .operation_id import OperationId
 from .problems import Problem
 from .tags import TAG_NAME, Tagged, from_engine, to_engine
 
-__all__ = ["decode", "encode", "is_registered", "module_of", "register_type"]
+__all__ = ["decode", "encode", "is_registered", "module_of", "other_names_of", "register_type"]
 
 _Kind = TypeVar("_Kind")
 _Encoded: TypeAlias = "tuple[str | None, Any]"
@@ -236,6 +236,19 @@ def _name_of_main() -> str | None:
     return None if name == "__main__" else name
 
 
+def other_names_of(module: str) -> list[str]:
+    """Return the loaded modules that may be this one under another name.
+
+    The script `app/shop.py` is recorded as `shop`, and other programs import it as `app.shop`.
+    """
+    if "." not in module:
+        return [name for name in list(sys.modules) if name.endswith(f".{module}")]
+    if (file := getattr(sys.modules.get("__main__"), "__file__", None)) is None:
+        return []
+    path, parts = Path(file).absolute().with_suffix(""), tuple(module.split("."))
+    return ["__main__"] if path.parts[-len(parts) :] == parts else []
+
+
 # ---- paths and enums --------------------------------------------------------------------------
 
 
@@ -271,13 +284,20 @@ def _found(name: str) -> object:
     module, _, path = name.removesuffix(_MAIN).partition(":")
     module_names = [module, "__main__"] if module == _name_of_main() else [module]
     for module_name in reversed(module_names) if name.endswith(_MAIN) else module_names:
-        found: object = sys.modules.get(module_name)
-        for part in path.split("."):
-            # `getattr` would let a lazy module import what the name refers to.
-            found = getattr(found, "__dict__", {}).get(part)
-        if found is not None:
+        if (found := _attribute(module_name, path)) is not None:
             return found
-    return None
+    if "." not in module and not name.endswith(_MAIN):
+        return None
+    others = {id(it): it for other in other_names_of(module) if (it := _attribute(other, path))}
+    return others.popitem()[1] if len(others) == 1 else None
+
+
+def _attribute(module: str, path: str) -> object:
+    found: object = sys.modules.get(module)
+    for part in path.split("."):
+        # `getattr` would let a lazy module import what the name refers to.
+        found = getattr(found, "__dict__", {}).get(part)
+    return found
 
 
 def _as_enum(name: str, value: Any) -> Enum:
@@ -299,6 +319,15 @@ def _as_registered(name: str, value: Any) -> Any:
     for known in (name, plain, f"{plain}{_MAIN}"):
         if known in _registered_decoders:
             return _registered_decoders[known](value)
+    # One of the two programs may have run the module as a script; see `other_names_of`.
+    others = [
+        decode
+        for known, decode in _registered_decoders.items()
+        if (name.endswith(_MAIN) and known.endswith(f".{plain}"))
+        or (known.endswith(_MAIN) and plain.endswith(f".{known.removesuffix(_MAIN)}"))
+    ]
+    if len(others) == 1:
+        return others[0](value)
     raise LookupError(
         f"the type {plain!r} is not registered in this process; call unanimity.register_type "
         "before the service starts"

@@ -195,7 +195,7 @@ pub const LOCK_FUNCTIONS: Addition = Addition {
     // The number is the revision of the functions, and must match `added_functions.sql`.
     is_applied: "EXISTS (SELECT FROM pg_proc \
          WHERE oid = to_regprocedure('unanimity_lock_revision()') \
-         AND substring(prosrc FROM '[0-9]+')::int >= 7)",
+         AND substring(prosrc FROM '[0-9]+')::int >= 8)",
     sql: include_str!("../migrations/postgres/added_functions.sql"),
     without: "long lock queues are slow, and the locks of a dead process are released immediately",
 };

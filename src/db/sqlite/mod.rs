@@ -100,6 +100,12 @@ pub fn has_moved(connection: &Connection) -> bool {
     code == ffi::SQLITE_OK && has_moved != 0
 }
 
+/// Makes `last_insert_rowid()` return 0, as on a new connection.
+pub fn forget_last_rowid(connection: &Connection) {
+    // SAFETY: the connection is open, and no other thread uses it.
+    unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), 0) };
+}
+
 /// Opens a journal for writing, creating the file and its tables if needed.
 pub fn open_writer(location: &Location, options: &OpenOptions) -> Result<Connection, DbError> {
     open_writer_of(&JOURNAL, location, options)

@@ -4,7 +4,7 @@
 //!
 //! - A lock granted to a client that has disconnected is released.
 //! - When a client exits, the locks of its coordinations are *orphaned* (`left`). The coordination
-//!   keeps them until a live process acquires them or the engine releases them.
+//!   keeps them until the engine releases them.
 //! - A new server grants new locks only after the engine has restored the locks of the journal's
 //!   open coordinations, and every client has reported its locks or the grace period has expired.
 //!   Requests made by recovery do not wait for this.
@@ -218,6 +218,7 @@ impl LockServer {
                 local.release(&lock_id, &requester, reply);
             }
             Operation::ReleaseAll { requester } => {
+                self.release_orphaned(&requester);
                 let reply =
                     Reply::new(|result: Result<usize, _>| answer(result.map(Output::Count)));
                 local.release_all(&requester, reply);
@@ -285,15 +286,9 @@ impl LockServer {
         if is_cancelled {
             return answer(Err(LockError::Cancelled));
         }
-        let (pending_requests, server) = (Arc::clone(pending), Arc::downgrade(self));
-        let requester = requests.first().map(|request| request.requester.clone());
+        let pending_requests = Arc::clone(pending);
         let reply = Reply::new(move |result: Result<Vec<Grant>, LockError>| {
             lock(&pending_requests.stages).remove(&number);
-            if let (Ok(grants), Some(server), Some(requester)) =
-                (&result, server.upgrade(), &requester)
-            {
-                server.release_superseded(requester, grants);
-            }
             answer(result.map(Output::Granted));
         });
         let wait = self.local.acquire_many(requests, reply);
@@ -457,7 +452,7 @@ impl LockServer {
         }
     }
 
-    /// Releases the orphaned locks that are superseded by these grants to a live process.
+    /// Releases the locks that were restored as orphaned, but that a live process has reported.
     fn release_superseded(&self, requester: &RequesterId, grants: &[Grant]) {
         if !self.has_orphaned.load(Ordering::Acquire) {
             return;

@@ -167,6 +167,8 @@ fn a_new_server_grants_nothing_before_it_has_the_locks_of_open_coordinations() {
     let adopted = adopted.recv_timeout(LONG).unwrap().unwrap();
     assert!(waiting.try_recv().is_err());
     assert!(release(&one, &adopted[0].lock_id, "c-1"));
+    assert!(waiting.try_recv().is_err(), "a repeated request may release its grant");
+    release_all(&one, "c-1");
     waiting.recv_timeout(LONG).unwrap().unwrap();
 }
 

@@ -141,9 +141,9 @@ impl LockManager for ReplicatedLockManager {
         self.shared.log.keeps_orphaned_locks()
     }
 
-    fn has_superseded(&self, lock_id: &LockId) -> Option<bool> {
+    fn has_superseded(&self, lock_id: &LockId) -> bool {
         // A lock that was just lost is no longer known, so assume that it has.
-        Some(self.shared.lock().held.get(lock_id).is_none_or(|held| held.has_superseded))
+        self.shared.lock().held.get(lock_id).is_none_or(|held| held.has_superseded)
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {

@@ -116,6 +116,7 @@ impl Acquisition {
             let granted = node.acquire(session, may_wait, on_waiting).await?;
             if self.request.journal.is_some() {
                 node.create_persistent(session).await?;
+                self.shared.remember_paths(&self.request.requester, node.orphaned_companions());
             }
             Ok(granted)
         };

@@ -348,7 +348,7 @@ impl LockNode {
     }
 
     /// Creates a persistent companion for the granted node, so that the coordination keeps the lock
-    /// if the session ends. It replaces any orphaned companions of the same requester and mode.
+    /// if the session ends.
     pub(super) async fn create_persistent(
         &mut self,
         session: &Session,
@@ -373,16 +373,15 @@ impl LockNode {
                 }
             }
         }
-        let is_replaced = |name: &ChildName| {
-            name.companion_of().is_some_and(|beside| beside != self.tag)
-                && (name.mode, &name.requester_hash) == (self.mode, &self.requester_hash)
-        };
-        let entries = self.queue.entries().iter().filter(|entry| is_replaced(&entry.name));
-        let replaced: Vec<String> = entries.map(|entry| self.child_path(&entry.child)).collect();
-        for path in replaced {
-            session.delete(&path).await.map_err(attempt_error)?;
-        }
         Ok(())
+    }
+
+    /// The paths of the companions that ended sessions have left to the same requester.
+    pub(super) fn orphaned_companions(&self) -> Vec<String> {
+        let entries = self.queue.entries().iter().enumerate();
+        let own = entries.filter(|(_, entry)| entry.name.requester_hash == self.requester_hash);
+        let orphaned = own.filter(|(index, _)| self.queue.is_orphaned(*index));
+        orphaned.map(|(_, entry)| self.child_path(&entry.child)).collect()
     }
 
     /// Fetches the names of the blocking requesters from their nodes, for an error message.

@@ -153,9 +153,13 @@ impl SharedManager {
     }
 
     fn remember_orphaned(&self, held: &HeldLock) {
-        if let Some(persistent) = &held.persistent {
-            let requester = held.details.requester.clone();
-            lock(&self.left).entry(requester).or_default().insert(persistent.clone());
+        self.remember_paths(&held.details.requester, held.persistent.iter().cloned().collect());
+    }
+
+    /// Notes persistent nodes for [`Self::release_orphaned`].
+    pub(super) fn remember_paths(&self, requester: &RequesterId, paths: Vec<String>) {
+        if !paths.is_empty() {
+            lock(&self.left).entry(requester.clone()).or_default().extend(paths);
         }
     }
 

@@ -22,6 +22,7 @@ use crate::base::failpoint;
 use crate::db::private;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::time::Timestamp;
+use crate::participants::parse_creation;
 
 const STAGED: &str = "staged";
 /// The file that records when the metadata folder was created, in microseconds.
@@ -71,8 +72,7 @@ impl StagingArea {
                 }
             }
         }
-        let created = fs::read_to_string(own.join(CREATED)).ok();
-        let created_at = created.and_then(|text| text.parse().ok()).map(Timestamp);
+        let created_at = read_creation(&own.join(CREATED))?;
         for component in folder.split('/').chain([STAGED]) {
             own.push(component);
             make_folder(&own)?;
@@ -246,6 +246,16 @@ impl StagingArea {
         }
         disk::inherit_permissions(path, content)?;
         disk::rename(content, path)
+    }
+}
+
+/// Reads the store's identity. The file is empty until its creator has written it.
+fn read_creation(path: &Path) -> io::Result<Option<Timestamp>> {
+    let explain = |kind, what: String| io::Error::new(kind, format!("{}: {what}", path.display()));
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(explain(error.kind(), error.to_string())),
+        Ok(text) => parse_creation(&text).map_err(|what| explain(ErrorKind::InvalidData, what)),
     }
 }
 

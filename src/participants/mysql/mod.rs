@@ -49,6 +49,7 @@ use crate::base::failpoint;
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Decision};
+use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
 use self::delivery::PreparedConnections;
@@ -230,6 +231,7 @@ impl Dialect for MySql {
     type StepStart = ();
 
     const DATABASE: Database = Database::MySql;
+    const SYNTAX: Syntax = Syntax::Mysql;
     const KEEPS_CONNECTIONS: bool = true;
     const HAS_STATEMENT_TIMEOUT: bool = false;
     const IS_READ_ONLY: &'static str = "@@global.read_only";
@@ -248,6 +250,10 @@ impl Dialect for MySql {
 
     fn taints_session(statement: &str) -> bool {
         statement::taints_session(statement)
+    }
+
+    async fn reuse(store: &Store, lease: &mut Lease, statements: &[&str]) -> Result<(), String> {
+        store.pool.connector.forget_ids(lease.session(), statements).await
     }
 
     fn literal(text: &str) -> String {

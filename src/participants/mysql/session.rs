@@ -11,11 +11,13 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, Error, OptsBuilder};
 use tokio::time::timeout;
 
+use crate::participants::sql::generated_ids::contains;
 use crate::participants::sql::hex;
 use crate::participants::sql::pool::Connector;
 
 use super::one_phase::PREFIX;
 use super::server::Server;
+use super::statement::Words;
 use super::text::{self, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,6 +104,31 @@ impl Connector for MySqlConnector {
 }
 
 impl MySqlConnector {
+    /// Makes a session forget the ids of earlier transactions, if these statements may read them.
+    pub(super) async fn forget_ids(
+        &self,
+        session: &mut Session,
+        statements: &[&str],
+    ) -> Result<(), String> {
+        let has = |words: &[&str]| {
+            statements.iter().any(|text| words.iter().any(|word| contains(text, word)))
+        };
+        let reads_previous = has(&["previous"])
+            && statements.iter().any(|text| {
+                let words: Vec<String> = Words(text).collect();
+                words.windows(3).any(|it| it == ["previous", "value", "for"])
+            });
+        // MariaDB has no statement that makes a session forget the values of sequences.
+        let needs_new = reads_previous
+            || has(&["lastval", "currval"])
+            || has(&["last_insert_id", "@@identity"])
+                && text::run(&mut session.conn, "DO LAST_INSERT_ID(0)").await.is_err();
+        if needs_new {
+            *session = self.open().await?;
+        }
+        Ok(())
+    }
+
     async fn connect(&self) -> Result<Session, String> {
         let options = &self.server.options;
         let conn = match Conn::new(options.clone()).await {

@@ -6,9 +6,10 @@
 //! of the statement's other values. Invariant: an instant is either stored and compared correctly,
 //! or rejected.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 
@@ -20,6 +21,8 @@ use super::text::{self, column};
 
 /// The range of a `timestamp` column, which ends in 2038.
 const SECONDS: std::ops::Range<i64> = 1..2_147_483_648;
+/// The amounts by which time zones set their clocks back, in both directions.
+const SHIFTS: [i64; 6] = [-7200, -3600, -1800, 1800, 3600, 7200];
 /// The number of instants that one query checks.
 const INSTANTS_PER_QUERY: usize = 500;
 
@@ -44,7 +47,7 @@ impl Conversion {
         }
         let targets = placeholders::read(&mut session.conn, statement).await;
         let targets = targets.map_err(StatementError::Failed)?;
-        let mut moments = BTreeSet::new();
+        let (mut moments, stored) = (BTreeMap::new(), count_stored(statement));
         for (index, value) in rows.iter().flat_map(|row| row.iter().enumerate()) {
             match (moment(value), targets.get(index)) {
                 (Some(_), Some(Target::Unclear)) => {
@@ -56,12 +59,12 @@ impl Conversion {
                     )));
                 }
                 (Some(Timestamp(micros)), Some(Target::Timestamp)) => {
-                    moments.insert(micros.div_euclid(1_000_000));
+                    *moments.entry(micros.div_euclid(1_000_000)).or_default() |= index >= stored;
                 }
                 _ => {}
             }
         }
-        if session.zone == Zone::Named && !is_read(statement) {
+        if session.zone == Zone::Named {
             check_ambiguous_times(session, &moments).await?;
         }
         Ok(Self { targets })
@@ -80,18 +83,31 @@ fn moment(value: &Value) -> Option<Timestamp> {
     }
 }
 
-/// Rejects times in an hour that repeats when the clocks are set back, because the server would
-/// store the later instant for both.
+/// The number of placeholders before the statement's first condition.
+fn count_stored(statement: &str) -> usize {
+    if is_read(statement) {
+        return 0;
+    }
+    let head = tokens(statement, Syntax::Mysql).take_while(|it| !it.is(&["where", "join", "when"]));
+    head.filter(|token| token.kind == Kind::Placeholder).count()
+}
+
+/// Rejects times in an hour that repeats when the clocks are set back. The server would store the
+/// same instant for both, and let a condition match both. `seconds` says which ones are compared.
 async fn check_ambiguous_times(
     session: &mut Session,
-    seconds: &BTreeSet<i64>,
+    seconds: &BTreeMap<i64, bool>,
 ) -> Result<(), StatementError> {
-    let seconds: Vec<i64> = seconds.iter().copied().filter(|it| SECONDS.contains(it)).collect();
+    let seconds: Vec<_> = seconds.iter().filter(|(it, _)| SECONDS.contains(it)).collect();
     for seconds in seconds.chunks(INSTANTS_PER_QUERY) {
         let mut query = String::from("SELECT 0");
-        for second in seconds {
+        for (second, is_compared) in seconds {
             // Writing to a String cannot fail.
             let _ = write!(query, ", UNIX_TIMESTAMP(FROM_UNIXTIME({second})) = {second}");
+            for shift in SHIFTS.iter().filter(|_| **is_compared) {
+                let other = *second + shift;
+                let _ = write!(query, " AND FROM_UNIXTIME({second}) <> FROM_UNIXTIME({other})");
+            }
         }
         let answers = text::run(&mut session.conn, &query).await;
         let answers = answers.map_err(|failure| StatementError::Failed(failure.error))?;
@@ -99,10 +115,11 @@ async fn check_ambiguous_times(
         let is_lost =
             |index: &usize| row.and_then(|row| column(row, index + 1)).as_deref() == Some("0");
         if let Some(index) = (0..seconds.len()).find(is_lost) {
-            let moment = Timestamp(seconds[index] * 1_000_000).to_rfc3339();
+            let moment = Timestamp(seconds[index].0 * 1_000_000).to_rfc3339();
             return Err(StatementError::Refused(format!(
                 "has the datetime {moment} for a timestamp column, but that time is ambiguous \
-                 in the server's time zone; set the server's time_zone to '+00:00'"
+                 in the server's time zone; set the server's time_zone to '+00:00', or use \
+                 UNIX_TIMESTAMP(column) in a condition"
             )));
         }
     }

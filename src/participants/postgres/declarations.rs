@@ -71,6 +71,27 @@ pub(super) fn may_be_needed(text: &str, values: &[Value]) -> bool {
     })
 }
 
+/// The types to declare for a statement that is not described. Without one, `document - $1` would
+/// remove a key from a `jsonb` value for an int, instead of an element. Describing the statement
+/// would cost every `count - $1` a round trip, so that happens only if the server rejects the type.
+pub(super) fn guess(text: &str, values: &[Value]) -> Vec<Type> {
+    let is_int = |value: &Value| own_type(value) == Some(Type::INT4);
+    let mut types = Vec::new();
+    if text.contains('-') && values.iter().any(is_int) {
+        for Placeholder { index, span, usage, .. } in uses_in_expressions(text) {
+            let is_subtracted = text[..span.start].trim_end().ends_with('-');
+            if usage == Usage::ColumnOperand
+                && is_subtracted
+                && values.get(index).is_some_and(is_int)
+            {
+                types.resize(values.len(), UNSPECIFIED.clone());
+                types[index] = Type::INT4;
+            }
+        }
+    }
+    types
+}
+
 /// Returns the placeholders that are not just written to a column, and whose parameter has no cast.
 fn uses_in_expressions(text: &str) -> Vec<Placeholder> {
     let mut uses = placeholders(text, Syntax::Postgres);
@@ -89,7 +110,8 @@ fn needs(uses: &[Placeholder], inferred: &Description, row: &[Value]) -> Vec<Nee
     for Placeholder { index, usage, .. } in uses {
         if let Some(need) = needs.get_mut(*index)
             && let Some(own) = own_type(&row[*index])
-            && is_needed(&own, base(&inferred.parameters[*index]), *usage)
+            && let inferred = base(&inferred.parameters[*index])
+            && (is_needed(&own, inferred, *usage) || is_element(&own, inferred, *usage))
         {
             *need = Need::Own(own);
         }
@@ -167,6 +189,11 @@ fn is_needed(own: &Type, inferred: &Type, usage: Usage) -> bool {
         Type::INT8 | Type::FLOAT8 | Type::INTERVAL => !is_with_column,
         _ => is_free,
     }
+}
+
+/// Whether an int is subtracted from a `jsonb` column, for which the server infers a key.
+fn is_element(own: &Type, inferred: &Type, usage: Usage) -> bool {
+    (own, inferred, usage) == (&Type::INT4, &Type::TEXT, Usage::ColumnOperand)
 }
 
 /// Returns the type of a value, unless it behaves the same as text.

@@ -14,7 +14,7 @@ use crate::model::value::Value;
 use crate::participants::parameters::{AMBIGUOUS_LIST, MANY_HINT, has_list};
 use crate::participants::sql::statement::Statement;
 
-use super::declarations::Declared;
+use super::declarations::{Declared, guess};
 use super::descriptions::Description;
 use super::session::{Request, pipeline};
 use super::values::{Parameter, UNSPECIFIED, takes_list};
@@ -51,6 +51,8 @@ pub(super) fn with_types<'v>(
 struct BoundRow {
     values: Vec<Parameter>,
     declared: Declared,
+    /// The types to declare if the statement was not described.
+    guessed: Vec<Type>,
 }
 
 impl BoundRow {
@@ -60,11 +62,12 @@ impl BoundRow {
         declared: Option<&Declared>,
     ) -> Result<Self, String> {
         let declared = declared.cloned().flatten();
-        Ok(Self { values: bind(values, declared.as_deref().unwrap_or(inferred))?, declared })
+        let values = bind(values, declared.as_deref().unwrap_or(inferred))?;
+        Ok(Self { values, declared, guessed: Vec::new() })
     }
 
     fn with_types(&self) -> Vec<(&(dyn ToSql + Sync), Type)> {
-        with_types(&self.values, self.declared.as_ref().map_or(&[], |it| &it.declared))
+        with_types(&self.values, self.declared.as_ref().map_or(&self.guessed, |it| &it.declared))
     }
 }
 
@@ -83,7 +86,8 @@ impl<'a> Executions<'a> {
     /// value's encoding does.
     pub(super) fn without_description(statement: &Statement<'a>) -> Option<Self> {
         let values = statement.parameters.iter().map(Parameter::for_any_type);
-        let row = BoundRow { values: values.collect::<Option<_>>()?, declared: None };
+        let guessed = guess(statement.text, statement.parameters);
+        let row = BoundRow { values: values.collect::<Option<_>>()?, declared: None, guessed };
         let rows = if statement.is_empty_batch() { Vec::new() } else { vec![row] };
         Some(Self { text: statement.text, rows, parsed: None, columns: Vec::new() })
     }

@@ -43,6 +43,7 @@ use crate::db::postgres::migration::Change;
 use crate::db::postgres::{Canceller, Server, describe};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Decision};
+use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
 use self::gid::Gids;
@@ -207,6 +208,7 @@ impl Dialect for Postgres {
     type Slot = Slot;
 
     const DATABASE: Database = Database::Postgres;
+    const SYNTAX: Syntax = Syntax::Postgres;
     const KEEPS_CONNECTIONS: bool = false;
     const HAS_STATEMENT_TIMEOUT: bool = true;
     const IS_READ_ONLY: &'static str = "pg_is_in_recovery()";

@@ -36,6 +36,7 @@ use crate::db::postgres::{describe, one_sync};
 use crate::model::lock::Fence;
 use crate::participants::PrepareCall;
 use crate::participants::sql::AttemptError;
+use crate::participants::sql::generated_ids;
 use crate::participants::sql::statement::{Statement, refused};
 
 use super::declarations::{self, Declarations};
@@ -197,10 +198,15 @@ impl<'a> Transaction<'a> {
             && lease.session().is_direct
             && lease.session().has_login_role
             && !self.left().is_zero()
+            && !self.reads_ids()
             // The timeouts are set by a query, but transaction modes must be set before the first
             // query.
             && !self.statements.iter().any(|it| may_choose_modes(it.text) || self.is_described(it));
         fits.then(|| self.statements.iter().map(Executions::without_description).collect())?
+    }
+
+    fn reads_ids(&self) -> bool {
+        self.statements.iter().any(|statement| generated_ids::may_read(statement.text))
     }
 
     /// Whether the statement must be described before it is executed.
@@ -446,7 +452,9 @@ impl<'a> Transaction<'a> {
         lease.mark_dirty();
         let left = self.left();
         let session = lease.session();
-        let settings = format!("{};{}{SHOW}", session.timeouts(left), session.short_waits(left));
+        let forget = if self.reads_ids() { FORGET_IDS } else { "" };
+        let (timeouts, short_waits) = (session.timeouts(left), session.short_waits(left));
+        let settings = format!("{forget}{timeouts};{short_waits}{SHOW}");
         let is_fenced = !self.fences.is_empty();
         let raise =
             is_fenced.then(|| fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));
@@ -509,7 +517,12 @@ impl<'a> Transaction<'a> {
         // The errors that the server reports for a wrong number of parameters.
         let by_count = [SqlState::PROTOCOL_VIOLATION, SqlState::INDETERMINATE_DATATYPE];
         let is_by_count = error.code().is_some_and(|code| by_count.contains(code));
-        !self.is_sequential && (is_by_count || is_stale_plan(error))
+        let by_type = [SqlState::UNDEFINED_FUNCTION, SqlState::DATATYPE_MISMATCH];
+        let is_guessed =
+            |it: &Statement<'_>| !declarations::guess(it.text, it.parameters).is_empty();
+        let is_by_type = error.code().is_some_and(|code| by_type.contains(code))
+            && self.statements.iter().any(is_guessed);
+        !self.is_sequential && (is_by_count || is_by_type || is_stale_plan(error))
     }
 }
 
@@ -532,6 +545,10 @@ pub(crate) struct SessionSnapshot {
     path: String,
     role: String,
 }
+
+/// Makes `currval` and `lastval` fail until the transaction itself has used a sequence. Chaining
+/// keeps a pooler's session, and lets a later statement set the isolation level.
+pub(super) const FORGET_IDS: &str = "DISCARD SEQUENCES;COMMIT AND CHAIN;";
 
 const UNLOCK: &str = "SELECT pg_advisory_unlock_all()";
 

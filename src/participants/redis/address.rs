@@ -21,6 +21,19 @@ const SENTINEL_PORT: u16 = 26_379;
 const FORMS: &str = "the format is redis://user:password@host:6379/0, rediss:// for TLS, \
      redis+unix:///path/of/the/socket?db=0, or redis+sentinel://host1,host2/service/0";
 
+/// The options that this module or the driver applies.
+const APPLIED: &str = "db username password user pass port protocol ssl ssl_ca_certs ssl_certfile \
+     ssl_keyfile sentinel_username sentinel_password";
+/// Options of `redis-py` that only tune that client, so that one URL can serve both.
+const OF_CLIENT: &str = "socket_timeout socket_connect_timeout socket_keepalive socket_read_size \
+     socket_keepalive_options socket_type retry retry_on_timeout retry_on_error timeout \
+     max_connections health_check_interval decode_responses encoding_errors legacy_responses \
+     client_name lib_name lib_version single_connection_client";
+/// Options of `redis-py` whose absence a user may notice.
+const NOT_APPLIED: &str = "host path encoding ssl_cert_reqs ssl_check_hostname ssl_ca_data \
+     ssl_ca_path ssl_password ssl_min_version ssl_ciphers ssl_include_verify_flags \
+     ssl_exclude_verify_flags ssl_validate_ocsp ssl_validate_ocsp_stapled ssl_ocsp_expected_cert";
+
 /// A server's address and credentials.
 pub(super) struct Address {
     info: ConnectionInfo,
@@ -37,6 +50,7 @@ impl Address {
             None => (url.to_owned(), None),
         };
         let info = connection_info(&plain)?;
+        Query::of(&plain).check()?;
         let files = TlsFiles::of(&plain);
         let asks_for_tls = Query::of(&plain).text("ssl").is_some_and(|word| {
             matches!(word.to_ascii_lowercase().as_str(), "true" | "yes" | "on" | "1")
@@ -107,7 +121,17 @@ fn connection_info(url: &str) -> Result<ConnectionInfo, String> {
     if let Some(password) = query.text("password").filter(|_| settings.password().is_none()) {
         settings = settings.set_password(password);
     }
-    Ok(info.set_redis_settings(settings))
+    let authority = url.split(['/', '?', '#']).nth(2).unwrap_or_default();
+    let server = authority.rsplit('@').next().unwrap_or_default();
+    let has_port = !server.ends_with(']') && server.contains(':');
+    let address = match (query.text("port").filter(|it| !has_port && !it.is_empty()), info.addr()) {
+        (Some(port), ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. }) => {
+            let port = port.parse().map_err(|_| "has an invalid port in its query string")?;
+            with_host(info.addr(), host, port)
+        }
+        (_, address) => address.clone(),
+    };
+    Ok(info.set_addr(address).set_redis_settings(settings))
 }
 
 /// Formats a server's address for messages.
@@ -208,6 +232,25 @@ impl Query {
             |text: &str| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into();
         let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         Self(pairs.map(|(name, value)| (name.to_owned(), decoded(value))).collect())
+    }
+
+    /// Rejects an option that no client knows, which is probably a typo.
+    fn check(&self) -> Result<(), String> {
+        // `redis-py` drops an option without a value.
+        for (name, _) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
+            let is_in = |names: &str| names.split(' ').any(|known| known == name);
+            if is_in(NOT_APPLIED) {
+                tracing::warn!(
+                    option = name,
+                    "a RedisStore does not apply this option of its address; it uses UTF-8, and \
+                     verifies certificates with its own TLS settings"
+                );
+            } else if !is_in(APPLIED) && !is_in(OF_CLIENT) {
+                let known = APPLIED.replace(' ', ", ");
+                return Err(format!("has the unknown option {name:?}; the store applies {known}"));
+            }
+        }
+        Ok(())
     }
 
     fn text(&self, name: &str) -> Option<&String> {

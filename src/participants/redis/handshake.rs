@@ -16,7 +16,7 @@ use super::settings::{self, ConfigValues, Settings};
 use super::sync;
 use crate::base::clock::now;
 use crate::base::sync::lock;
-use crate::model::time::Timestamp;
+use crate::participants::parse_creation;
 
 /// The version of the data format that the scripts use.
 const VERSION: &str = "1";
@@ -54,7 +54,7 @@ pub(super) async fn settings(
         return Err(reason);
     }
     check_version(connection).await?;
-    note_creation(shared, &ask(connection, redis::cmd("GET").arg(CREATED_KEY)).await?);
+    note_creation(shared, &ask(connection, redis::cmd("GET").arg(CREATED_KEY)).await?)?;
     let values = ConfigValues {
         append_fsync: config(connection, "appendfsync").await,
         no_fsync_on_rewrite: config(connection, "no-appendfsync-on-rewrite").await,
@@ -64,8 +64,10 @@ pub(super) async fn settings(
 }
 
 /// Updates the store's identity from the value of [`CREATED_KEY`].
-pub(super) fn note_creation(shared: &SharedConnection, value: &Value) {
-    *lock(&shared.created_at) = text(value).parse().ok().map(Timestamp);
+pub(super) fn note_creation(shared: &SharedConnection, value: &Value) -> Result<(), String> {
+    let invalid = |what| format!("the key {CREATED_KEY} is damaged: {what}");
+    *lock(&shared.created_at) = parse_creation(&text(value)).map_err(invalid)?;
+    Ok(())
 }
 
 async fn config(connection: &mut MultiplexedConnection, name: &str) -> Option<String> {

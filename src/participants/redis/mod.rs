@@ -154,8 +154,7 @@ impl Inner {
     async fn read_identity(&self) -> Result<(), String> {
         let get = redis::cmd("GET").arg(CREATED_KEY).to_owned();
         let created = self.connection.ask(&get, deadline(ATTACH_TIMEOUT)).await;
-        handshake::note_creation(&self.connection, &created.map_err(CallError::message)?);
-        Ok(())
+        handshake::note_creation(&self.connection, &created.map_err(CallError::message)?)
     }
 
     async fn get(&self, key: &str) -> Result<Option<Value>, CallError> {

@@ -6,11 +6,13 @@
 
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::outcome::{Acknowledgement, Decision};
+use crate::model::sql::Syntax;
 use crate::model::value::Value;
 use crate::participants::barrier::BarrierState;
 use crate::participants::last_resource::LastResourceUse;
 use crate::participants::{DeliveryCall, EndedCoordination, PrepareCall, Rows};
 
+use super::generated_ids;
 use super::habits::{self, Database};
 use super::pool::Connector;
 use super::statement::Statement;
@@ -30,6 +32,7 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
     type Slot: Send;
 
     const DATABASE: Database;
+    const SYNTAX: Syntax;
     /// Whether a prepared transaction occupies its connection until it finishes.
     const KEEPS_CONNECTIONS: bool;
     /// Whether the server itself cancels a step's statement at the deadline.
@@ -44,6 +47,7 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
     fn query_refusal(statement: &str, parameters: &[Value]) -> Option<String> {
         Self::refusal(statement)
             .or_else(|| habits::refusal(statement, parameters, Some(false), Self::DATABASE))
+            .or_else(|| generated_ids::query_refusal(statement, Self::SYNTAX))
     }
 
     /// Rejects a value that no column can hold.
@@ -58,6 +62,16 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
     /// after use.
     fn taints_session(_statement: &str) -> bool {
         false
+    }
+
+    /// Prepares a reused connection for a transaction with these statements. If this fails, nothing
+    /// was changed.
+    fn reuse(
+        _store: &Store<Self>,
+        _lease: &mut Lease<Self>,
+        _statements: &[&str],
+    ) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(Ok(()))
     }
 
     /// Encodes a string as an SQL literal.

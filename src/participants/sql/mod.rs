@@ -12,6 +12,7 @@ mod cancellation;
 mod decision_row;
 mod dialect;
 pub(super) mod fencing;
+pub(super) mod generated_ids;
 pub(super) mod habits;
 mod in_flight;
 mod marker_gc;
@@ -220,6 +221,16 @@ impl<D: Dialect> Store<D> {
                 }
             });
         });
+    }
+
+    /// Leases a connection for a transaction with these statements.
+    async fn lease_for(&self, statements: &[&str], deadline: Instant) -> Result<Lease<D>, String> {
+        let mut lease = self.lease_until(deadline).await?;
+        if lease.was_idle() {
+            let reused = timeout_at(deadline, D::reuse(self, &mut lease, statements));
+            reused.await.map_err(|_| format!("{} did not respond in time", self.server()))??;
+        }
+        Ok(lease)
     }
 
     async fn deliver(&self, call: &DeliveryCall, decision: Decision) -> Acknowledgement {

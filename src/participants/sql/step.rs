@@ -33,6 +33,13 @@ pub(crate) enum StepError {
     Retry(StepAnswer),
 }
 
+fn statements_of(call: &ExecuteCall) -> Vec<&str> {
+    let body = &call.operation().body;
+    let undoing = body.get("compensation").and_then(|undoing| undoing.get("statement"));
+    let texts = [body.get("statement"), undoing].into_iter().flatten().filter_map(Value::as_text);
+    texts.collect()
+}
+
 /// A permanent failure: the step had no effect, and a retry would fail too.
 pub(crate) fn refused(message: String) -> StepError {
     StepError::Final(barrier::failed(message))
@@ -58,7 +65,7 @@ pub(super) async fn run<D: Dialect>(store: &Store<D>, call: &ExecuteCall) -> Ste
     let mut tries = 0;
     loop {
         tries += 1;
-        let mut lease = match store.lease_until(deadline).await {
+        let mut lease = match store.lease_for(&statements_of(call), deadline).await {
             Ok(lease) => lease,
             Err(reason) => return barrier::away(reason),
         };
@@ -157,9 +164,7 @@ impl<D: Dialect> StepAttempt<'_, D> {
 
     /// Returns the SQL of the operation and of its compensation.
     pub(crate) fn statements(&self) -> impl Iterator<Item = &str> {
-        let body = &self.call.operation().body;
-        let undoing = body.get("compensation").and_then(|undoing| undoing.get("statement"));
-        [body.get("statement"), undoing].into_iter().flatten().filter_map(Value::as_text)
+        statements_of(self.call).into_iter()
     }
 
     /// Returns a statement that reads the operation's barrier rows.

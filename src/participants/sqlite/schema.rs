@@ -122,13 +122,15 @@ pub(super) fn create(connection: &Connection, wanted: Option<bool>) -> rusqlite:
 }
 
 /// When the tables were created, if that was recorded.
-pub(super) fn created_at(connection: &Connection) -> rusqlite::Result<Option<Timestamp>> {
+pub(super) fn created_at(connection: &Connection) -> Result<Option<Timestamp>, String> {
     let text: Option<String> = connection
         .query_row("SELECT value FROM unanimity_settings WHERE name = 'created_at'", [], |row| {
             row.get(0)
         })
-        .optional()?;
-    Ok(text.and_then(|text| text.parse().ok()).map(Timestamp))
+        .optional()
+        .map_err(|error| error.to_string())?;
+    crate::participants::parse_creation(&text.unwrap_or_default())
+        .map_err(|what| format!("the row 'created_at' of unanimity_settings is damaged: {what}"))
 }
 
 /// Returns the file's staged row, regardless of its owner.

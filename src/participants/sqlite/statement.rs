@@ -14,10 +14,12 @@ use serde::Serialize;
 use super::decimals::with_casts;
 use super::foreign_keys;
 use super::schema::TABLES;
+use crate::db::sqlite::forget_last_rowid;
 use crate::model::operation::Operation;
 use crate::model::sql::{Kind, Syntax, tokens};
 use crate::model::value::{Typed, Value};
 use crate::participants::parameters::{self, AMBIGUOUS_LIST};
+use crate::participants::sql::generated_ids;
 use crate::participants::sql::habits::{self, Database};
 use crate::participants::sql::statement as sql;
 use crate::participants::{PrepareCall, Rows};
@@ -211,6 +213,7 @@ pub(super) fn apply(
     statements: &[Statement],
     call: Option<&PrepareCall>,
 ) -> Result<(), String> {
+    forget_last_rowid(connection);
     for (index, statement) in statements.iter().enumerate() {
         let refuse = |what: String| {
             format!("operation '{}' (statement {index} of this store): {what}", statement.operation)
@@ -385,7 +388,8 @@ pub(super) fn query(
     parameters: &[Value],
 ) -> Result<Rows, String> {
     check_first_word(text).map_err(|what| format!("the query {what}"))?;
-    if let Some(what) = habits::refusal(text, parameters, Some(false), Database::Sqlite) {
+    let refusal = habits::refusal(text, parameters, Some(false), Database::Sqlite);
+    if let Some(what) = refusal.or_else(|| generated_ids::query_refusal(text, Syntax::Sqlite)) {
         return Err(format!("the query {what}"));
     }
     for (index, value) in parameters.iter().enumerate() {

@@ -10,6 +10,7 @@ use super::schema::Owner;
 use super::statement::{self as statement, ExecuteError, Statement};
 use super::writer::{Writer, is_busy};
 use crate::base::failpoint;
+use crate::db::sqlite::forget_last_rowid;
 use crate::model::step::{StepAnswer, Work};
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
@@ -218,6 +219,7 @@ fn perform(
 
 /// Runs a statement, and returns its result.
 fn run(connection: &Connection, statement: &Statement) -> Result<Value, PerformError> {
+    forget_last_rowid(connection);
     let has_rows = statement.executions().len() == 1 || has_returning(&statement.text);
     let rows_max = if has_rows { barrier::RESULT_ROWS_MAX + 1 } else { 0 };
     let refused = |what| PerformError::Refused(format!("was rejected: {what}"));

@@ -319,7 +319,7 @@ impl Writer {
                     "the writer lock is held by another process, or by another store in this \
                      process"
                         .clone_into(&mut self.blocker);
-                    return;
+                    return self.reject_second_store();
                 }
                 Err(error) => {
                     self.blocker = format!("cannot lock the lock file: {error}");
@@ -333,6 +333,26 @@ impl Writer {
             if let Some(waiting) = unfinished {
                 return self.waiting.push_front(waiting);
             }
+        }
+    }
+
+    /// Rejects a transaction that another store has prepared in this file. It would wait for itself.
+    fn reject_second_store(&mut self) {
+        // After an error, the request waits until the next attempt.
+        let Ok(Some(row)) = schema::any_staged(&self.connection) else { return };
+        let is_sibling = row.cluster == self.owner.cluster.as_str() && !row.is_of(&self.owner);
+        let Some(id) = CoordinationId::new(&row.transaction).ok().filter(|_| is_sibling) else {
+            return;
+        };
+        let index = self.waiting.iter().position(|waiting| waiting.prepares(&id));
+        if let Some(waiting) = index.and_then(|index| self.waiting.remove(index)) {
+            waiting.refuse(&format!(
+                "the stores '{}' and '{}' use the same file, {}, so one transaction cannot use \
+                 both; send all of its statements to one of them",
+                row.store,
+                self.owner.store,
+                self.path.display()
+            ));
         }
     }
 

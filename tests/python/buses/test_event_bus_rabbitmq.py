@@ -277,6 +277,27 @@ def test_programs_in_other_languages_publish_and_read_plain_json(
 
 
 @needs_server
+async def test_a_message_with_invalid_utf8_is_parked_unchanged(
+    source: str, rabbitmq: RabbitMqServer
+) -> None:
+    import aiormq
+
+    inbox = Inbox()
+    bodies = [json.dumps(event(it, "one"), ensure_ascii=False) for it in ("Zoë", "next \ufffd")]
+    async with make_bus(source) as bus:
+        await bus.subscribe("TOLD", inbox, group="workers")
+        connection = await aiormq.connect(rabbitmq.url)
+        channel = await connection.channel()
+        for body in (bodies[0].encode("latin-1"), bodies[1].encode()):
+            await channel.basic_publish(body, exchange=bus._names.exchange, routing_key="0.TOLD")
+        await connection.close()
+        assert await inbox.until(1) == ["next \ufffd"]
+        [parked] = await bus.parked()
+        assert parked.event["raw_message"] == bodies[0].encode("latin-1")
+        assert "not valid UTF-8" in repr(parked)
+
+
+@needs_server
 def test_server_rejections_are_reported_immediately(source: str, rabbitmq: RabbitMqServer) -> None:
     async def scenario() -> None:
         for url, words in (

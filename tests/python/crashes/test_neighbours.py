@@ -7,6 +7,7 @@ same lines in the same order.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import time
@@ -21,8 +22,9 @@ import pytest
 import suite
 from lock_backends import lock_ensemble
 from postgres_cluster import PostgresCluster
-from raft_cluster import NodeDied, NodeProcess, RaftCluster
+from raft_cluster import NodeDied, NodeError, NodeProcess, RaftCluster
 from suite import SUPPORT
+from unanimity import PostgresLockManager
 from waiting import eventually
 
 SCRIPT = SUPPORT / "neighbour.py"
@@ -57,13 +59,13 @@ class Street:
             address = database(request) if of_server else str(folder / "journal.db")
             self._more["journal"] = address
 
-    def neighbour(self) -> NodeProcess:
+    def neighbour(self, **more: Any) -> NodeProcess:
         """Start another service."""
         if self._cluster is not None:
             node = self._idle.pop()
         else:
             name = f"n{len(self._nodes)}"
-            node = NodeProcess({"node_id": name, **self._more}, self.folder / f"{name}.log")
+            node = NodeProcess({"node_id": name, **self._more, **more}, self.folder / f"{name}.log")
             node.script = SCRIPT
             self._nodes.append(node)
             node.spawn()
@@ -187,6 +189,51 @@ def test_a_lock_free_read_sees_no_partial_work_of_a_killed_process(
     dying.kill()
     assert died(cut_off)
     assert reading.result(90) == [["before", "first"]] * 2
+
+
+async def acquire_and_release(dsn: str, resource: str, requester: str) -> None:
+    async with PostgresLockManager(dsn) as manager:
+        granted = await manager.acquire_lock(resource, "exclusive", requester, 30)
+        assert await manager.release_lock(granted.lock_id, requester)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("journal", "locks"), [it for it in PLACES if it[0] != "cluster"])
+def test_a_repeated_request_leaves_the_locks_of_an_open_transaction(
+    streets: Any, journal: str, locks: str
+) -> None:
+    street = streets(journal, locks)
+    # The survivor lacks a store, so it cannot finish the transaction.
+    dying, living = street.neighbour(), street.neighbour(stores=["left"])
+    dying.ask("stick", "right", "commit", "hang")
+    cut_off = dying.begin("write", "first", "k")
+    street.wait_until_stuck("right")
+    dying.kill()
+    assert died(cut_off)
+    seconds = 5 if locks == "zookeeper" else 0.5
+
+    def check_locked(name: str) -> None:
+        with pytest.raises(NodeError, match="lock"):
+            living.ask("write_left", name, ["k"], seconds)
+
+    check_locked("before")
+    if locks == "postgres":
+        # A process that gets no response releases what it may have been granted.
+        asyncio.run(acquire_and_release(living.options["server"], "left/k", "first"))
+        check_locked("after-release")
+    living.begin("write_left", "first", ["k"], 0.5).exception(60)
+    check_locked("after")
+    # This request gets the first of its locks, and gives up waiting for the second.
+    blocker = street.neighbour(stores=["left"])
+    blocker.ask("stick", "left", "prepare", "hang")
+    blocker.begin("write_left", "blocker", ["z"], 60)
+    street.wait_until_stuck("left")
+    living.begin("write_left", "first", ["k", "z"], 0.5).exception(60)
+    check_locked("after-timeout")
+    street.neighbour()
+    assert living.ask("write_left", "last", ["k"], 60) == "committed"
+    assert street.lines("left", "k") == ["first", "last"]
+    assert street.lines("right", "k") == ["first"]
 
 
 def test_a_new_process_sees_no_partial_work_of_a_killed_one(streets: Any) -> None:

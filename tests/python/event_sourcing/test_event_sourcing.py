@@ -326,6 +326,35 @@ def test_a_parked_projection_waits_for_redrive_and_the_others_go_on(
     asyncio.run(run())
 
 
+class CheckedBalances(Balances):
+    def projected_position(self) -> int | None:
+        return max(self.positions(), default=None)
+
+
+@pytest.mark.sampled(every=3)
+async def test_an_empty_store_does_not_continue_a_projection(make_service: MakeService) -> None:
+    right, mistyped, new = CheckedBalances(), CheckedBalances(), CheckedBalances()
+    async with make_service({"balances": right}) as service:
+        await append(service, "c1", deposit("ada", 1))
+
+        async def is_saved() -> bool:
+            return [it.position for it in await service.projections()] == [1]
+
+        await until(is_saved, "the journal has the position")
+    async with make_service({"balances": mistyped}) as service:
+        await append(service, "c2", deposit("ada", 2))
+        assert mistyped.sums == {}
+        [letter] = await service.dead_letters()
+        assert "path or address is wrong" in letter.error_message
+    async with make_service({"balances": right}) as service:
+        assert await service.redrive("projection:balances")
+        await append(service, "c3", deposit("ada", 4))
+        assert right.positions()[-2:] == [2, 3]
+    async with make_service({"balances": new}) as service:
+        assert await service.rebuild_projection("balances") == 3
+        assert new.sums == {"ada": 7}
+
+
 @pytest.mark.sampled(every=3)
 def test_a_projection_is_rebuilt_while_events_are_appended(make_service: MakeService) -> None:
     async def run() -> None:

@@ -15,6 +15,7 @@ import pytest
 from cli_journals import run
 from postgres_cluster import PostgresCluster
 from redis_server import RedisServer
+from sql_databases import KINDS, Database
 from unanimity import (
     CoordinationService,
     CoordinationType,
@@ -25,7 +26,14 @@ from unanimity import (
 )
 from unanimity._facts.marks import NOTED_IDS
 from unanimity.staged import StagedStore
-from unanimity.stores import FileStore, MemoryStore, PostgresStore, RedisStore, SqliteStore
+from unanimity.stores import (
+    FileStore,
+    MemoryStore,
+    MySqlStore,
+    PostgresStore,
+    RedisStore,
+    SqliteStore,
+)
 
 PERSON = "Augusta Ada Byron"
 KEYS = {"rows": "facts.id", "files": "facts/{}.txt", "cache": "fact:{}"}
@@ -208,6 +216,39 @@ def test_a_repair_does_not_delete_what_was_written_again_meanwhile(tmp_path: Pat
             assert await stores["cache"].get("fact:7") == "new"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_repair_does_not_overwrite_a_concurrent_update(kind: str, request):
+    databases = {"truth": Database(kind, request), "copy": Database(kind, request)}
+    make = {"postgres": PostgresStore, "mysql": MySqlStore, "sqlite": SqliteStore}[kind]
+    stores = {name: make(it.address, name) for name, it in databases.items()}
+    keys, contents = dict.fromkeys(stores, "facts.id"), dict.fromkeys(stores, "body")
+    for database in databases.values():
+        database.sql("CREATE TABLE facts (id int PRIMARY KEY, body text)")
+
+    def bodies() -> list[str]:
+        return [it.sql("SELECT body FROM facts")[0]["body"] for it in databases.values()]
+
+    async with CoordinationService(stores, journal="memory:") as service:
+        real = service.coordinate_transaction
+        # The default collation of MySQL ignores the case, and trailing spaces.
+        for old, changed, new in ("b", "copy", "B "), (None, "copy", ""), ("b", "truth", "A"):
+            for database, body in zip(databases.values(), ("a", old), strict=True):
+                database.sql("DELETE FROM facts")
+                database.sql("INSERT INTO facts VALUES (1, ?)", [body])
+
+            async def after_an_update(request: Any, changed=changed, new=new) -> Any:
+                service.coordinate_transaction = real  # type: ignore[method-assign]
+                databases[changed].sql("UPDATE facts SET body = ?", [new])
+                return await real(request)
+
+            service.coordinate_transaction = after_an_update  # type: ignore[method-assign]
+            found = await service.compare(keys, truth="truth", contents=contents, repair=True)
+            assert bodies() == (["a", new] if changed == "copy" else [new, old])
+            assert found.repaired == 0
+            found = await service.compare(keys, truth="truth", contents=contents, repair=True)
+            assert (found.repaired, len(set(bodies()))) == (1, 1)
 
 
 def test_bad_places_are_named(tmp_path: Path):
@@ -402,10 +443,9 @@ def test_an_erasure_reports_data_that_it_cannot_remove(tmp_path: Path):
             await other.wait_for("mail-1", 60)
         async with CoordinationService(stores_in(tmp_path), journal=journal) as service:
             receipt = await service.erase(PERSON, KEYS)
-            # The table has rowids that VACUUM may change.
-            [journal_words, _, file_words] = receipt.left
+            [journal_words, _] = receipt.left
             assert receipt.locations == ["journal/mail-1", "store/mail/letter"]
-            assert "1 coordination with steps" in journal_words and "VACUUM" in file_words
+            assert "1 coordination with steps" in journal_words
             assert await service.describe("mail-1") is not None
 
     asyncio.run(main())
@@ -465,7 +505,7 @@ def test_an_unavailable_store_is_reported_with_the_progress_so_far(tmp_path: Pat
             (tmp_path / "j.db-replaced-20300101T111123Z").mkdir()
             receipt = await service.erase(PERSON, keys)
             assert ([one.deleted for one in receipt.stores], shelf.things) == ([0, 1], {})
-            [cache, files, replaced] = [text for text in receipt.left if "VACUUM" not in text]
+            [cache, files, replaced] = receipt.left
             assert "data in store 'cache'" in cache and "data in store 'files'" in files
             assert replaced == (
                 f"{tmp_path}/j.db-replaced-20300101T111123Z, the journal from before a restore; "
@@ -502,7 +542,9 @@ def test_data_changed_together_with_a_persons_facts_is_reported(tmp_path: Path):
             async with service.transaction() as tx:
                 tx.add("notes", "put", key="of somebody else", value="tea")
             receipt = await service.erase(PERSON, keys)
-            left = [text.partition(":")[0] for text in receipt.left if "VACUUM" not in text]
+            *left, uncertain = [text.partition(":")[0] for text in receipt.left]
+            # The last value equals the id.
+            assert uncertain.startswith("1 coordination that may be about the person")
             assert left == [
                 "other data in store 'files'",
                 "other data in store 'rows'",

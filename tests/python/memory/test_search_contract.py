@@ -309,3 +309,26 @@ async def test_searches_see_one_version_of_a_document_while_writers_replace_it(m
         check(lambda: store.asimilarity_search("ann", 9, words=True), ["ann", "bob"]),
     )
     assert "have no embedding" not in caplog.text
+
+
+@pytest.mark.long("clients")
+async def test_similarities_follow_a_collection_that_is_created_again(tmp_path, request):
+    vectors = make_store("qdrant-Cosine", "vectors", tmp_path, request)
+    async with Memory(SqliteStore(tmp_path / "rows.db"), vectors, journal="memory:") as memory:
+        for metric in ("Cosine", "Euclid", "Dot", "Cosine"):
+            vectors.client.delete_collection("facts")
+            vectors.client.create_collection(
+                "facts", vectors._models.VectorParams(size=2, distance=metric)
+            )
+            await memory.put("a", metric, [3.0, 4.0])
+            [found] = await memory.recall([2.0, 0.0])
+            assert found.similarity == pytest.approx(0.6), metric
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_a_large_float_in_metadata_stays_a_float(kind, tmp_path, request):
+    metadata = {"big": [1e16, -1.5e300], "int": 10**17, "small": 1e-7, "text": '\\"1e+16'}
+    async with Memory(make_store(kind, "rows", tmp_path, request), journal="memory:") as memory:
+        await memory.put("a", "text", None, metadata)
+        [found] = await memory.recall(where={"int": 10**17})
+        assert repr(sorted(found.metadata.items())) == repr(sorted(metadata.items()))

@@ -79,6 +79,10 @@ def test_postgres_expressions_match_psycopg(route: str, request: pytest.FixtureR
         ("day = ?", [NOON]),
         ("day BETWEEN ? AND ?", [NOON, date(2031, 1, 1)]),
         ("doc ->> ?", [1]),
+        ("doc - ?", [1]),
+        ("doc - ?", ["a"]),
+        ("t.doc - ? - ?", [-1, "a"]),
+        ("n - ?", [1]),
         ("substring(name FROM ?)", [2]),
         ("least(?, ?, ?)", [9, None, 10]),
         ("greatest(?, ?)", [9, "10"]),
@@ -128,6 +132,9 @@ def test_postgres_still_converts_values_for_text(
             await served.execute(route, "UPDATE t SET name = coalesce(?, ?)", [7, "none"])
             statement = "UPDATE t SET n = 1 WHERE name = ? AND name = lower(?) AND ? < ?"
             await served.execute(route, statement, [7, 7, 9, 10])
+            database.sql("CREATE TABLE prices AS SELECT 5::money AS price")
+            await served.execute(route, "UPDATE prices SET price = price - ?", [2])
+            assert database.sql("SELECT price::numeric FROM prices") == [{"price": 3}]
             with pytest.raises(TransactionAborted, match="integer"):
                 await served.execute(route, "UPDATE t SET n = ?", [2.5])
             assert database.sql("SELECT * FROM t") == [{"name": "7", "n": 1}]
@@ -153,3 +160,13 @@ def test_sqlite_keeps_the_digits_of_a_decimal_in_text(request: pytest.FixtureReq
                 assert database.sql("SELECT price FROM t") == [{"price": expected}]
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("route", ROUTES)
+async def test_an_int_removes_an_element_of_jsonb(route: str, request: pytest.FixtureRequest):
+    database = Database("postgres", request)
+    database.sql("""CREATE TABLE t AS SELECT '["a", "b", "0", "1"]'::jsonb AS doc""")
+    async with database.served() as served:
+        for value, left in ((1, ["a", "0", "1"]), ("1", ["a", "0"]), (0, ["0"])):
+            await served.execute(route, "UPDATE t SET doc = doc - ?", [value])
+            assert database.sql("SELECT doc FROM t") == [{"doc": left}]

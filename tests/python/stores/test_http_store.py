@@ -33,6 +33,7 @@ from unanimity import (
     Permanent,
     PrepareRequest,
     StoreError,
+    TransactionAborted,
     http_store,
 )
 from unanimity._stores import FencingToken
@@ -40,6 +41,7 @@ from unanimity._stores.http_app import Refusal
 from unanimity.http_store import HttpStore, store_app
 from unanimity.stores import MemoryStore, SqliteStore
 from unanimity.testing import StoreWords, check_store
+from waiting import until
 
 
 @pytest.fixture
@@ -309,6 +311,27 @@ def test_a_native_store_behind_the_application_does_and_undoes_steps(tmp_path: P
         await rows.close()
 
     asyncio.run(work())
+
+
+async def test_a_rejection_names_the_operation_as_the_request_does() -> None:
+    import uvicorn
+
+    port, app = free_port(), store_app(MemoryStore("there"))
+    server = uvicorn.Server(uvicorn.Config(app, port=port, log_config=None, lifespan="off"))
+    serving = asyncio.ensure_future(server.serve())
+    await until(lambda: server.started, "the server starts")
+    stores = {"here": MemoryStore("here"), "there": HttpStore(f"http://127.0.0.1:{port}")}
+    try:
+        async with CoordinationService(stores, journal="memory:") as service:
+            for name, more, expected in ("t", {}, "t:2"), ("u", {"operation_id": "u:7"}, "u:7"):
+                with pytest.raises(TransactionAborted, match=f"operation '{expected}'"):
+                    async with service.transaction(coordination_id=name) as tx:
+                        tx.add("here", "put", key="a", value=1)
+                        tx.add("there", "put", key="a", value=1)
+                        tx.add("there", "check", key="b", value=1, **more)
+    finally:
+        server.should_exit = True
+        await serving
 
 
 # --- the application ---------------------------------------------------------------------------

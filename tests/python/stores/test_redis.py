@@ -147,6 +147,21 @@ def test_bad_arguments_are_refused_at_once_and_quote_no_password() -> None:
         assert "secret" not in str(caught.value)
 
 
+async def test_options_of_the_address_are_checked(redis: RedisServer) -> None:
+    for option in ("pasword=secret", "tls=true", "database=3"):
+        with pytest.raises(ConfigError, match="has the unknown option") as refused:
+            RedisStore(f"{redis.url()}?{option}")
+        assert "secret" not in str(refused.value)
+    for url in (
+        f"{redis.url()}?socket_timeout=5&decode_responses=True&health_check_interval=30",
+        f"{redis.url()}?client_name=shop&ssl_cert_reqs=none&protocol=3&nothing=",
+        f"redis://127.0.0.1?port={redis.port}&db=1",
+    ):
+        store = RedisStore(url)
+        assert await store.get("missing") is None
+        await store.close()
+
+
 def test_an_unreachable_server_is_named(redis: RedisServer) -> None:
     async def scenario() -> None:
         with pytest.raises(StoreError, match=r"127\.0\.0\.1:1/0") as caught:

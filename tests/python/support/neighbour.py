@@ -122,7 +122,7 @@ class Neighbour(Told):
     def __init__(self, options: dict[str, Any]) -> None:
         folder, journal = Path(options.pop("root")), options.pop("journal")
         locks, server = options.pop("locks"), options.pop("server")
-        slowness = options.pop("slowness")
+        slowness, names = options.pop("slowness"), options.pop("stores", STORES)
         node = None if journal else RaftConsensusService(**options)
         if node is not None:
             super().__init__(node)
@@ -133,11 +133,11 @@ class Neighbour(Told):
             manager = PostgresLockManager(server)
         elif locks == "zookeeper":
             manager = ZooKeeperLockManager(server, f"/test/{folder.name}", SESSION_MS)
-        self._stores = {name: Lines(folder, name, slowness) for name in STORES}
+        self._stores = {name: Lines(folder, name, slowness) for name in names}
         more = {"journal": journal} if journal else {}
         self._service = CoordinationService(self._stores, node, lock_manager=manager, **more)
         self.verbs |= {"serve": self._service.start, "write": self._write, "look": self._look}
-        self.verbs |= {"read_whole": self._read, "peek": self._peek}
+        self.verbs |= {"read_whole": self._read, "peek": self._peek, "write_left": self._left}
         self.verbs |= {"stick": self._stick, "saga": self._saga, "leave": self._service.close}
 
     async def _stick(self, store: str, moment: str, how: str) -> None:
@@ -147,6 +147,12 @@ class Neighbour(Told):
         async with self._service.transaction(coordination_id=name, timeout_seconds=TIMEOUT) as tx:
             for store in STORES:
                 tx.add(store, "add", key=key)
+        return "committed"
+
+    async def _left(self, name: str, keys: list[str], seconds: float) -> str:
+        async with self._service.transaction(coordination_id=name, timeout_seconds=seconds) as tx:
+            for key in keys:
+                tx.add("left", "add", key=key)
         return "committed"
 
     async def _saga(self, name: str, key: str) -> str:

@@ -32,6 +32,7 @@ from unanimity import (
     OperationRequest,
     OperationResult,
     Outcome,
+    StoreError,
 )
 from unanimity._engine import values_to_json
 from unanimity.http_store import HttpStore, store_app
@@ -245,8 +246,15 @@ def test_mariadb_takes_each_value_by_the_type_of_its_column(
             done = await service.coordinate_transaction(asked("json", kind, json))
             assert done.success, done
             hour = datetime.datetime(2030, 10, 27, 0, 30, tzinfo=datetime.timezone.utc)
+            later = hour + datetime.timedelta(hours=1)
+            for moment in (hour, later):
+                with pytest.raises(StoreError, match="that time is ambiguous"):
+                    await rows.fetch("SELECT c2 FROM t WHERE c2 = ?", [moment])
+            by_seconds = "SELECT c2 FROM t WHERE UNIX_TIMESTAMP(c2) = ?"
+            assert await rows.fetch(by_seconds, [int(hour.timestamp())]) == []
             for statement, parameters, words in (
                 # Clocks are set back, so 02:30 occurs twice.
+                ("DELETE FROM t WHERE c2 = ?", [later], "that time is ambiguous"),
                 ("UPDATE t SET c2 = ?", [hour], "that time is ambiguous"),
                 ("INSERT INTO x VALUES (?)", [["tea"]], "many=True"),
                 ("INSERT INTO x VALUES (?)", lists, "many=True"),

@@ -40,8 +40,8 @@ Store = Callable[[dict[str, Any]], Awaitable[None]]
 
 def decoded(body: bytes) -> dict[str, Any] | None:
     """Decode an event, or return None if the message is not one."""
-    text = body.decode(errors="replace")
     try:
+        text = body.decode()
         try:
             event = _engine.values_from_json(text)
         except Exception:
@@ -205,14 +205,18 @@ class Partition:
         kind = properties.message_type or message.delivery.routing_key.partition(".")[2]
         if not self._wants(kind, headers):
             return
-        event = decoded(message.body)
+        readable = message.body.decode(errors="replace").encode()
+        event = decoded(readable)
         if event is None or not isinstance(event.get("type"), str):
             _LOG.warning("skipping a message in %s that is not a bus event", self._queue)
             return
         event_id = properties.message_id or f"{self._queue}:{offset}"
         event_id = str(event.setdefault("event_id", event_id))
         offer = Offer(event, event_id, stream_of(event), offset)
-        if self._crash_count and not self._open:
+        if readable != message.body:
+            offer.event = {"type": event["type"], "event_id": event_id, "raw_message": message.body}
+            offer.trouble, offer.is_invalid = "the message is not valid UTF-8", True
+        elif self._crash_count and not self._open:
             offer.attempts = self._crash_count
             offer.trouble = (
                 f"{self._crash_count} processes exited or lost their connection to the bus while "

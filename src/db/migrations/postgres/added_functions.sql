@@ -4,7 +4,7 @@
 -- so it stands ahead of all others.
 
 CREATE OR REPLACE FUNCTION unanimity_lock_revision() RETURNS integer
-LANGUAGE sql IMMUTABLE AS $$ SELECT 7 $$;
+LANGUAGE sql IMMUTABLE AS $$ SELECT 8 $$;
 
 DROP INDEX IF EXISTS idx_distributed_locks_resource_id;
 CREATE INDEX idx_distributed_locks_resource_id ON distributed_locks(resource_id, lock_type);
@@ -216,9 +216,6 @@ BEGIN
                 '9999-12-31 00:00:00+00'),
             at, NULL, p_session, p_wait, token, coalesce(p_since, at), p_protected
         );
-        -- The new lock takes the place of the one that an ended session left.
-        DELETE FROM distributed_locks d WHERE d.holder_id = p_requester
-            AND d.resource_id = p_resource AND d.lock_type = p_mode AND d.session_id = 0;
         PERFORM unanimity_lock_upgrade(p_resource, p_requester);
     ELSIF p_timeout_us = 0 THEN
         kind := 'b';

@@ -1,0 +1,33 @@
+//! Recognizes the functions that return the id which a connection has generated last.
+//!
+//! A connection serves many transactions. Invariant: such a function sees only the ids of its own
+//! transaction, because the stores reset them first, and reject the function in a plain query.
+
+use crate::model::sql::{Kind, Syntax, Token, tokens};
+
+const FUNCTIONS: [&str; 4] = ["currval", "lastval", "last_insert_id", "last_insert_rowid"];
+
+/// Whether a statement may read a generated id. Strings count, because a `DO` block is one.
+pub(crate) fn may_read(statement: &str) -> bool {
+    FUNCTIONS.iter().any(|name| contains(statement, name))
+}
+
+/// Whether a statement contains a word in any case. This runs for every statement.
+pub(crate) fn contains(statement: &str, word: &str) -> bool {
+    statement.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// Returns why a query outside of a transaction cannot run, if it reads a generated id.
+pub(crate) fn query_refusal(statement: &str, syntax: Syntax) -> Option<String> {
+    let all: Vec<Token<'_>> = may_read(statement).then(|| tokens(statement, syntax).collect())?;
+    let is_call = |pair: &&[Token<'_>]| {
+        pair[0].kind == Kind::Word && pair[0].is(&FUNCTIONS) && pair[1].is(&["("])
+    };
+    all.windows(2).find(is_call).map(|pair| {
+        format!(
+            "calls {}(), which has no meaningful value outside of the transaction that generated \
+             the id; add RETURNING to the INSERT, or call the function in that transaction",
+            pair[0].text
+        )
+    })
+}
