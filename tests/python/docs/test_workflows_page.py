@@ -24,7 +24,8 @@ NAMES = [
     "drafts",
 ]
 PAGES = {name: (ROOT / "docs/how-to" / f"{name}.md").read_text(encoding="utf-8") for name in NAMES}
-TEXT = "".join(PAGES.values())
+REFERENCE = (ROOT / "docs/reference/workflows.md").read_text(encoding="utf-8")
+TEXT = "".join(PAGES.values()) + REFERENCE
 
 
 @pytest.mark.parametrize("name", NAMES)
