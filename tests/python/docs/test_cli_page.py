@@ -18,6 +18,11 @@ TEXT = (ROOT / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
 SECTIONS = dict(re.findall(r"^### `unanimity ([\w-]+)`\n(.*?)(?=^##|\Z)", TEXT, re.M | re.S))
 # Documented once, at the top of the page.
 COMMON = ("--help", "--json", "--journal", "--config")
+# Tables that several verbs link to, by their anchors.
+SHARED = {
+    title.lower().replace(" ", "-"): body
+    for title, body in re.findall(r"^### ([\w ]+)\n(.*?)(?=^##)", TEXT, re.M | re.S)
+}
 
 
 @functools.cache
@@ -54,8 +59,9 @@ def test_the_page_has_every_verb_and_no_other() -> None:
 def test_a_section_says_what_its_parser_says(verb: str) -> None:
     section, epilog = SECTIONS[verb], str(parsers()[verb].epilog)
     assert epilog.partition("\n  ")[2] in section, "the example of its help is there"
+    section += "".join(body for anchor, body in SHARED.items() if f"](#{anchor})" in section)
     shown = [line for line in section.splitlines() if line.startswith("| `")]
-    assert shown == table_of(verb), "\n" + "\n".join(table_of(verb))
+    assert sorted(shown) == sorted(table_of(verb)), "\n" + "\n".join(table_of(verb))
 
 
 def test_only_existing_arguments_are_mentioned() -> None:
