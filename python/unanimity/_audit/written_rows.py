@@ -188,7 +188,7 @@ class Scan:
             for row in await self._matching(digests, "{} = ?", links, 2 * _ROWS_MAX)
         ]
         own = Counter(mark for row in rows for mark in row)
-        counts, marks = await self._count(own), {}
+        counts, marks = await self._count(own), dict[Mark, int]()
         for row in filter(None, rows):
             others = {mark: max(0, counts[mark] - own[mark]) for mark in row}
             rarest = [it for it in row if not others[it]] or [min(row, key=others.__getitem__)]
@@ -230,7 +230,7 @@ class Scan:
     async def _fetch(self, query: str, parameters: list[str]) -> list[dict[str, Any]]:
         store = self._table.store
         if isinstance(store, SqliteStore) and _SQLITE_FUNCTION in query:
-            return await in_thread(_fetch_with_digests, store._path, query, parameters)
+            return list(await in_thread(_fetch_with_digests, store._path, query, parameters))
         return await self._table.fetch(query, *parameters)
 
 

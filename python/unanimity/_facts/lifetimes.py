@@ -89,7 +89,8 @@ class Lifetimes:
 def _restores_own(lifetime: _Lifetime, lifetimes: list[_Lifetime]) -> bool:
     """Whether a lifetime may have begun by reverting a deletion, which restores all versions."""
     deleted = [_content(it.rows[-1]["deleted"]) for it in lifetimes if it.is_own]
-    return _content(lifetime.rows[0]["created"]) in filter(None, deleted)
+    created = _content(lifetime.rows[0]["created"])
+    return created is not None and created in deleted
 
 
 def _content(state: str | None) -> list[Any] | None:

@@ -100,14 +100,15 @@ async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
     async with World(*place(), has_agents=has_agents) as world:
         for person in everyone:
             await world.live(person)
-            # The bytes in a draft are encoded, which would leave a person without a marker.
-            if set(person.ways) == {"draft"}:
-                await world.live(person, [canary.customer])
+        visible = await world.markers()
+        # The bytes in a draft are encoded, and a cluster keeps nothing of a rejected transaction.
+        for person in (it for it in everyone if not markers_of([it], visible)):
+            await world.live(person, [canary.fact if person.has_memory else canary.customer])
         await world.until_quiet()
         random.shuffle(everyone)
         people, others = everyone[:ERASED], everyone[ERASED:]
         before = await world.markers()
-        assert all(markers_of([it], before) for it in everyone)
+        assert [it.ways for it in everyone if not markers_of([it], before)] == []
         receipts = {it.number: await world.erase(it) for it in people}
         found, stored = await world.markers(), world.stored_markers()
         for person in people:
