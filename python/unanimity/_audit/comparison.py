@@ -242,7 +242,7 @@ class Repair:
                 # The user's function failed for this id. The other ids are still repaired.
                 return f"it cannot be rebuilt: {type(error).__name__}: {error}"
             # Another caller may have written newer content since the read.
-            operations.insert(0, self.store.lock(self.id, self.current))
+            operations[:0] = self.store.lock(self.id, self.current)
         truth, store = self.truth.name, self.store.name
         request = CoordinationRequest(
             mint(),

@@ -50,7 +50,8 @@ async def overwrite_free_space(name: str, store: Any, person: Person, receipt: E
                 "wal_checkpoint(TRUNCATE)"
             )
     except sqlite3.Error as error:
-        obstacle = f"failed: {error}"
+        receipt.left.append(f"free space in {file}: {error}; erase again")
+        return
     if obstacle is not None and not person.is_checked("vacuum", name):
         receipt.left.append(
             f"free space in {file}; VACUUM overwrites it, but {obstacle}. Erase again with "

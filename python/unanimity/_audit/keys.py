@@ -99,9 +99,9 @@ class StoreKeys(ABC):
     def check(self, id: str, found: StoredContent | None) -> Operation:
         """Return an operation that aborts the coordination if the content has changed."""
 
-    def lock(self, id: str, found: StoredContent | None) -> Operation:
+    def lock(self, id: str, found: StoredContent | None) -> list[Operation]:
         """Like `check`, and keep others from changing the content until the coordination ends."""
-        return self.check(id, found)
+        return [self.check(id, found)]
 
     @abstractmethod
     def delete(self, id: str, found: StoredContent) -> list[Operation]:
@@ -214,7 +214,8 @@ class TableKeys(StoreKeys):
             text = f"convert_to(CAST({self._content} AS TEXT), 'UTF8')"
             return f"coalesce(encode(sha256({text}), 'hex'), '')"
         if isinstance(self._table.store, SqliteStore):
-            return f"(typeof({self._content}) || hex({self._content}))"
+            # SQLite has no hash function, so `_condition` compares the value too.
+            return f"typeof({self._content})"
         return f"coalesce(sha2(concat({self._content}), 256), '')"
 
     async def pages(self) -> AsyncIterator[list[tuple[str, bytes | None]]]:
@@ -314,12 +315,16 @@ class TableKeys(StoreKeys):
         """Check that the row is unchanged, or still absent."""
         return self._check("SELECT DISTINCT 1 FROM {} WHERE {}", id, found)
 
-    def lock(self, id: str, found: StoredContent | None) -> Operation:
+    def lock(self, id: str, found: StoredContent | None) -> list[Operation]:
         """Check and lock the row. A transaction in SQLite locks the entire file."""
+        if found is None and self._table.is_postgres:
+            # A missing row cannot be locked. At this level, an upsert fails if it meets a new one.
+            level = self._table.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            return [level, self.check(id, found)]
         if isinstance(self._table.store, SqliteStore) or found is None or found.version is None:
-            return self.check(id, found)
+            return [self.check(id, found)]
         select = "SELECT DISTINCT 1 FROM (SELECT 1 AS one FROM {} WHERE {} FOR UPDATE) AS locked"
-        return self._check(select, id, found)
+        return [self._check(select, id, found)]
 
     def _check(self, select: str, id: str, found: StoredContent | None) -> Operation:
         condition, parameters = self._condition(id, found)
@@ -333,11 +338,15 @@ class TableKeys(StoreKeys):
             return "1 = 0", []
         if found is None or found.version is None:
             return f"{self._table.id} = ?", native_ids
-        return f"{self._table.id} = ? AND {self._version} = ?", [*native_ids, found.version]
+        condition = f"{self._table.id} = ? AND {self._version} = ?"
+        if isinstance(self._table.store, SqliteStore):
+            condition += f" AND {self._content} IS ? COLLATE BINARY"
+            return condition, [*native_ids, found.version, found.value]
+        return condition, [*native_ids, found.version]
 
     def delete(self, id: str, found: StoredContent) -> list[Operation]:
         """Delete the row, unless its content has changed."""
-        return [self.lock(id, found)] * (found.version is not None) + self.delete_all([id])
+        return self.lock(id, found) * (found.version is not None) + self.delete_all([id])
 
     def delete_all(self, ids: list[str]) -> list[Operation]:
         """Delete the rows."""

@@ -50,7 +50,12 @@ class UncoveredChanges:
             # The erasure deletes or reports conversations separately.
             if CHECKPOINT_NOTE in trace.metadata:
                 continue
+            compensated = {(it.store, it.key) for it in trace.changes if not it.is_lasting}
             for change in trace.changes:
+                is_compensation = not (change.operation_id or trace.is_run or change.has_statement)
+                restores = is_compensation and (change.store, change.key) in compensated
+                if restores and not change.mention:
+                    continue
                 is_lasting = change.is_lasting and (trace.whole, change.operation_id) not in undone
                 # A compensation may only mark a row as cancelled, so its table must be read.
                 if is_lasting or (change.is_applied and change.tables and not trace.is_run):

@@ -374,7 +374,7 @@ class PythonStore:
             method = found[own]
             if method is not None:
                 method = method if is_async(method) else calls.wrap(method, identify)
-                if own == "apply_event" and (read := getattr(store, "projected_position", None)):
+                if own == "apply_event" and (read := own_method(store, "projected_position")):
                     method = with_position_check(name, method, read)
                 found[own] = wrap(method)
         return cls(

@@ -28,7 +28,8 @@ def with_position_check(name: str, apply: Apply, read_position: Callable[[], Any
                     f"those before position {event.global_position} to a store of this name. If "
                     "its path or address is wrong, correct it, restart the service and call "
                     f"redrive('projection:{name}'); if the store is meant to be new, call "
-                    f"rebuild_projection({name!r})"
+                    f"rebuild_projection({name!r}). The position must advance with every event, "
+                    "even one that the store ignores"
                 )
         result = await apply(event)
         is_checked = True

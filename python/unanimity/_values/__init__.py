@@ -35,7 +35,7 @@ from .operation_id import OperationId
 from .problems import Problem
 from .tags import TAG_NAME, Tagged, from_engine, to_engine
 
-__all__ = ["decode", "encode", "is_registered", "module_of", "other_names_of", "register_type"]
+__all__ = ["decode", "encode", "is_main_file", "is_registered", "module_of", "register_type"]
 
 _Kind = TypeVar("_Kind")
 _Encoded: TypeAlias = "tuple[str | None, Any]"
@@ -236,17 +236,12 @@ def _name_of_main() -> str | None:
     return None if name == "__main__" else name
 
 
-def other_names_of(module: str) -> list[str]:
-    """Return the loaded modules that may be this one under another name.
-
-    The script `app/shop.py` is recorded as `shop`, and other programs import it as `app.shop`.
-    """
-    if "." not in module:
-        return [name for name in list(sys.modules) if name.endswith(f".{module}")]
+def is_main_file(module: str) -> bool:
+    """Whether a module such as `app.shop` is the script that this process runs, `app/shop.py`."""
     if (file := getattr(sys.modules.get("__main__"), "__file__", None)) is None:
-        return []
+        return False
     path, parts = Path(file).absolute().with_suffix(""), tuple(module.split("."))
-    return ["__main__"] if path.parts[-len(parts) :] == parts else []
+    return len(parts) > 1 and path.parts[-len(parts) :] == parts
 
 
 # ---- paths and enums --------------------------------------------------------------------------
@@ -286,9 +281,11 @@ def _found(name: str) -> object:
     for module_name in reversed(module_names) if name.endswith(_MAIN) else module_names:
         if (found := _attribute(module_name, path)) is not None:
             return found
-    if "." not in module and not name.endswith(_MAIN):
-        return None
-    others = {id(it): it for other in other_names_of(module) if (it := _attribute(other, path))}
+    if not name.endswith(_MAIN):
+        return _attribute("__main__", path) if is_main_file(module) else None
+    # The script `app/shop.py` is recorded as `shop`, and other programs import it as `app.shop`.
+    packaged = [it for it in list(sys.modules) if it.endswith(f".{module}")]
+    others = {id(it): it for other in packaged if (it := _attribute(other, path)) is not None}
     return others.popitem()[1] if len(others) == 1 else None
 
 
@@ -319,7 +316,7 @@ def _as_registered(name: str, value: Any) -> Any:
     for known in (name, plain, f"{plain}{_MAIN}"):
         if known in _registered_decoders:
             return _registered_decoders[known](value)
-    # One of the two programs may have run the module as a script; see `other_names_of`.
+    # One of the two programs may have run the module as a script; see `_found`.
     others = [
         decode
         for known, decode in _registered_decoders.items()

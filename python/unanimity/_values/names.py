@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from weakref import WeakValueDictionary
 
-from . import module_of, other_names_of
+from . import is_main_file, module_of
 from .caching import by_class
 
 __all__ = ["loaded_class", "name_of", "names_of", "short_name", "shown", "subclasses_named"]
@@ -60,9 +60,8 @@ def loaded_class(name: str) -> type | None:
         module, _, path = name.partition(":")
         is_main = module == module_of("__main__")
         found = (is_main and _attribute("__main__", path)) or _attribute(module, path)
-        if found is None and module not in sys.modules:
-            others = {_attribute(it, path) for it in other_names_of(module)} - {None}
-            found = others.pop() if len(others) == 1 else None
+        if found is None and module not in sys.modules and is_main_file(module):
+            found = _attribute("__main__", path)
     return found if isinstance(found, type) else None
 
 

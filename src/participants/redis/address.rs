@@ -242,8 +242,8 @@ impl Query {
             if is_in(NOT_APPLIED) {
                 tracing::warn!(
                     option = name,
-                    "a RedisStore does not apply this option of its address; it uses UTF-8, and \
-                     verifies certificates with its own TLS settings"
+                    "a RedisStore ignores this option of its address; it connects to the server \
+                     before the '?', uses UTF-8, and verifies certificates with its own settings"
                 );
             } else if !is_in(APPLIED) && !is_in(OF_CLIENT) {
                 let known = APPLIED.replace(' ', ", ");

@@ -12,9 +12,14 @@ pub(crate) fn may_read(statement: &str) -> bool {
     FUNCTIONS.iter().any(|name| contains(statement, name))
 }
 
-/// Whether a statement contains a word in any case. This runs for every statement.
+/// Whether a name in a statement ends with a word, in any case. This runs for every statement.
 pub(crate) fn contains(statement: &str, word: &str) -> bool {
-    statement.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
+    let bytes = statement.as_bytes();
+    let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    bytes.windows(word.len()).enumerate().any(|(at, part)| {
+        part.eq_ignore_ascii_case(word.as_bytes())
+            && !bytes.get(at + word.len()).is_some_and(is_in_name)
+    })
 }
 
 /// Returns why a query outside of a transaction cannot run, if it reads a generated id.

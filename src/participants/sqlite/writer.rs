@@ -336,7 +336,7 @@ impl Writer {
         }
     }
 
-    /// Rejects a transaction that another store has prepared in this file. It would wait for itself.
+    /// Rejects a transaction that another store has prepared in this file, as it would deadlock.
     fn reject_second_store(&mut self) {
         // After an error, the request waits until the next attempt.
         let Ok(Some(row)) = schema::any_staged(&self.connection) else { return };

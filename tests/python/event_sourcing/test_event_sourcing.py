@@ -349,7 +349,7 @@ async def test_an_empty_store_does_not_continue_a_projection(make_service: MakeS
     async with make_service({"balances": right}) as service:
         assert await service.redrive("projection:balances")
         await append(service, "c3", deposit("ada", 4))
-        assert right.positions()[-2:] == [2, 3]
+        await until(lambda: right.positions()[-2:] == [2, 3], "the projection catches up")
     async with make_service({"balances": new}) as service:
         assert await service.rebuild_projection("balances") == 3
         assert new.sums == {"ada": 7}

@@ -34,6 +34,7 @@ from unanimity.stores import (
     RedisStore,
     SqliteStore,
 )
+from waiting import until
 
 PERSON = "Augusta Ada Byron"
 KEYS = {"rows": "facts.id", "files": "facts/{}.txt", "cache": "fact:{}"}
@@ -249,6 +250,26 @@ async def test_a_repair_does_not_overwrite_a_concurrent_update(kind: str, reques
             assert found.repaired == 0
             found = await service.compare(keys, truth="truth", contents=contents, repair=True)
             assert (found.repaired, len(set(bodies()))) == (1, 1)
+
+
+async def test_a_rebuild_does_not_overwrite_a_concurrent_insert(request):
+    copy, truth = Database("postgres", request), MemoryStore("truth")
+    copy.sql("CREATE TABLE facts (id text PRIMARY KEY, body text)")
+    upsert = "INSERT INTO facts VALUES ('a', 'old') ON CONFLICT (id) DO UPDATE SET body = 'old'"
+    rebuild = {"copy": lambda _: {"type": "execute", "statement": upsert}}
+    stores = {"truth": truth, "copy": PostgresStore(copy.address, "copy")}
+    async with CoordinationService(stores, journal="memory:") as service:
+        async with service.transaction() as tx:
+            tx.on(truth).put("a", "old")
+        copy.sql("BEGIN")
+        copy.sql("INSERT INTO facts VALUES ('a', 'new')")
+        keys = {"truth": "{}", "copy": "facts.id"}
+        repair = service.compare(keys, truth="truth", rebuild=rebuild, repair=True)
+        repairing = asyncio.ensure_future(repair)
+        await until(lambda: copy.sql("SELECT 1 FROM pg_locks WHERE NOT granted"), "it waits")
+        copy.sql("COMMIT")
+        assert (await repairing).repaired == 0
+    assert copy.sql("SELECT body FROM facts") == [{"body": "new"}]
 
 
 def test_bad_places_are_named(tmp_path: Path):

@@ -205,15 +205,16 @@ class Partition:
         kind = properties.message_type or message.delivery.routing_key.partition(".")[2]
         if not self._wants(kind, headers):
             return
-        readable = message.body.decode(errors="replace").encode()
-        event = decoded(readable)
+        event = exact = decoded(message.body)
+        if exact is None:
+            event = decoded(message.body.decode(errors="replace").encode())
         if event is None or not isinstance(event.get("type"), str):
             _LOG.warning("skipping a message in %s that is not a bus event", self._queue)
             return
         event_id = properties.message_id or f"{self._queue}:{offset}"
         event_id = str(event.setdefault("event_id", event_id))
         offer = Offer(event, event_id, stream_of(event), offset)
-        if readable != message.body:
+        if exact is None:
             offer.event = {"type": event["type"], "event_id": event_id, "raw_message": message.body}
             offer.trouble, offer.is_invalid = "the message is not valid UTF-8", True
         elif self._crash_count and not self._open:

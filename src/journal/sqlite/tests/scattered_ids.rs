@@ -36,7 +36,7 @@ fn operations(path: &str) -> (Vec<String>, Vec<Vec<SqlValue>>) {
     let connection = Connection::open(path).unwrap();
     let mut select =
         connection.prepare("SELECT * FROM coordination_operations ORDER BY 2, 1").unwrap();
-    let names: Vec<String> = select.column_names().into_iter().map(str::to_owned).collect();
+    let names: Vec<String> = select.column_names().map(str::to_owned).collect();
     let cells = |row: &rusqlite::Row<'_>| (0..names.len()).map(|at| row.get(at)).collect();
     let rows = select.query_map([], cells).unwrap().map(Result::unwrap).collect();
     (names, rows)
