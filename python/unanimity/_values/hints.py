@@ -17,6 +17,7 @@ from typing import Any, ForwardRef, NamedTuple, TypeVar, get_args, get_origin
 from .._base.forks import cached_property
 from .annotations import Unresolved, annotations_of, evaluated, namespace_of
 from .caching import by_class
+from .tags import SCALARS
 
 __all__ = ["ANY", "Choice", "Hint", "hint_of", "hints_of", "is_subclass"]
 
@@ -119,6 +120,11 @@ class Hint:
     def allows_anything(self) -> bool:
         """Whether the only alternative is `Any` or `object`."""
         return self.choices == (_OBJECT,)
+
+    @cached_property
+    def scalars(self) -> frozenset[type]:
+        """The classes of scalars that are recorded and read without a conversion."""
+        return frozenset(it for it in SCALARS if it is type(None) or self.matching(it))
 
     def matching(self, kind: type) -> tuple[Choice, ...]:
         """The alternatives that allow an instance of this class."""

@@ -20,7 +20,7 @@ from .limits import BYTES_MAX, check_limits
 from .names import shown
 from .plain_data import plain_record, plain_value
 from .problems import ADVICE, MissingClass, NotRebuilt, Problem
-from .tags import SCALARS, Tag, tagged
+from .tags import Tag, tagged
 from .writer import Writer
 
 __all__ = [
@@ -83,7 +83,7 @@ class Codec:
     ) -> Any:
         """Return the record of a value. `what` describes it, and `root` starts its path."""
         kind = type(value)
-        if kind in SCALARS and (value is None or hint.matching(kind)):
+        if value is None or kind in hint.scalars:
             is_long = kind in (str, bytes) and len(value) > _SMALL_TEXT
             if not is_long and (kind is not str or value.isascii()):
                 return value
@@ -128,7 +128,7 @@ class Codec:
 
     def read(self, record: Any, hint: Hint, root: str, *, stable_sets: bool = False) -> Any:
         """Rebuild a recorded value, or raise `InvalidRequest`."""
-        if type(record) in SCALARS and (record is None or hint.matching(type(record))):
+        if record is None or type(record) in hint.scalars:
             return record
         if (value := plain_value(record, hint)) is not NotImplemented:
             return value

@@ -39,6 +39,8 @@ record_of_error = errors.record_of_error
 
 # The largest result that any journal can store.
 _RESULT_BYTES_MAX = 100 << 20
+# The scalars whose size and encoding need no check.
+_UNLIMITED = frozenset((type(None), bool, int, float))
 REMOTE_TIME = "*time"
 """The key of the scheduled time among the arguments of a remote start."""
 
@@ -123,6 +125,8 @@ class Shape:
         named = self._named(args, kwargs)
         record, hints = WORKFLOWS.record, self._hints
         for key, value in named.items():
+            if type(value) in _UNLIMITED and type(value) in hints[key].scalars:
+                continue
             what = f"the argument {key} of {name}()"
             kind = None if self._simple else self._signature.parameters[key].kind
             if kind is Parameter.VAR_POSITIONAL or kind is Parameter.VAR_KEYWORD:
@@ -150,11 +154,13 @@ class Shape:
         def read(record: Any, name: str) -> Any:
             return WORKFLOWS.read(record, hints[name], name, stable_sets=stable_sets)
 
+        args: list[Any] = []
         if tuple(recorded) == self._simple:
-            return list(map(read, recorded.values(), recorded)), {}
+            for name, record in recorded.items():
+                args.append(record if type(record) in hints[name].scalars else read(record, name))
+            return args, {}
         if REMOTE_ARGUMENTS[0] in recorded:
             recorded = self._named_remotely(recorded)
-        args: list[Any] = []
         kwargs: dict[str, Any] = {}
         for place, (name, parameter) in enumerate(self._signature.parameters.items()):
             if name not in recorded:
@@ -220,9 +226,14 @@ class Shape:
 
     def record_result(self, value: Any, name: str) -> Any:
         """Record what the function `name` has returned."""
-        what = f"the result of {name}()"
-        return WORKFLOWS.record(value, self._hints["return"], what, "result", _RESULT_BYTES_MAX)
+        hint = self._hints["return"]
+        if type(value) in _UNLIMITED and type(value) in hint.scalars:
+            return value
+        return WORKFLOWS.record(value, hint, f"the result of {name}()", "result", _RESULT_BYTES_MAX)
 
     def result(self, recorded: Any, *, stable_sets: bool = False) -> Any:
         """Rebuild a recorded result."""
-        return WORKFLOWS.read(recorded, self._hints["return"], "result", stable_sets=stable_sets)
+        hint = self._hints["return"]
+        if type(recorded) in hint.scalars:
+            return recorded
+        return WORKFLOWS.read(recorded, hint, "result", stable_sets=stable_sets)

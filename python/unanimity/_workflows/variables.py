@@ -43,10 +43,13 @@ def withholding(variables: Iterable[ContextVar[Any]]) -> Iterator[None]:
 
 def current_variables() -> Variables:
     """Return the variables that a step inherits if it is called now."""
+    context = copy_context()
+    if _INTERNAL.issuperset(context):
+        return []
     withheld = _WITHHELD.get()
     return [
         (variable, _detached(value))
-        for variable, value in copy_context().items()
+        for variable, value in context.items()
         if variable not in _INTERNAL and variable not in withheld
     ]
 
