@@ -29,7 +29,7 @@ AS_MATURIN = PYTHON_SYS_EXECUTABLE=$(BIN)/python PYO3_BUILD_EXTENSION_MODULE=1 \
 RELEASE ?=
 # The number of test processes. Many tests wait for servers and timers, so it exceeds two cores.
 JOBS ?= 4
-PARTS ?= rust python faults torture browsers clients newest upgrade servers
+PARTS ?= rust python faults torture browsers clients newest upgrade servers windows free-threaded
 SEED ?=
 SEEDS ?=
 FOLDER ?= docs
@@ -45,6 +45,7 @@ STAGES = MAKE="$(MAKE)" .ci/stages
 .PHONY: help test test-long lint lint-rust lint-python test-rust test-python
 .PHONY: build-tests build-rust-tests build-python-tests check-types
 .PHONY: long-rust long-python long-faults long-torture long-browsers long-clients long-newest long-upgrade long-servers
+.PHONY: long-windows long-free-threaded
 .PHONY: verify faults torture test-clients test-upgrade postgres-versions
 .PHONY: fix quick python wheel demo demo-build example released bench bench-peers bench-docs bench-growth bench-counts
 .PHONY: licences wheels try-wheel sdist check-systems workflows
@@ -133,6 +134,20 @@ long-upgrade: released
 
 long-servers:
 	$(BIN)/python tests/python/support/server_matrix.py --jobs=$(JOBS) $(TARGET)/servers
+
+long-windows: $(PACKAGING)/ready $(VENV)/ready
+	.ci/install windows
+	$(FOR_PACKAGING) python packaging/wine.py
+
+FREE_THREADED := $(CURDIR)/target/free-threaded/python
+long-free-threaded:
+	test -d $(FREE_THREADED) || micromamba create --quiet --yes --prefix $(FREE_THREADED) \
+		--override-channels --channel conda-forge python-freethreading=3.14 pip
+	env -u PYO3_PYTHON -u VIRTUAL_ENV MATURIN_PEP517_ARGS="--profile dev" \
+		$(FREE_THREADED)/bin/python -m pip install --quiet . \
+		$$(grep -E '^(pytest|hypothesis)' requirements-dev.txt) pytest-asyncio
+	$(FREE_THREADED)/bin/python -m pytest $(PYTEST_OPTIONS) --part=python \
+		-k "not postgres" $$(cat tests/python/portable.txt)
 
 # Earlier names.
 verify: test

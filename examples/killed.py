@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -24,6 +23,9 @@ from typing import Any
 from unanimity import CoordinationService
 from unanimity.staged import StagedStore
 from unanimity.stores import SqliteStore
+
+# Windows has no such signal, and ends the process with this exit code.
+SIGKILL = 9
 
 
 class Vectors(StagedStore):
@@ -56,7 +58,7 @@ class DeadlyVectors(Vectors):
         """Wait for the row, then die."""
         while not rows_in(self.folder.parent):
             time.sleep(0.001)
-        os.kill(os.getpid(), signal.SIGKILL)
+        os.kill(os.getpid(), SIGKILL)
 
 
 def rows_in(folder: Path) -> list[str]:
@@ -98,7 +100,9 @@ def make_table(folder: Path) -> None:
 
 def show(when: str, folder: Path) -> None:
     """Print what both stores hold."""
-    print(f"{when}: rows {rows_in(folder)}, vector {Vectors(folder / 'vectors').read('n1')}")
+    vectors = Vectors(folder / "vectors")
+    print(f"{when}: rows {rows_in(folder)}, vector {vectors.read('n1')}")
+    asyncio.run(vectors.close())
 
 
 def main() -> None:
@@ -107,7 +111,7 @@ def main() -> None:
         folder = Path(name)
         make_table(folder)
         child = subprocess.run([sys.executable, __file__, name], check=False)
-        print("killed by SIGKILL:", child.returncode == -signal.SIGKILL)
+        print("killed by SIGKILL:", abs(child.returncode) == SIGKILL)
         show("after the kill", folder)
         asyncio.run(recover(folder, stores_in(folder)))
         show("after recovery", folder)

@@ -89,11 +89,11 @@ def native() -> Target:
     return Target(triple)
 
 
-def build_wheel(target: Target) -> Path:
+def build_wheel(target: Target, profile: str = "wheel", into: Path = BUILT) -> Path:
     """Build a wheel for every supported version of CPython."""
     (ROOT / "target").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=ROOT / "target") as place:
-        command = ["maturin", "build", "--profile", "wheel", "--target", target.triple]
+        command = ["maturin", "build", "--profile", profile, "--target", target.triple]
         command += ["--interpreter", sys.executable, "--out", place]
         variables = environment(target)
         if target.tag:
@@ -110,8 +110,8 @@ def build_wheel(target: Target) -> Path:
         if target.tag.startswith("macosx"):
             with zipfile.ZipFile(built) as wheel:
                 frameworks.check(Path(wheel.extract("unanimity/_engine.abi3.so", place)))
-        BUILT.mkdir(exist_ok=True)
-        return Path(shutil.copy(built, BUILT))
+        into.mkdir(exist_ok=True)
+        return Path(shutil.copy(built, into))
 
 
 def main() -> None:

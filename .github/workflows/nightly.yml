@@ -11,7 +11,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rust, python, faults, torture, browsers, clients, newest, upgrade, servers]
+        part: [rust, python, faults, torture, browsers, clients, newest, upgrade, servers, windows, free-threaded]
     runs-on: ubuntu-latest
     timeout-minutes: 120
     env:
@@ -26,8 +26,10 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - if: matrix.part == 'servers'
+      - if: contains(fromJSON('["servers", "windows", "free-threaded"]'), matrix.part)
         uses: mamba-org/setup-micromamba@v2
+      - if: matrix.part == 'windows'
+        run: rustup target add x86_64-pc-windows-gnu
       - run: make test-long
   newest-python:
     runs-on: ubuntu-latest

@@ -101,8 +101,8 @@ jobs:
           path: dist
       - run: >
           python -m pip install --no-index --only-binary=:all: --find-links dist unanimity
-      - if: runner.os != 'Windows'
-        run: python examples/killed.py
+      - run: python packaging/try_readme.py
+      - run: python examples/killed.py
       - run: unanimity demo docs
   try-musl:
     needs: [linux]
@@ -122,7 +122,7 @@ jobs:
       - run: >
           docker run --rm --volume "$PWD:/work" --workdir /work python:3.12-alpine sh -c
           "pip install --no-index --only-binary=:all: --find-links dist unanimity
-          && python examples/killed.py && unanimity demo docs"
+          && python packaging/try_readme.py && python examples/killed.py && unanimity demo docs"
   publish:
     if: startsWith(github.ref, 'refs/tags/v')
     needs: [try, try-musl]

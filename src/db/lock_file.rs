@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::private;
-use crate::base::system::{self, Descriptor, FileExt as _, HasDescriptor, descriptor_of};
+use crate::base::system::{self, Descriptor, FileExt as _, FileLock, HasDescriptor, descriptor_of};
 
 /// The maximum length of a note.
 const NOTE_BYTES_MAX: usize = 512;
@@ -41,6 +41,7 @@ fn open_files() -> MutexGuard<'static, OpenFiles> {
 #[derive(Debug)]
 pub struct LockFile {
     file: File,
+    lock: FileLock,
     forks: u64,
 }
 
@@ -60,27 +61,27 @@ impl LockFile {
         }
         let file = private::open(path, path.parent(), options)?;
         open.files.push(descriptor_of(&file));
-        Ok(Self { file, forks: FORKS.load(Ordering::Relaxed) })
+        Ok(Self { file, lock: FileLock::default(), forks: FORKS.load(Ordering::Relaxed) })
     }
 
     /// Blocks until the lock is acquired.
     pub fn lock(&self) -> io::Result<()> {
-        self.own()?.lock()
+        self.lock.lock(self.own()?)
     }
 
     /// Takes the lock if it is free.
     pub fn try_lock(&self) -> Result<(), TryLockError> {
-        self.own().map_err(TryLockError::Error)?.try_lock()
+        self.lock.try_lock(self.own().map_err(TryLockError::Error)?)
     }
 
     /// Takes the lock in shared mode, unless it is held exclusively.
     pub fn try_lock_shared(&self) -> Result<(), TryLockError> {
-        self.own().map_err(TryLockError::Error)?.try_lock_shared()
+        self.lock.try_lock_shared(self.own().map_err(TryLockError::Error)?)
     }
 
     /// Releases the lock.
     pub fn unlock(&self) -> io::Result<()> {
-        self.own()?.unlock()
+        self.lock.unlock(self.own()?)
     }
 
     /// Whether the file has been deleted since it was opened. Opening its path again would create a

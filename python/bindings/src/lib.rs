@@ -62,7 +62,8 @@ fn version() -> String {
     env!("CARGO_PKG_VERSION").replace("-dev.", ".dev")
 }
 
-#[pymodule]
+// Parts of the package rely on the GIL, so a free-threaded interpreter must enable it.
+#[pymodule(gil_used = true)]
 fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     #[cfg(unix)]
     allocator::protect_from_forks();

@@ -7,10 +7,12 @@ use std::fs::TryLockError;
 use std::path::PathBuf;
 
 use pyo3::prelude::*;
+use unanimity::base::system;
 use unanimity::db::{lock_file, private};
 
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<LockFile>()?;
+    module.add_function(wrap_pyfunction!(sync_folder, module)?)?;
     module.add_function(wrap_pyfunction!(make_private_file, module)?)?;
     module.add_function(wrap_pyfunction!(make_private_folder, module)?)
 }
@@ -29,6 +31,13 @@ fn make_private_file(path: PathBuf) {
 #[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
 fn make_private_folder(path: PathBuf, model: Option<PathBuf>) -> PyResult<()> {
     private::make_folder(&path, model.as_deref()).map_err(Into::into)
+}
+
+/// Writes a folder's entries to permanent storage.
+#[pyfunction]
+#[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
+fn sync_folder(py: Python<'_>, path: PathBuf) -> PyResult<()> {
+    py.detach(|| system::sync_folder(&path)).map_err(Into::into)
 }
 
 /// An open lock file. The lock is released by `unlock`, when the object is dropped, or when the

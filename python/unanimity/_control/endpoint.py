@@ -317,7 +317,7 @@ def endpoint_of(service: AuditedService, site: Site) -> Endpoint | None:
 
 def open_when_started(service: AuditedService, started: asyncio.Future[Any]) -> None:
     """Open the local socket once the journal is open, since its name contains the instance id."""
-    if not service.config.control.enabled:
+    if not (service.config.control.enabled and local_sockets.IS_SUPPORTED):
         return
     service_ref, loop = weakref.ref(service), asyncio.get_running_loop()
 
@@ -372,7 +372,7 @@ def endpoint_of_node(
         return handler_of_node(node, loop, site.node_pages(node, loop))
 
     endpoint = Endpoint(loop, config, site, make_handler, lambda: False)
-    if config.control.enabled and node.data_dir is not None:
+    if config.control.enabled and node.data_dir is not None and local_sockets.IS_SUPPORTED:
         endpoint.open_local(local_sockets.folder_in_node(node.data_dir), local_sockets.NODE)
     try:
         yield endpoint

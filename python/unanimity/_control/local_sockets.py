@@ -14,6 +14,7 @@ import errno
 import os
 import socket
 import stat
+import tempfile
 from collections.abc import Iterator
 from glob import escape
 from pathlib import Path
@@ -29,10 +30,13 @@ _FOLDER_SUFFIX = "-control"
 _NAME_IN_NODE = "control"
 # Not TMPDIR, which may differ between a service and a shell.
 _SHARED_FOLDER = Path("/tmp")
+_DESCRIPTORS = Path("/proc/self/fd")
 # The longest socket path that every system supports, excluding the terminating NUL.
 _PATH_BYTES_MAX = 103
 _ATTEMPTS = 5
 _BACKLOG = 16
+IS_SUPPORTED = os.name == "posix"
+"""Python has no local sockets on Windows."""
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -95,10 +99,22 @@ def _open_folder(folder: Path) -> Iterator[Path]:
             raise UnsafeFolder(
                 errno.EPERM, "the folder belongs to another user, or others can write to it"
             )
-        short = Path(f"/proc/self/fd/{descriptor}")
-        yield short if short.is_dir() else folder
+        with _short_path(folder, descriptor) as short:
+            yield short
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def _short_path(folder: Path, descriptor: int) -> Iterator[Path]:
+    """Yield a short path to an open folder."""
+    if (opened := _DESCRIPTORS / str(descriptor)).is_dir():
+        yield opened
+        return
+    # macOS has no such folder, so use a link in a private one.
+    with tempfile.TemporaryDirectory(dir=_SHARED_FOLDER) as private:
+        (link := Path(private, "f")).symlink_to(folder.absolute())
+        yield link
 
 
 def _listen(path: Path) -> socket.socket:
@@ -127,7 +143,7 @@ def _is_too_long(path: Path) -> bool:
 def _remove_stale(folder: Path) -> None:
     """Remove the sockets left behind by processes that have exited."""
     for path in sockets_in(folder):
-        if Path("/proc", path.stem.rpartition("-")[2]).exists():
+        if _is_running(path.stem.rpartition("-")[2]):
             # Its process may be alive. If the pid has been reused, the socket is removed later.
             continue
         try:
@@ -140,6 +156,17 @@ def _remove_stale(folder: Path) -> None:
         except OSError:
             # The process may be alive.
             continue
+
+
+def _is_running(pid: str) -> bool:
+    # A refused connection proves nothing on macOS, where a full backlog has the same effect.
+    try:
+        os.kill(int(pid), 0)
+    except (ProcessLookupError, ValueError, OverflowError):
+        return False
+    except PermissionError:
+        pass
+    return True
 
 
 def remove(path: Path) -> None:
@@ -167,20 +194,18 @@ def instance_of(path: Path) -> str:
 
 def connect(path: Path, timeout: float) -> socket.socket:
     """Connect to a socket, even if its path exceeds the length limit."""
-    descriptor = None
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        if _is_too_long(path):
-            descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-            path = Path(f"/proc/self/fd/{descriptor}/{path.name}")
-        connection.settimeout(timeout)
-        connection.connect(str(path))
+        with contextlib.ExitStack() as stack:
+            if _is_too_long(path):
+                descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+                stack.callback(os.close, descriptor)
+                path = stack.enter_context(_short_path(path.parent, descriptor)) / path.name
+            connection.settimeout(timeout)
+            connection.connect(str(path))
     except BaseException:
         connection.close()
         raise
-    finally:
-        if descriptor is not None:
-            os.close(descriptor)
     return connection
 
 
@@ -189,6 +214,8 @@ def folders_of(location: str, journal_id: str | None) -> list[Path]:
 
     `location` is a file or a node's `data_dir`. `journal_id` identifies a journal in a database.
     """
+    if not IS_SUPPORTED:
+        return []
     if journal_id is not None:
         users = [os.getuid()] if os.getuid() else _users_with(journal_id)
         candidates = [folder_for_database(journal_id, user) for user in users]

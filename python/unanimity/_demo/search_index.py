@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from .._exceptions import StoreError
-from .._runtime.system import sync_folder
+from .._runtime.system import sync_file, sync_folder
 from .._stores import AbortResult, CommitResult, PrepareRequest, PrepareResult
 
 Operations = list[dict[str, Any]]
@@ -34,7 +34,8 @@ class SearchIndex:
         self._staged: dict[str, Operations] = {}
         self._applied: set[str] = set()
         self._broken: OSError | None = None
-        self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
+        flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | getattr(os, "O_BINARY", 0)
+        self._file = os.open(self._path, flags, 0o600)
         self._read()
         sync_folder(self._path.parent)
 
@@ -122,7 +123,7 @@ class SearchIndex:
         try:
             while line:
                 line = line[os.write(self._file, line) :]
-            os.fsync(self._file)
+            sync_file(self._file)
         except OSError as error:
             self._broken = error
             raise
@@ -140,7 +141,7 @@ class SearchIndex:
                 ) from error
         if whole < len(content):
             os.ftruncate(self._file, whole)
-            os.fsync(self._file)
+            sync_file(self._file)
 
     def _replay(self, record: dict[str, Any]) -> None:
         if "stage" in record:

@@ -268,7 +268,7 @@ class HttpServer:
         connection.received += received
         if not received:
             return self._end(connection)
-        is_local = self._listener.family == socket.AF_UNIX
+        is_local = self._listener.family not in (socket.AF_INET, socket.AF_INET6)
         request = _parse(connection.received, is_local=is_local)
         if request is None:
             return

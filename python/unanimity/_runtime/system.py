@@ -7,21 +7,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import signal
 import socket
 import sys
+import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
-if sys.platform == "win32":
-    import msvcrt
-else:
+from .. import _engine
+
+if sys.platform == "darwin":
     import fcntl
 
-# The exit codes of a killed process. Windows has no signals, only exit codes.
-_KILLED = (-9, 9, 0xC0000409) if sys.platform == "win32" else (-signal.SIGKILL,)
+# The exit code of a killed process. Windows has no signals, only exit codes.
+_KILLED = 9 if sys.platform == "win32" else -9
 
 
 def die() -> None:
@@ -30,8 +34,8 @@ def die() -> None:
 
 
 def was_killed(returncode: int) -> bool:
-    """Whether a process was terminated by `die` (here or in the engine) or by `Popen.kill`."""
-    return returncode in _KILLED
+    """Whether a process was terminated by `die`, here or in the engine."""
+    return returncode == _KILLED
 
 
 def watch(loop: asyncio.AbstractEventLoop, descriptor: int, call: Callable[[], None]) -> None:
@@ -44,11 +48,15 @@ def watch(loop: asyncio.AbstractEventLoop, descriptor: int, call: Callable[[], N
         line = original.dup()
         original.detach()
         line.setblocking(False)
-        task = asyncio.Task(_read(loop, line, call), loop=loop, name="unanimity-watch")
-        # The task stays pending until the loop is discarded, which is not an error.
-        weakref.finalize(task, line.close).atexit = False
-        with contextlib.suppress(AttributeError):
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
+        reader = _read(loop, line, call)
+        weakref.finalize(reader, line.close).atexit = False
+        loop.call_soon(_resume, reader)
+
+
+def _resume(reader: Coroutine[Any, None, None], _: object = None) -> None:
+    """Drive the reader without a task, which `asyncio.run` would cancel while services close."""
+    with contextlib.suppress(StopIteration, asyncio.CancelledError):
+        reader.send(None).add_done_callback(partial(_resume, reader))
 
 
 async def _read(
@@ -79,34 +87,30 @@ def on_signals(
             signal.signal(number, lambda *_: loop.call_soon_threadsafe(on_signal))
 
 
+def wait_interruptibly(event: threading.Event) -> None:
+    """Wait for an event. On Windows, Ctrl-C cannot interrupt a wait, so use many short ones."""
+    while not event.wait(0.2 if sys.platform == "win32" else None):
+        pass
+
+
 def is_locked(file: Path) -> bool:
     """Whether a running process holds the lock on this file."""
-    try:
-        with file.open("rb") as lock:
-            return not _takes_lock(lock.fileno())
-    except (FileNotFoundError, IsADirectoryError):
-        return False
+    return file.is_file() and not _engine.LockFile(file).try_lock()
 
 
-def _takes_lock(descriptor: int) -> bool:
-    try:
-        if sys.platform == "win32":
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+def sync_file(descriptor: int) -> None:
+    """Write a file to permanent storage. On macOS, `os.fsync` stops at the drive's cache."""
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL):
+                raise
         else:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        if sys.platform == "win32" or isinstance(error, BlockingIOError):
-            return False
-        raise
-    return True
+            return
+    os.fsync(descriptor)
 
 
 def sync_folder(folder: Path) -> None:
-    """Fsync a directory. This is not needed on Windows."""
-    if sys.platform == "win32":
-        return
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    """Write a folder's entries to permanent storage."""
+    _engine.sync_folder(folder)

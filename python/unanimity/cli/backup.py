@@ -20,7 +20,7 @@ from .._base.journal_address import is_postgres_journal, shown_journal
 from .._base.paths import exists, is_dir
 from .._base.workflow_names import without_dispatchers
 from .._exceptions import ConfigError
-from .._runtime.system import sync_folder
+from .._runtime.system import sync_file, sync_folder
 from .journal import open_journal
 from .output import pairs, print_json, say, size
 from .services import CLUSTER, is_in_cluster
@@ -124,7 +124,7 @@ def _backup_cluster(arguments: Namespace, draft: Path) -> tuple[str, Summary]:
 
 def write_file(path: Path, content: bytes) -> None:
     """Write a new file durably, readable only by its owner."""
-    with os.fdopen(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode=0o600), "wb") as file:
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())

@@ -22,6 +22,7 @@ from .._control.handler import respond_in_thread
 from .._control.source import Source
 from .._observe.metrics_server import address_of, listen
 from .._runtime.http_server import HttpServer
+from .._runtime.system import wait_interruptibly
 from .._runtime.threads import Threads
 from .journal import open_reader
 from .output import print_json, say
@@ -83,7 +84,7 @@ def _wait_for_end() -> None:
         for number in (signal.SIGINT, signal.SIGTERM)
     }
     try:
-        stopped.wait()
+        wait_interruptibly(stopped)
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

@@ -6,6 +6,7 @@ They change nothing. Invariant: an unreachable node is a finding, even if the ot
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,9 @@ from .._config.node import data_dir_of
 from .._exceptions import UnanimityError
 from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
+
+# On Windows, the mode does not say who has access.
+_OF_OTHERS = 0 if os.name == "nt" else 0o077
 
 
 def cluster_findings(config: CoordinationConfig) -> Iterator[Finding]:
@@ -79,7 +83,7 @@ def quorum_findings(status: dict[str, Any]) -> Iterator[Finding]:
 def _secret(file: Path) -> Iterator[Finding]:
     """Check who can read the secret, which grants full control over the nodes."""
     mode = file.stat().st_mode & 0o777
-    if mode & 0o077:
+    if mode & _OF_OTHERS:
         what = f"other users can read the cluster's secret in {file} (mode {mode:o})"
         yield bad("secret", what, f"run chmod 600 {file}, and replace the secret on all nodes")
 
@@ -91,7 +95,7 @@ def _node_folder(folder: Path) -> Iterator[Finding]:
         )
         return
     mode = folder.stat().st_mode & 0o777
-    if mode & 0o077:
+    if mode & _OF_OTHERS:
         what = f"other users can access {folder} (mode {mode:o})"
         yield warning("node", what, f"chmod 700 {folder}")
     yield from room_findings("node", folder)

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from .._base.shell import command
+from .._runtime.system import sync_file
 from .findings import Finding, bad, note, ok, warning
 from .output import size
 
@@ -47,6 +48,9 @@ def _permission_findings(file: Path, folder: Path) -> Iterator[Finding]:
                 "grant access to the user that runs the services: chown, or chmod "
                 f"u+rw{'x' * (what == 'folder')}",
             )
+    if os.name == "nt":
+        # Its access control lists have no equivalent in the mode.
+        return
     try:
         mode = stat.S_IMODE(file.stat().st_mode)
     except OSError as error:
@@ -147,5 +151,5 @@ def _sync(folder: Path) -> Iterator[Finding]:
 def _timed_sync(descriptor: int) -> float:
     begin = time.perf_counter()
     os.write(descriptor, b"\0" * 4096)
-    os.fsync(descriptor)
+    sync_file(descriptor)
     return time.perf_counter() - begin

@@ -86,7 +86,11 @@ def prepare_terminal() -> None:
             # 0 means that the terminal does not report its size.
             terminal_columns.set(os.get_terminal_size(sys.stdout.fileno()).columns or None)
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, TextIOWrapper) and stream.errors == "strict":
+        if not isinstance(stream, TextIOWrapper):
+            continue
+        # On Windows, a pipe has this handler, and an encoding that lacks most characters.
+        is_partial = stream.errors == "surrogateescape" and stream.encoding.lower() != "utf-8"
+        if stream.errors == "strict" or is_partial:
             stream.reconfigure(errors="replace")
 
 

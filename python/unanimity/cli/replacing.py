@@ -48,7 +48,7 @@ def replace(path: Path, by: Path, aside: Path) -> None:
         except OSError:
             # Some file systems do not support hard links.
             path.rename(aside / path.name)
-    by.rename(path)
+    by.replace(path)
 
 
 def give_to_owner_of(model: Path, path: Path) -> None:

@@ -1,7 +1,7 @@
 //! Functions that are common to Linux and macOS.
 
 use std::ffi::CString;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 pub use std::os::fd::{AsRawFd as HasDescriptor, RawFd as Descriptor};
 pub use std::os::unix::fs::{FileExt, symlink as link_file};
@@ -20,6 +20,35 @@ const ATTRIBUTE_BYTES_MAX: usize = 1 << 16;
 
 /// Opening a store needs several file descriptors at the same time.
 const FREE_FILES_MIN: u64 = 8;
+
+/// Whether file names that differ only in case usually refer to the same file.
+pub const IGNORES_CASE: bool = cfg!(target_vendor = "apple");
+
+/// The lock of one open file. Locking it again changes its mode, or else does nothing.
+#[derive(Debug, Default)]
+pub struct FileLock {}
+
+impl FileLock {
+    /// Blocks until the lock is acquired.
+    pub fn lock(&self, file: &File) -> io::Result<()> {
+        file.lock()
+    }
+
+    /// Takes the lock if it is free.
+    pub fn try_lock(&self, file: &File) -> Result<(), TryLockError> {
+        file.try_lock()
+    }
+
+    /// Takes the lock in shared mode, unless it is held exclusively.
+    pub fn try_lock_shared(&self, file: &File) -> Result<(), TryLockError> {
+        file.try_lock_shared()
+    }
+
+    /// Releases the lock, if it is held.
+    pub fn unlock(&self, file: &File) -> io::Result<()> {
+        file.unlock()
+    }
+}
 
 /// Returns the metadata of the file at a path.
 pub fn stat(path: &Path) -> io::Result<FileStat> {

@@ -9,11 +9,18 @@ use std::os::windows::fs::{FileExt as WindowsFile, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use winapi_util::{Handle, file::information};
+use windows_sys::Win32::Foundation::{ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED};
+use windows_sys::Win32::Storage::FileSystem::{
+    FILE_APPEND_DATA, FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_DELETE_ON_CLOSE,
+};
+use windows_sys::Win32::System::Threading::{GetCurrentProcess, TerminateProcess};
 
 use super::{FileId, FileStat};
 
+mod lock;
 mod pipe;
 
+pub use lock::FileLock;
 pub use pipe::{LocalListener, LocalReadHalf, LocalStream, LocalWriteHalf};
 
 /// A placeholder for the descriptor of a file or socket that a forked child would have to close.
@@ -28,8 +35,6 @@ impl<T> HasDescriptor for T {}
 pub fn open_files_hint() -> String {
     String::new()
 }
-
-const DELETE_ON_CLOSE: u32 = 0x0400_0000;
 
 /// Names that are reserved for devices, in any folder and with any extension.
 const DEVICES: [&str; 6] = ["con", "prn", "aux", "nul", "conin$", "conout$"];
@@ -93,10 +98,21 @@ fn found(about: &winapi_util::file::Information) -> io::Result<FileStat> {
     Ok(FileStat { id, length: about.file_size(), names: about.number_of_links() })
 }
 
-/// Does nothing. On Windows, folders cannot be synced, and their entries are durable without it.
-pub fn sync_folder(_folder: &Path) -> io::Result<()> {
-    Ok(())
+/// Syncs a folder's entries, as far as its file system supports that.
+pub fn sync_folder(folder: &Path) -> io::Result<()> {
+    let mut options = File::options();
+    // Flushing needs a right to write, and this is the one that users have in the root of a drive.
+    options.access_mode(FILE_APPEND_DATA).custom_flags(FILE_FLAG_BACKUP_SEMANTICS);
+    let unsupported =
+        [ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED].map(|it| Some(it.cast_signed()));
+    match options.open(folder)?.sync_all() {
+        Err(error) if unsupported.contains(&error.raw_os_error()) => Ok(()),
+        synced => synced,
+    }
 }
+
+/// Whether file names that differ only in case usually refer to the same file.
+pub const IGNORES_CASE: bool = true;
 
 /// Syncs a file that was written through another handle.
 pub fn sync_file(file: &Path) -> io::Result<()> {
@@ -107,7 +123,7 @@ pub fn sync_file(file: &Path) -> io::Result<()> {
 pub fn check_folder_writable(folder: &Path) -> io::Result<()> {
     let name = format!(".unanimity-{}-{:?}", std::process::id(), std::thread::current().id());
     let mut options = File::options();
-    options.write(true).create(true).truncate(false).custom_flags(DELETE_ON_CLOSE);
+    options.write(true).create(true).truncate(false).custom_flags(FILE_FLAG_DELETE_ON_CLOSE);
     options.open(folder.join(name)).map(drop)
 }
 
@@ -121,7 +137,8 @@ pub fn invalid_name_reason(name: &str) -> Option<&'static str> {
     }
     let stem = name.split('.').next().unwrap_or_default().trim_end().to_lowercase();
     let port = stem.strip_prefix("com").or_else(|| stem.strip_prefix("lpt"));
-    let is_port = port.is_some_and(|number| number.chars().count() == 1);
+    let is_digit = |number: &str| number.chars().count() == 1 && number.contains(char::is_numeric);
+    let is_port = port.is_some_and(is_digit);
     (is_port || DEVICES.contains(&stem.as_str())).then_some("is a reserved device name on Windows")
 }
 
@@ -160,6 +177,9 @@ pub fn stop() {}
 
 /// Kills this process abruptly, like a power failure. No further code runs.
 pub fn die() -> ! {
+    // SAFETY: the handle of the current process is always valid.
+    unsafe { TerminateProcess(GetCurrentProcess(), 9) };
+    // Only a fallback, because it starts Windows Error Reporting.
     std::process::abort()
 }
 

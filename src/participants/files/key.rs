@@ -4,6 +4,7 @@
 //! without passing through a symbolic link. A key is checked first as a string and then against the
 //! disk. We assume that no attacker modifies the folders under the root between the two checks.
 
+use std::borrow::Cow;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -94,6 +95,9 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
         if metadata.is_symlink() {
             return Err(format!("{shown} is a symbolic link, which the store does not follow"));
         }
+        if system::IGNORES_CASE {
+            check_spelling(&path)?;
+        }
         if components.peek().is_some() && !metadata.is_dir() {
             return Err(format!("{shown} is not a folder, so it cannot contain other keys"));
         }
@@ -110,6 +114,27 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
         }
     }
     Ok(KeyTarget::File(path))
+}
+
+/// Rejects a path that reaches an existing file or folder under another spelling of its name.
+fn check_spelling(path: &Path) -> Result<(), String> {
+    match fs::canonicalize(path) {
+        Ok(real) if real.file_name() != path.file_name() => Err(format!(
+            "this file system takes {} for the existing {}; use that spelling, or a key that \
+             differs in more than case",
+            path.display(),
+            real.display()
+        )),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(format!("cannot access {}: {error}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns a form that is equal for keys that may refer to the same file.
+pub(super) fn folded(key: &str) -> Cow<'_, str> {
+    if system::IGNORES_CASE { key.to_uppercase().into() } else { key.into() }
 }
 
 /// Whether a folder contains no files at any depth. Deleting keys leaves such folders behind.

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::entry::{Entry, Manifest, TransactionName};
+use super::key::folded;
 use super::takeover;
 use crate::model::lock::Fence;
 use crate::participants::key_value::KeyOperation;
@@ -45,7 +46,7 @@ impl Ledger {
         match entry {
             Entry::Prepared(manifest) => {
                 self.release(&manifest.name);
-                let keys = manifest.keys.iter().cloned();
+                let keys = manifest.keys.iter().map(|key| folded(key).into_owned());
                 self.keys.extend(keys.map(|key| (key, manifest.name.clone())));
                 if takeover::is_hold(&manifest.name) {
                     self.holds.insert(manifest.name.clone());
@@ -74,6 +75,7 @@ impl Ledger {
 
     fn release(&mut self, name: &TransactionName) {
         for key in self.open.remove(name).iter().flat_map(|manifest| &manifest.keys) {
+            let key = &*folded(key);
             // The key may have been taken over by a hold.
             if self.keys.get(key) == Some(name) {
                 self.keys.remove(key);
@@ -97,6 +99,7 @@ impl Ledger {
 
     /// Returns the transaction that holds this key, or an ancestor or descendant of it.
     fn holder(&self, key: &str) -> Option<&TransactionName> {
+        let key = &*folded(key);
         let above = key.match_indices('/').map(|(end, _)| &key[..end]);
         if let Some(holder) = above.chain([key]).find_map(|path| self.keys.get(path)) {
             return Some(holder);

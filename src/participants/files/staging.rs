@@ -28,8 +28,8 @@ const STAGED: &str = "staged";
 /// The file that records when the metadata folder was created, in microseconds.
 const CREATED: &str = "created";
 /// The maximum number of replaced files that a commit keeps open, so that a large commit does not
-/// run out of file descriptors.
-const REPLACED_MAX: usize = 64;
+/// run out of file descriptors. Windows cannot replace an open file on every file system.
+const REPLACED_MAX: usize = if cfg!(windows) { 0 } else { 64 };
 
 /// The folders of one store of one journal under one root.
 #[derive(Debug)]

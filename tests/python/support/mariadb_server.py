@@ -9,10 +9,10 @@ folder, and every commit is durable unless a test's settings say otherwise. If
 from __future__ import annotations
 
 import os
-import pwd
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Any
 
 from server_places import make_data
 from watched_server import WatchedServer
@@ -133,10 +133,13 @@ class MariaDbServer(WatchedServer):
             return False
 
 
-def _unprivileged_user() -> pwd.struct_passwd | None:
+def _unprivileged_user() -> Any:
     """Return the user that runs the server if we are root, and otherwise None."""
     if os.geteuid() != 0:
         return None
+    # Windows, where the tests without a server run too, lacks this module.
+    import pwd
+
     for name in ("mysql", "nobody"):
         try:
             return pwd.getpwnam(name)

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import itertools
 import os
-import pwd
 import shutil
 import subprocess
 import time
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 from server_places import free_port, make_data, server_folder
 
@@ -234,10 +234,13 @@ class PostgresCluster:
         return done.stdout
 
 
-def _unprivileged_user() -> pwd.struct_passwd | None:
+def _unprivileged_user() -> Any:
     """Return the user that runs the server if we are root, and otherwise None."""
     if os.geteuid() != 0:
         return None
+    # Windows, where the tests without a server run too, lacks this module.
+    import pwd
+
     for name in ("postgres", "nobody"):
         try:
             return pwd.getpwnam(name)

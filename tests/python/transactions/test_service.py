@@ -534,6 +534,7 @@ def test_use_from_another_loop_names_both(make_service: Make, ledgers: Ledgers) 
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="platform: Windows has no fork")
 def test_use_in_a_forked_child_names_both_processes(make_service: Make, ledgers: Ledgers) -> None:
     service = make_service(ledgers)
     parent = os.getpid()

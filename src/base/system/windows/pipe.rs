@@ -48,9 +48,10 @@ impl LocalListener {
     /// Accepts the next connection.
     pub async fn accept(&self) -> io::Result<(LocalStream, ())> {
         let mut next = self.next.lock().await;
-        next.connect().await?;
-        let other = ServerOptions::new().create(&self.name)?;
-        Ok((LocalStream::Accepted(std::mem::replace(&mut *next, other)), ()))
+        // An instance whose client has already left is useless too, so replace it in any case.
+        let connected = next.connect().await;
+        let used = std::mem::replace(&mut *next, ServerOptions::new().create(&self.name)?);
+        connected.map(|()| (LocalStream::Accepted(used), ()))
     }
 }
 

@@ -22,7 +22,7 @@ fn schema(client: &Client) -> u32 {
     wait(|reply| client.journal.status(reply)).unwrap().schema
 }
 
-fn write(client: &Client, numbers: impl Iterator<Item = i64>) {
+fn write(client: &Client, numbers: impl IntoIterator<Item = i64>) {
     for number in numbers {
         let decision = if number % 4 == 0 { Decision::Abort } else { Decision::Commit };
         client.whole(&format!("c{number:03}"), number, decision);
@@ -52,7 +52,7 @@ fn only_unordered_ids_that_overload_the_tables_upgrade_the_schema() {
     for (options, numbers, expected) in cases {
         let (_folder, path) = folder();
         let client = Client::with(&path, options);
-        write(&client, numbers.into_iter());
+        write(&client, numbers);
         assert_eq!(schema(&client), expected);
         assert_eq!(client.history(everything()).len(), 30);
         assert_eq!(operations(&path).1.len(), 60);

@@ -15,6 +15,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from unanimity._runtime.system import wait_interruptibly
 from unanimity.cli import main
 from unanimity.contrib.django import close_service, get_service
 
@@ -67,7 +68,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             get_service().start()
             self.stdout.write("serving; press Ctrl-C or send SIGTERM to stop")
             self.stdout.flush()
-            stopped.wait()
+            wait_interruptibly(stopped)
         finally:
             close_service()
             for each, handler in zip(signals, before, strict=True):
