@@ -128,6 +128,13 @@ def examples() -> dict[str, str]:
         about = ast.get_docstring(ast.parse(program)) or ""
         pages[f"examples/{path.stem}.md"] = f"# {path.name}\n\n{about}\n\n```python\n{program}```\n"
         index.append(f"| [{path.name}]({path.stem}.md) | {about.splitlines()[0]} |")
+    for folder in sorted({path.parent for path in EXAMPLES.glob("*/*.py")}):
+        files = [
+            f"## {path.name}\n\n```python\n{path.read_text('utf-8')}```\n"
+            for path in sorted(folder.glob("*.py"))
+        ]
+        pages[f"examples/{folder.name}.md"] = "\n".join([f"# {folder.name}\n", *files])
+        index.append(f"| [{folder.name}]({folder.name}.md) | An application of several files. |")
     for path in sorted(EXAMPLES.glob("*.ipynb")):
         pages[f"examples/{path.name}"] = path.read_text("utf-8")
         index.append(f"| [{path.name}]({path.name}) | A notebook to download. |")
