@@ -107,6 +107,8 @@ __all__ = [
     "LABELS_KEY",
     "Policy",
     "RETRY_TOPIC",
+    "DEADLOCK",
+    "DRAFT_KEY",
     "RecordedCall",
     "RunHistory",
     "Runs",
@@ -485,6 +487,8 @@ QUEUE_WORKFLOW: str
 SCHEDULE_WORKFLOW: str
 CANCEL_TOPIC: str
 RETRY_TOPIC: str
+DEADLOCK: str
+DRAFT_KEY: str
 
 @final
 class Policy:
@@ -589,6 +593,10 @@ class Task:
     def incarnation(self) -> int | None: ...
     @property
     def is_rated(self) -> bool: ...
+    @property
+    def is_for_function(self) -> bool: ...
+    @property
+    def other_stores(self) -> list[tuple[str, str]]: ...
     @property
     def has_chosen_id(self) -> bool: ...
     @property

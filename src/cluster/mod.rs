@@ -38,6 +38,12 @@ pub enum ClusterError {
         /// Which nodes are missing, and what to do.
         message: String,
     },
+    /// The cluster works, but this node cannot keep up with it yet. Nothing was proposed.
+    #[error("this node is behind its cluster: {message}")]
+    Behind {
+        /// What the node is doing.
+        message: String,
+    },
     /// It is unknown whether the proposal was applied.
     #[error("the cluster's response was lost: {message}")]
     Unknown {

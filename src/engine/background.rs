@@ -25,6 +25,9 @@ pub(super) fn start(core: &Arc<Core>) {
     if core.manages_runs() {
         core.ports.runtime.spawn_boxed(super::attendance::run(Arc::downgrade(core)));
     }
+    if core.declared_queues().next().is_some() {
+        core.ports.runtime.spawn_boxed(super::slot_deadlocks::run(Arc::downgrade(core)));
+    }
     if let Some(age) = core.ports.options.retention {
         core.ports.runtime.spawn_boxed(remove_old_coordinations(Arc::downgrade(core), age));
     }

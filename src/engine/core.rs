@@ -178,6 +178,8 @@ pub(super) enum Message {
     OwnersRead(Vec<(CoordinationId, u32, u64)>),
     /// The epochs of the queued coordinations, unless the journal could not be read.
     QueuedOwnersRead(Option<Vec<(CoordinationId, u32)>>),
+    /// These coordinations were handed over from these slots, and have finished.
+    AbsentFinished(Vec<(CoordinationId, SlotKey)>),
     /// Let the next batch of keys from large requests run.
     StartNextKeyBatch,
     Close(Reply<Result<(), EngineError>>),

@@ -23,7 +23,7 @@ use super::error::EngineError;
 use super::table::SlotKey;
 
 impl Core {
-    fn declared_queues(&self) -> impl Iterator<Item = &QueueSpec> {
+    pub(super) fn declared_queues(&self) -> impl Iterator<Item = &QueueSpec> {
         self.own_workers().flat_map(|(_, it)| it.queue().into_iter().chain(it.step_queues()))
     }
 

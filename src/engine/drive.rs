@@ -163,6 +163,7 @@ impl EngineState {
             Message::MaintenanceTick => self.maintain(core),
             Message::OwnersRead(epochs) => self.owners_read(core, epochs),
             Message::QueuedOwnersRead(epochs) => self.queued_owners_read(core, epochs),
+            Message::AbsentFinished(all) => self.key_order.absent_finished(core, &self.table, all),
             Message::StartNextKeyBatch => {
                 for (key, turn) in self.key_order.next_batch() {
                     self.machine_input(core, key, Input::TurnCame { turn });

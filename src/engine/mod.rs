@@ -18,9 +18,9 @@
 //!   `handover` passes them coordinations that need other code. `replaced` resolves transactions
 //!   that were prepared here before a takeover. `partition` publishes a cluster's state.
 //! - **Workflows:** `runs` connects their state machines to the workers, and `messages` writes to
-//!   their inboxes. `chains` lets consecutive writes share a commit.
-//!   `rosters` knows which processes have which workflows, and `attendance` looks
-//!   after the runs that none has.
+//!   their inboxes. `chains` lets consecutive writes share a commit. `rosters` knows which
+//!   processes have which workflows, and `attendance` looks after the runs that none has.
+//!   `slot_deadlocks` breaks deadlocks in queues.
 //! - **Callers and operators:** `queries`, `gauges`, `open_work` and `dead_letters` serve their
 //!   queries. `commands` executes their commands, `postponed` defers those that arrive too early,
 //!   and `elsewhere` handles those aimed at other processes. `whole_reads` validates their reads
@@ -89,6 +89,7 @@ mod rosters;
 mod run_streams;
 mod runs;
 mod shutdown;
+mod slot_deadlocks;
 mod standing;
 mod store_identities;
 mod table;

@@ -49,6 +49,7 @@ impl EngineState {
         }
         self.owner_reads.at = Some(now);
         self.read_queued_owners(core);
+        self.key_order.read_absent(core);
         let is_old = |entry: &&Entry| now.since(entry.machine.began_at()) >= INTERVAL;
         let silent = self.table.entries().filter(is_old).filter(|entry| writes_no_records(entry));
         let mut ids: Vec<CoordinationId> = silent.map(|entry| entry.id().clone()).collect();

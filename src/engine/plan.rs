@@ -11,6 +11,7 @@ use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::operation::Operation;
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::value::Value;
+use crate::participants::workflows::WorkflowWorker;
 
 use crate::protocol::choreography::{self, Choreography, Route};
 use crate::protocol::event_sourcing::EventSourcing;
@@ -140,6 +141,8 @@ impl Core {
         let options = request.run_options().map_err(invalid)?;
         let (queue, request) = (self.declared_queue(request, &options), Arc::clone(request));
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
+        let code = self.worker_of(&request).map(WorkflowWorker::code).unwrap_or_default();
+        let machine = machine.with_code(code).with_stores(self.identities_for_runs());
         let role = self.role_for(&request, machine.awaits_response());
         Ok(Coordination::Workflow(Box::new(machine.with_role(role))))
     }

@@ -6,6 +6,7 @@
 //! makes no change in them, and hands the coordination over. An abort needs no such check, because
 //! the correct store receives the abort once it is attached.
 
+use crate::model::history::StoreIdentities;
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
@@ -13,9 +14,20 @@ use crate::model::time::Timestamp;
 use super::core::Core;
 use super::table::Entry;
 
+/// The number of stores that a workflow run is bound to. Every run records them.
+const STORES_OF_RUNS_MAX: usize = 64;
+
 impl Core {
     fn identity_of(&self, store: &StoreName) -> Option<Timestamp> {
         self.ports.store(store)?.created_at()
+    }
+
+    /// The identities for the history of a workflow run, which may use any store.
+    pub(super) fn identities_for_runs(&self) -> StoreIdentities {
+        let stores = self.ports.stores.iter();
+        let identified =
+            stores.filter_map(|(name, store, _)| store.created_at().map(|at| (name.clone(), at)));
+        identified.take(STORES_OF_RUNS_MAX).collect()
     }
 
     /// The identities for the begin record of a request.

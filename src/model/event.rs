@@ -38,6 +38,9 @@ pub enum CoordinationEvent {
         duration_ms: u64,
         /// Whether it is a workflow run, whose duration includes its waits. Not published.
         is_workflow_run: bool,
+        /// Whether it was aborted as a matter of course: a run that was cancelled or replaced, a
+        /// transaction that its run has abandoned, or a draft that is outdated. Not published.
+        is_expected: bool,
     },
     /// `COORDINATION_FAILED`.
     Failed {

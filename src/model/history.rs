@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{CoordinationId, InstanceId};
+use super::ids::{CoordinationId, InstanceId, StoreName};
 use super::queue::{QueueEntry, RunOptions, Stage, Ticket, TicketNumber};
 use super::run::Message;
 use super::schedule::{ScheduleCommand, ScheduleState};
@@ -32,6 +32,9 @@ pub const FUNCTION: CallNumber = CallNumber::MAX;
 /// Identifies a shared value within its run: the position of its [`Entry::Value`] among all such
 /// entries.
 pub type ValueNumber = u32;
+
+/// The stores that have an identity, each with the time at which it was created.
+pub type StoreIdentities = Vec<(StoreName, Timestamp)>;
 
 /// A value in an entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -291,6 +294,10 @@ pub enum Entry {
         /// The completed options of a remote start. They first appear in a second such entry.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         options: Option<Arc<RunOptions>>,
+        /// The stores of the services that execute the run. Unless it is empty, it replaces the
+        /// list of an earlier such entry.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        stores: StoreIdentities,
     },
     /// Defines the next shared value.
     Value(Definition),
@@ -416,6 +423,11 @@ pub enum Entry {
 }
 
 impl Entry {
+    /// The entry that begins a history, without options or stores.
+    pub fn started(version: u32, converted: usize, next_call: CallNumber) -> Self {
+        Self::Started { version, converted, next_call, options: None, stores: Vec::new() }
+    }
+
     /// An upper bound on the JSON length.
     pub fn json_size_bound(&self) -> usize {
         // Messages are truncated, and names are short.
@@ -450,7 +462,10 @@ impl Entry {
                 }
                 _ => 4 * WITHOUT_VALUES,
             },
-            Self::Ticket(_) | Self::Started { options: Some(_), .. } => 4 * WITHOUT_VALUES,
+            Self::Ticket(_) => 4 * WITHOUT_VALUES,
+            Self::Started { options, stores, .. } => {
+                4 * WITHOUT_VALUES * (usize::from(options.is_some()) + stores.len())
+            }
             Self::Schedule(state) => {
                 let definitions =
                     state.definition.iter().chain(state.starting.iter().map(|it| &it.0));

@@ -52,6 +52,10 @@ pub const SCHEDULE_KEY: &str = "unanimity.schedule";
 /// workflow function had received before it.
 pub const HISTORY_KEY: &str = "unanimity.told";
 
+/// The `metadata` key that marks a transaction which applies a draft. A store rejects it if the
+/// draft is outdated.
+pub const DRAFT_KEY: &str = "unanimity.applies_draft";
+
 /// The `metadata` key for the return value of a transaction function.
 pub const RESULT_KEY: &str = "unanimity.answer";
 

@@ -120,6 +120,23 @@ impl Kept {
     }
 }
 
+/// How close the history of a run is to its limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fullness {
+    /// It is far from the limit, or exempt from it.
+    #[default]
+    Unlimited,
+    /// The run is parked when it reaches the limit.
+    Large,
+    /// The run is parked.
+    Full,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// What the owner of a run has last reported about it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -163,6 +180,22 @@ pub struct RunStatus {
     /// For the dispatcher of a queue: its load.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<Box<QueueLoad>>,
+    /// Whether the function waits for nothing but children, and steps that wait for slots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_blocked: bool,
+    /// Whether a pivot has succeeded, so that an abort compensates nothing.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_past_pivot: bool,
+    /// The size of the history.
+    #[serde(skip_serializing_if = "is_default")]
+    pub fullness: Fullness,
+    /// The last epoch in which the function had nothing left to receive. Zero stands for the first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub epoch: u32,
+    /// For each version of the function's code, the number of consecutive activations that have not
+    /// ended. They are counted only for a run that keeps changing its owner.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub crashes: Vec<(Text, u32)>,
 }
 
 /// The state that the journal derives from a run's records.

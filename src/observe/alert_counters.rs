@@ -33,7 +33,7 @@ pub struct LostMajority {
 /// The counts between two readings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AlertCounts {
-    /// Coordinations that finished, or started waiting for an operator.
+    /// Coordinations that finished, or started waiting for an operator, except expected aborts.
     pub ended: u64,
     /// How many of them did not commit.
     pub failed: u64,
@@ -66,7 +66,16 @@ impl AlertCounters {
     /// Counts an event without blocking.
     pub fn note(&self, event: &CoordinationEvent) {
         match event {
-            CoordinationEvent::Completed { id, success, state, duration_ms, is_workflow_run } => {
+            CoordinationEvent::Completed { is_expected: true, .. }
+            | CoordinationEvent::Started { .. } => {}
+            CoordinationEvent::Completed {
+                id,
+                success,
+                state,
+                duration_ms,
+                is_workflow_run,
+                ..
+            } => {
                 // A run may wait for days by design. Its steps are measured separately.
                 let duration_ms = if *is_workflow_run { 0 } else { *duration_ms };
                 self.note_end(id, *success, state, duration_ms);
@@ -83,7 +92,6 @@ impl AlertCounters {
             CoordinationEvent::PartitionHealed { .. } => {
                 self.change(|counts| counts.lost_majority = None);
             }
-            CoordinationEvent::Started { .. } => {}
         }
     }
 
@@ -132,7 +140,14 @@ mod tests {
     fn ended(number: usize, success: bool, duration_ms: u64) -> CoordinationEvent {
         let id = CoordinationId::new(&format!("c{number}")).unwrap();
         let state = if success { "committed" } else { "aborted" };
-        CoordinationEvent::Completed { id, success, state, duration_ms, is_workflow_run: false }
+        CoordinationEvent::Completed {
+            id,
+            success,
+            state,
+            duration_ms,
+            is_workflow_run: false,
+            is_expected: false,
+        }
     }
 
     #[test]

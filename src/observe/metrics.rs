@@ -142,6 +142,9 @@ metrics! {
          runs.";
     ABORTED = "coordination_transactions_aborted_total", Kind::Counter, "", ["code"], Sum,
         "Aborted coordinations, by the error code of their result.";
+    EXPECTED_ABORTS = "coordination_transactions_expected_aborts_total", Kind::Counter, "", [], Sum,
+        "Aborted coordinations that are not failures: cancelled or replaced workflow runs, their \
+         transactions, and outdated drafts.";
     REFUSED = "coordination_transactions_refused_total", Kind::Counter, "", ["code"], Sum,
         "Requests that were rejected before they started, by error code.";
     RUNNING = "coordination_transactions_running", Kind::Gauge, "", [], Sum,

@@ -144,6 +144,7 @@ pub struct Tally {
     started: [AtomicU64; CoordinationType::ALL.len()],
     committed: AtomicU64,
     aborted: AtomicU64,
+    expected_aborts: AtomicU64,
     failed: AtomicU64,
     deadlocks: AtomicU64,
     partitions: AtomicU64,
@@ -178,6 +179,7 @@ impl Tally {
             started: Default::default(),
             committed: AtomicU64::new(0),
             aborted: AtomicU64::new(0),
+            expected_aborts: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             deadlocks: AtomicU64::new(0),
             partitions: AtomicU64::new(0),
@@ -199,7 +201,12 @@ impl Tally {
         match event {
             CoordinationEvent::Started { kind, .. } => increment(&self.started[*kind as usize]),
             CoordinationEvent::Completed { success: true, .. } => increment(&self.committed),
-            CoordinationEvent::Completed { .. } => increment(&self.aborted),
+            CoordinationEvent::Completed { is_expected, .. } => {
+                increment(&self.aborted);
+                if *is_expected {
+                    increment(&self.expected_aborts);
+                }
+            }
             CoordinationEvent::Failed { .. } => increment(&self.failed),
             CoordinationEvent::Deadlock(_) => increment(&self.deadlocks),
             CoordinationEvent::Partition { .. } => increment(&self.partitions),
@@ -271,6 +278,7 @@ impl Tally {
             read(&metrics::COMPLETED, &self.committed).labelled(["True"]),
             read(&metrics::COMPLETED, &self.aborted).labelled(["False"]),
             read(&metrics::FAILED, &self.failed),
+            read(&metrics::EXPECTED_ABORTS, &self.expected_aborts),
             Sample::histogram(&metrics::DURATION, self.durations.read()),
             read(&metrics::DEADLOCKS, &self.deadlocks),
             read(&metrics::PARTITIONS, &self.partitions),

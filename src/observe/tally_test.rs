@@ -118,6 +118,7 @@ fn events_are_counted_by_their_kind() {
     let id = CoordinationId::new("c1").unwrap();
     let completed = |success| CoordinationEvent::Completed {
         is_workflow_run: false,
+        is_expected: false,
         id: id.clone(),
         success,
         state: "",
@@ -153,6 +154,7 @@ fn workflow_runs_have_their_own_counters_and_no_duration() {
             state,
             duration_ms,
             is_workflow_run,
+            is_expected: false,
         });
     }
     for cause in ["error", "outage", "outage"] {

@@ -45,6 +45,11 @@ pub trait WorkflowWorker: Send + Sync {
         &[]
     }
 
+    /// A fingerprint of the code of the workflow's function.
+    fn code(&self) -> Text {
+        Text::default()
+    }
+
     /// Runs the function until it is idle.
     fn activate(&self, run: DrivenRun, activation: Activation, reply: Reply<ActivationReply>);
 

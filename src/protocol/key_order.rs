@@ -82,6 +82,18 @@ impl<T: Copy + Eq> KeyQueues<T> {
         if at < width { queue.get(width - 1).copied() } else { None }
     }
 
+    /// Gives the first place in a key's queue to a new ticket. False unless `old` has that place.
+    pub fn replace_first(&mut self, key: &OrderingKey, old: T, new: T) -> bool {
+        let first = self.queues.get_mut(key).and_then(VecDeque::front_mut);
+        first.filter(|it| **it == old).map(|it| *it = new).is_some()
+    }
+
+    /// Whether this ticket must wait for an earlier one with its key.
+    pub fn has_predecessor(&self, key: &OrderingKey, ticket: T) -> bool {
+        let queue = self.queues.get(key).filter(|_| key.key.is_some());
+        queue.is_some_and(|queue| queue.iter().skip(1).any(|other| *other == ticket))
+    }
+
     /// Whether another ticket must wait for this one.
     pub fn has_follower(&self, key: &OrderingKey, ticket: T) -> bool {
         let queue = self.queues.get(key).filter(|_| key.key.is_some());

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::model::event::CoordinationEvent;
 use crate::model::ids::{InstanceId, StoreName};
+use crate::model::notes::DRAFT_KEY;
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::CoordinationRequest;
@@ -225,6 +226,13 @@ impl<R: MachineRule> Lifecycle<R> {
             state: outcome.state.as_str(),
             duration_ms: u64::try_from(duration).unwrap_or(u64::MAX),
             is_workflow_run: false,
+            is_expected: match outcome.code.as_deref() {
+                Some("transaction.aborted.vote" | "transaction.aborted.last_resource") => {
+                    self.request().metadata.get(DRAFT_KEY).is_some()
+                }
+                Some("transaction.aborted.requested") => self.request().parent().is_some(),
+                _ => false,
+            },
         };
         let record = Record::End { outcome: outcome.clone(), stores, steps };
         effects.reserve(5);

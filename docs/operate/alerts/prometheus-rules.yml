@@ -9,7 +9,13 @@ groups:
       - alert: CoordinationFailureRateHigh
         expr: |
           (
-            sum by (job, instance) (increase(coordination_transactions_completed_total{success="False"}[5m]))
+            (
+              sum by (job, instance) (increase(coordination_transactions_completed_total{success="False"}[5m]))
+              -
+              sum by (job, instance) (increase(coordination_transactions_expected_aborts_total[5m]))
+              or
+              sum by (job, instance) (increase(coordination_transactions_completed_total{success="False"}[5m]))
+            )
             /
             sum by (job, instance) (increase(coordination_transactions_completed_total[5m]))
           ) > 0.05

@@ -175,6 +175,7 @@ pub(crate) fn options(config: &Bound<'_, PyDict>) -> PyResult<Options> {
     runs.idle_before_suspension = seconds(config, "run_idle_seconds", runs.idle_before_suspension)?;
     runs.suspension_min = seconds(config, "run_suspension_min_seconds", runs.suspension_min)?;
     runs.code_retry_interval = seconds(config, "run_code_retry_seconds", runs.code_retry_interval)?;
+    runs.history_max.0 = number(config, "run_history_max")?.unwrap_or(runs.history_max.0);
     Ok(Options {
         runs,
         prepare_timeout: prepare,

@@ -84,6 +84,8 @@ def activity_of(run: Mapping[str, Any]) -> str | None:
         return f"retries {calls}" + ("" if until is None else f" at {until} UTC")
     if run["state"] == "parked":
         return "waits for an operator, or for other code"
+    if run["state"] == "undoing" and run.get("is_past_pivot"):
+        return "ends without compensation, because it is past its pivot"
     if run["state"] in ("running", "undoing"):
         return f"runs {calls}" if calls else None
     if calls and not run["topics"]:

@@ -29,7 +29,7 @@ from .._audit.draft_tables import (
 )
 from .._base.times import sortable_time
 from .._coordination.internals import Internals, TransactionInternals
-from .._engine import values_from_json, values_to_json
+from .._engine import DRAFT_KEY, values_from_json, values_to_json
 from .._exceptions import ConfigError, InvalidRequest, TransactionAborted, UnanimityError
 from .._facts.marks import ERASURE_KEY
 from .._tables import Operation
@@ -135,12 +135,15 @@ class StoredDraft:
         await tx.lock(store, ERASURE_KEY, shared=True, timeout_seconds=seconds)
         await tx.lock(store, DRAFT_PREFIX + self.id, timeout_seconds=seconds)
 
-    async def _transition(self, work: Callable[[Transaction, Row], Awaitable[_Result]]) -> _Result:
+    async def _transition(
+        self, work: Callable[[Transaction, Row], Awaitable[_Result]], *, may_apply: bool = False
+    ) -> _Result:
         """Call `work` with the locked row, and again after a conflict."""
+        metadata = {DRAFT_KEY: True} if may_apply else None
         deadline, rejections = monotonic() + Internals(self.service).default_timeout, count(1)
         while True:
             try:
-                async with self.service.transaction() as tx:
+                async with self.service.transaction(metadata=metadata) as tx:
                     await self._lock(tx)
                     return await work(tx, await self.read())
             except UnanimityError as error:
@@ -273,7 +276,7 @@ class StoredDraft:
     ) -> _Result:
         """Run a transition that may apply the draft, and repeat it with any outdated keys."""
         try:
-            return await self._transition(lambda tx, row: work(tx, row, []))
+            return await self._transition(lambda tx, row: work(tx, row, []), may_apply=True)
         except _Outdated as error:
             [keys] = error.args
         except TransactionAborted as error:

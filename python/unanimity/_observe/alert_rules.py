@@ -254,12 +254,16 @@ def _deadlocks(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     )
 
 
+def _coordinations(count: int) -> str:
+    return "1 coordination is" if count == 1 else f"{count} coordinations are"
+
+
 def _backlog(backlog: Backlog, threshold: float, message: str) -> Finding | None:
     if backlog.count == 0 or backlog.oldest_seconds < threshold:
         return None
     return Finding(
-        f"{backlog.count} {message}; the oldest started {backlog.oldest_seconds:.0f} s ago "
-        f"(threshold {threshold:g} s)",
+        f"{_coordinations(backlog.count)} {message}; the oldest started "
+        f"{backlog.oldest_seconds:.0f} s ago (threshold {threshold:g} s)",
         {
             "count": backlog.count,
             "oldest_seconds": backlog.oldest_seconds,
@@ -296,7 +300,8 @@ def _parked(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     if parked.count == 0 or (not is_firing and evidence.parked_seconds < threshold):
         return None
     return Finding(
-        f"{parked.count} parked for {evidence.parked_seconds:.0f} s (threshold {threshold:g} s), "
+        f"{_coordinations(parked.count)} parked, and the list has not been empty for "
+        f"{evidence.parked_seconds:.0f} s (threshold {threshold:g} s); "
         f"manual action required: run {evidence.settings.command('stuck')} for the causes and "
         "next steps",
         {

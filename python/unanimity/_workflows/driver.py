@@ -54,6 +54,14 @@ class Scheduler:
         self._ready: deque[Driver] = deque()
         self._is_scheduled = False
         self._context = Context()
+        self._alone: int | None = None
+        self._held: list[Driver] = []
+
+    def isolate(self, token: int | None) -> None:
+        """Give turns only to the run with this token, or with None, to all runs again."""
+        self._alone, held, self._held = token, self._held, []
+        for driver in held:
+            self.add(driver)
 
     def add(self, driver: Driver) -> None:
         """Schedule a turn for a driver."""
@@ -67,7 +75,11 @@ class Scheduler:
         try:
             # Drivers that become ready during this pass wait for the next iteration of the loop.
             for _ in range(len(ready)):
-                ready.popleft().turn()
+                driver = ready.popleft()
+                if self._alone is None or self._alone == driver._token:
+                    driver.turn()
+                else:
+                    self._held.append(driver)
         finally:
             self._is_scheduled = bool(ready)
             if ready:
@@ -167,7 +179,7 @@ class Driver:
         except NeverIdle:
             self._park(activation, ReplayMismatch(NEVER_IDLE))
         except Exception as error:
-            self._park(activation, _because_of("it cannot continue", error))
+            self._park(activation, _because_of("its function cannot be started or resumed", error))
         except BaseException:
             self.evict()
             raise
@@ -294,7 +306,10 @@ class Driver:
         try:
             activation.waiting(commands, timer, (topics, run.unread()), is_costly, bytes_max)
         except UnanimityError as problem:
-            raise ReplayMismatch(f"it cannot continue: {problem}") from problem
+            message = (
+                f"the arguments of a call, or a published value, cannot be recorded: {problem}"
+            )
+            raise ReplayMismatch(message) from problem
         self._activation = None
 
     def _report_continuation(self, activation: Activation, run: Run) -> None:

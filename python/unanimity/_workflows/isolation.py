@@ -1,8 +1,9 @@
-"""Starts calls that are suspected of crashing their process one at a time, to tell them apart."""
+"""Starts calls and functions that are suspected of crashing their process one at a time."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 __all__ = ["Isolation"]
 
@@ -18,6 +19,7 @@ class Isolation:
     def __init__(self, lock: asyncio.Lock, seconds: float) -> None:
         """Take over a lock that is held."""
         self._lock: asyncio.Lock | None = lock
+        self.on_end: Callable[[], object] | None = None
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
 
     @classmethod
@@ -32,3 +34,5 @@ class Isolation:
         if self._lock is not None:
             self._lock.release()
             self._lock = None
+            if self.on_end is not None:
+                self.on_end()

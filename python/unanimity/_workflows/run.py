@@ -24,8 +24,8 @@ from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._engine import CANCEL_TOPIC, CANCELLED, NEVER_BEGAN, Policy
-from .._exceptions import InvalidUse
+from .._engine import CANCEL_TOPIC, CANCELLED, DEADLOCK, NEVER_BEGAN, Policy
+from .._exceptions import DeadlockDetected, InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
 from .errors import StepFailed, WorkflowCancelled
@@ -283,9 +283,7 @@ class Run:
             is_withdrawn = call.options.is_pivot and recorded["stopped"].startswith(NEVER_BEGAN)
             if is_withdrawn and self.awaits_pivot:
                 return self._drop_pivot(call, at)
-            message = recorded["stopped"]
-            kind = WorkflowCancelled if message.startswith((NEVER_BEGAN, CANCELLED)) else StepFailed
-            recorded = {"error": record_of_error(kind(message.removeprefix(CANCELLED)))}
+            recorded = {"error": record_of_error(_error_of_stopped(recorded["stopped"]))}
         options, has_failed = call.options, "error" in recorded
         try:
             result = None if has_failed else call.work.result(recorded["value"])
@@ -659,6 +657,14 @@ class Run:
         is_harmless = error is None or isinstance(error, (Exception, asyncio.CancelledError))
         if not is_harmless and self.trouble is None:
             self.trouble = f"{type(error).__name__}: {error}"
+
+
+def _error_of_stopped(reason: str) -> Exception:
+    """Return the error for a call that was ended from outside."""
+    if reason.startswith(DEADLOCK):
+        return DeadlockDetected(reason)
+    kind = WorkflowCancelled if reason.startswith((NEVER_BEGAN, CANCELLED)) else StepFailed
+    return kind(reason.removeprefix(CANCELLED))
 
 
 def _ignore() -> None:

@@ -46,6 +46,10 @@ _ATTEMPTS = 8
 _OUTAGE_SECONDS = (0.5, 10.0)
 
 
+class _OtherStore(Exception):
+    """The transaction would change a store that only has the name of one of the run's stores."""
+
+
 async def work_on_transaction(worker: Worker, task: Task) -> None:
     """Run, inspect or stop the transaction of a task, and respond."""
     if task.purpose == "attempt":
@@ -99,6 +103,9 @@ async def _run(worker: Worker, task: Task) -> None:
     tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": marks_of(task)})
 
     def record(tx: Transaction, result: Any) -> None:
+        for store, reason in task.other_stores:
+            if store in (*tx._request.participating_stores, tx._enlisted and tx._enlisted.store):
+                raise _OtherStore(reason)
         if not tx._request.operations and tx._enlisted is None:
             # A transaction that changes nothing still records its result.
             add_to(tx._request, worker.workflow.store_name, "note", {})
@@ -116,6 +123,8 @@ async def _run(worker: Worker, task: Task) -> None:
     try:
         if task.attempt == 1 or not await _was_committed(service, task, tries):
             await _until_committed(service, task, tries, attempt)
+    except _OtherStore as error:
+        return worker.hold(task, str(error))
     except Exception as error:
         if (seconds := requested_delay(error)) is not None and not is_mistake(error):
             return task.retry_after(seconds)

@@ -21,10 +21,14 @@ from threading import Event, Thread
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any
 
+from .._base.log import logger
+
 if TYPE_CHECKING:
     from .run import Run
 
 __all__ = ["BLOCKS", "TURNS", "Leaving", "awaited", "is_plain", "run_in_turns"]
+
+_logger = logger("unanimity.workflows")
 
 # The `durable.saga()` blocks around a call, outermost first.
 BLOCKS: ContextVar[tuple[int, ...]] = ContextVar("unanimity_saga_blocks", default=())
@@ -78,6 +82,11 @@ class _Turns:
         if self._run.is_leaving:
             self._interruptions += 1
             if self._interruptions > _LEAVING_MAX:
+                _logger.error(
+                    "the workflow %s() keeps suppressing BaseException, so the thread of the run "
+                    "%s is blocked until the process exits; catch Exception instead",
+                    *(self._run.workflow.name, self._run.id),
+                )
                 Event().wait()
             # A generator that is being closed may raise nothing else.
             raise GeneratorExit if sys.exc_info()[0] is GeneratorExit else Leaving

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from .._exceptions import InvalidRequest
@@ -19,6 +20,7 @@ from .children import work_on_child
 from .definitions import StepFunction, known_step
 from .driver import Driver
 from .failures import CallFailure
+from .fingerprint import fingerprint
 from .isolation import Isolation
 from .keys import CURRENT_KEY, CURRENT_TASK, key_of
 from .legacy import convert
@@ -53,6 +55,7 @@ class Worker:
         queue = workflow.run_options.queue
         self.queue = None if queue is None else queue._json()
         self.required = workflow.shape.required
+        self.code = fingerprint(workflow.function)
         self.outages: dict[tuple[str, type], float] = {}
         """When the outage of each step may be logged again."""
         self._drivers: dict[int, Driver] = {}
@@ -193,11 +196,15 @@ class Worker:
         if is_interruption(error) or self.workflows.is_closing:
             return
         failure = CallFailure(self, task, error)
-        self.hold(task, f"it cannot continue: {failure.report}", failure)
+        self.hold(task, f"{failure.name} cannot be executed: {failure.report}", failure)
 
     async def _isolate(self, task: Task) -> None:
         isolation = await Isolation.begin(self.workflows.isolation, task.crashes)
         self._isolated[task.token, task.call] = isolation
+        if task.is_for_function:
+            # Another function could crash the process while this one counts as running.
+            self.workflows.scheduler.isolate(task.token)
+            isolation.on_end = partial(self.workflows.scheduler.isolate, None)
         task.pending()
 
     def end_isolation(self, token: int, call: int) -> None:

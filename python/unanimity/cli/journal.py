@@ -341,6 +341,9 @@ def print_record(row: dict[str, Any], arguments: Namespace) -> int:
     elif record._run is not None:
         run = summary_of(record._run)
         facts = {"run": run.id, "workflow": run.workflow, "state": run.state}
+        if record._run.get("is_past_pivot") and run.state in ("undoing", "failed"):
+            facts["state"] = "aborting" if run.state == "undoing" else run.state
+            facts["compensation"] = "none: the run is past its pivot, so its steps stay in effect"
         say(pairs({**facts, "message": record.error_message or run.message or "-"}))
     else:
         say(str(record))

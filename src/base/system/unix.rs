@@ -18,6 +18,9 @@ use super::{FileId, FileStat};
 /// The Linux size limit for a file's list of extended attribute names, and for a single value.
 const ATTRIBUTE_BYTES_MAX: usize = 1 << 16;
 
+/// With less free space, a disk counts as full. A failed write may have freed a few blocks.
+const FREE_BYTES_MIN: u64 = 256 << 10;
+
 /// Opening a store needs several file descriptors at the same time.
 const FREE_FILES_MIN: u64 = 8;
 
@@ -63,6 +66,16 @@ pub fn fstat(file: &File) -> io::Result<FileStat> {
 fn found(metadata: &Metadata) -> FileStat {
     let id = FileId { device: metadata.dev(), number: metadata.ino() };
     FileStat { id, length: metadata.len(), names: metadata.nlink() }
+}
+
+/// Whether the file system that has this file, or would have it, has practically no space left.
+pub fn is_disk_full(path: &Path) -> bool {
+    let folders = path.ancestors().chain([Path::new(".")]);
+    let mut found = folders.filter_map(|folder| rustix::fs::statvfs(folder).ok());
+    // A virtual file system has no blocks at all.
+    found.next().is_some_and(|it| {
+        it.f_blocks > 0 && it.f_bavail.saturating_mul(it.f_frsize) < FREE_BYTES_MIN
+    })
 }
 
 /// Returns a hint to append to a failed open's error message, if this process is close to its open

@@ -229,3 +229,8 @@ impl SocketFolder {
 pub fn reserve(_file: &File, _bytes: u64) -> io::Result<bool> {
     Ok(false)
 }
+
+/// Always false. Windows names a full disk in its errors.
+pub fn is_disk_full(_: &Path) -> bool {
+    false
+}

@@ -47,7 +47,14 @@ async fn round(cluster: &Cluster, number: u64, acknowledged: &mut Acknowledged) 
                 let first = *acknowledged.entry(name.clone()).or_insert(decision);
                 assert_eq!(first, decision, "{name} has two decisions");
             }
-            (_, Err(ClusterError::NoQuorum { .. } | ClusterError::Unknown { .. })) => {}
+            (
+                _,
+                Err(
+                    ClusterError::NoQuorum { .. }
+                    | ClusterError::Behind { .. }
+                    | ClusterError::Unknown { .. },
+                ),
+            ) => {}
             (name, Err(error)) => panic!("{name}: {error}"),
         }
     }

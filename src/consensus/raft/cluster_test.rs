@@ -486,6 +486,28 @@ async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
     cluster.close().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_catching_up_says_so_and_does_not_blame_the_majority() {
+    let cluster = Cluster::in_memory().of_three().await;
+    let leader = cluster.leader().await;
+    let late = cluster.others(&leader)[0].to_owned();
+    cluster.net.isolate(&late);
+    for number in 0..40 {
+        let (id, evidence) = (id(&format!("x{number}")), Value::Text("x".repeat(60_000).into()));
+        let command = Command::Decide { id, decision: Commit, evidence };
+        propose(cluster.node(&leader), vec![command]).await.unwrap();
+    }
+    *cluster.net.time_per_byte.lock().unwrap() = Duration::from_micros(1);
+    cluster.net.heal();
+    let mut errors = Vec::new();
+    while let Err(error) = read(cluster.node(&late), "x39").await {
+        errors.push(error.to_string());
+        assert!(errors.len() < 100, "{errors:?}");
+    }
+    assert!(errors.last().is_some_and(|it| it.contains("it is catching up")), "{errors:?}");
+    cluster.close().await;
+}
+
 /// A node becomes leader again after a snapshot replaced an entry from its earlier term.
 #[tokio::test(start_paused = true)]
 async fn issue_5_a_leader_whose_entry_was_replaced_by_a_snapshot_writes_when_it_leads_again() {

@@ -33,6 +33,9 @@ pub const CACHE_KIB: i64 = 16 << 10;
 /// A page cache that holds the changes of a large transaction with random keys.
 pub const LARGE_CACHE_KIB: i64 = 96 << 10;
 
+/// The reason for a file that cannot be opened for lack of space.
+pub const DISK_FULL: &str = "the disk is full; free some space, then try again";
+
 const HEADER_BYTES: usize = 100;
 const STATEMENTS_CACHED: usize = 64;
 
@@ -326,6 +329,12 @@ fn damaged(path: String, found: &str) -> DbError {
 pub fn open_error(path: &str, error: &rusqlite::Error) -> DbError {
     let path = path.to_owned();
     match error.sqlite_error_code() {
+        // SQLite reports a failure to grow its shared-memory file as an I/O error.
+        Some(ErrorCode::DiskFull | ErrorCode::SystemIoFailure | ErrorCode::CannotOpen)
+            if crate::base::system::is_disk_full(Path::new(&path)) =>
+        {
+            DbError::Open { path, reason: DISK_FULL.to_owned() }
+        }
         Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => {
             damaged(path, &error.to_string())
         }

@@ -252,7 +252,13 @@ fn hop_request(
 ) -> Result<CoordinationRequest, String> {
     let saga = &slip.request;
     let hop = &saga.operations[operation];
-    let Value::Map(keys) = &hop.body else { return Err("the operation is not a map".to_owned()) };
+    let Value::Map(keys) = &hop.body else {
+        return Err(format!(
+            "the saga's message on the event bus is damaged: operation '{}' has no fields; abort \
+             the saga, and start it again",
+            hop.id
+        ));
+    };
     let mut body: Vec<Entry> = keys
         .iter()
         .filter(|(key, _)| !ROUTE_KEYS.contains(&key.as_str()) && key != "operation_id")

@@ -11,6 +11,7 @@
 //! decision on a reserved id; the identity never changes.
 
 use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use crate::base::reply::Reply;
 use crate::cluster::{self, ClusterError, ReplicatedLog};
@@ -19,6 +20,11 @@ use crate::model::outcome::Decision;
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::replica::{Answer, Command, IDENTITY, Replica, Rules, StandingDecision};
+
+/// How long a journal waits for a node that is catching up, how often it asks, and logs that.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(1_800);
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reads the cluster's identity, or proposes one if it has none. Blocks until the cluster responds.
 /// Returns `None` while a journal is being moved here.
@@ -58,6 +64,22 @@ pub(super) fn of(log: &dyn ReplicatedLog) -> Result<Option<ClusterId>, ClusterEr
             let message = "the cluster did not report its identity".to_owned();
             Err(ClusterError::Unknown { message })
         }
+    }
+}
+
+/// Blocks while the node is catching up with its cluster. The next request reports other errors.
+pub(super) fn wait_while_behind(log: &dyn ReplicatedLog) {
+    let began = Instant::now();
+    let mut next_report = Duration::ZERO;
+    while began.elapsed() < CATCH_UP_WAIT
+        && let Err(error @ ClusterError::Behind { .. }) =
+            wait_for(|reply| log.read(Box::new(move |it| reply(it.map(drop)))))
+    {
+        if began.elapsed() >= next_report {
+            next_report += REPORT_INTERVAL;
+            tracing::warn!("the journal opens once the node has caught up; {error}");
+        }
+        std::thread::sleep(CATCH_UP_PAUSE);
     }
 }
 

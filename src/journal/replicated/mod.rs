@@ -75,6 +75,7 @@ impl ReplicatedJournal {
             let cluster = inner.log.cluster().clone();
             return Ok(Self { inner, cluster, returned, thread: Mutex::default() });
         }
+        identity::wait_while_behind(&*inner.log);
         let cluster = wait_for_identity(&inner)?;
         let thread = Mutex::new(Some(inner.start()?));
         Ok(Self { inner, cluster, returned, thread })
@@ -121,14 +122,18 @@ impl ReplicatedJournal {
 /// Returns the cluster's identity. If a journal is being moved here, waits for it, since it brings
 /// its own identity.
 fn wait_for_identity(inner: &Inner) -> Result<ClusterId, JournalError> {
-    let until = Instant::now() + moving::PATIENCE;
-    let mut is_arriving = false;
+    let mut until = Instant::now() + moving::PATIENCE;
+    let (mut is_arriving, mut was_behind) = (false, false);
     while Instant::now() < until {
         match identity::of(&*inner.log) {
             Ok(Some(identity)) => return Ok(identity),
             Ok(None) => is_arriving = true,
+            Err(ClusterError::Behind { .. }) if !was_behind => {
+                identity::wait_while_behind(&*inner.log);
+                (until, was_behind) = (Instant::now() + moving::PATIENCE, true);
+            }
             // A move survives a leader election, so keep waiting.
-            Err(ClusterError::NoQuorum { .. }) if is_arriving => {}
+            Err(ClusterError::NoQuorum { .. } | ClusterError::Behind { .. }) if is_arriving => {}
             Err(error) => return Err(inner.journal_error(error)),
         }
         std::thread::sleep(moving::POLL_INTERVAL);

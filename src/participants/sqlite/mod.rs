@@ -286,6 +286,8 @@ impl Participant for SqliteStore {
         self.detach();
         let owner = Owner { cluster: cluster.clone(), store: name.clone() };
         let attached = self.open(owner).map_err(|what| {
+            let is_full = what.contains("disk") && system::is_disk_full(&self.path);
+            let what = if is_full { crate::db::sqlite::DISK_FULL } else { &what };
             let (path, mut note) = (self.path.display(), system::open_files_hint());
             if let Some(folder) =
                 self.path.parent().filter(|it| !it.as_os_str().is_empty() && !it.exists())

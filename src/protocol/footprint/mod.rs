@@ -247,6 +247,11 @@ impl<'a> Footprint<'a> {
             joined: _,
             kept: _,
             load: _,
+            is_blocked: _,
+            is_past_pivot: _,
+            fullness: _,
+            epoch: _,
+            crashes: _,
         } = status;
         self.texts.extend(message.as_deref());
         self.texts.extend(topics.iter().map(|topic| &**topic));
@@ -333,7 +338,7 @@ impl<'a> Footprint<'a> {
                 | QueueEntry::Notified => {}
             },
             Entry::Schedule(state) => self.schedule(state),
-            Entry::Started { version: _, converted: _, next_call: _, options: _ }
+            Entry::Started { version: _, converted: _, next_call: _, options: _, stores: _ }
             | Entry::AttemptStarted { call: _, code: _ }
             | Entry::Parked { call: _, at: _ }
             | Entry::ChildStarted { call: _ }

@@ -33,6 +33,9 @@ impl Workflow {
         (call, answer): (CallNumber, TaskAnswer),
         effects: &mut Effects,
     ) {
+        if call == FUNCTION {
+            return self.suspicion.isolated();
+        }
         let time = self.run_time(now);
         let Some(open) = self.open.get(call).filter(|_| self.phase == Phase::Active) else {
             return;
@@ -45,6 +48,7 @@ impl Workflow {
             // A crash before the record would count against this call, whoever has caused it.
             self.open.update(call, |open| open.is_isolated = false);
             effects.late.push(Effect::Run(RunEffect::EndIsolation(call)));
+            self.suspicion.raise();
         }
         self.open.set(
             call,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::boundary::{Delays, Policy, Task};
 use super::failures::Failures;
+use super::status::RETRY_HINT;
 use crate::model::history::{Entry, Failure};
 use crate::model::ids::InstanceId;
 use crate::model::time::Timestamp;
@@ -157,11 +158,11 @@ impl Attempts {
         (instance, code): (&InstanceId, &str),
         max_retries: Option<u32>,
     ) -> Option<String> {
-        const HINT: &str =
-            "to try again with the same code, send the message 'unanimity.retry' to the run";
+        const AGAIN: &str = "to try again with the same code";
         if self.crashes_of(code) >= CRASHES_MAX {
             return Some(format!(
-                "the process died {CRASHES_MAX} times in a row while {name}() was running; {HINT}"
+                "the process died {CRASHES_MAX} times in a row while {name}() was running; \
+                 {AGAIN}, {RETRY_HINT}"
             ));
         }
         let same_code = self.bugs.iter().filter(|(_, known)| known == code);
@@ -172,7 +173,7 @@ impl Attempts {
         let used = self.failures as usize + same_code.count();
         max_retries
             .filter(|limit| used > *limit as usize)
-            .map(|_| format!("{bug}; it has no retries left; {HINT}"))
+            .map(|_| format!("{bug}; it has no retries left; {AGAIN}, {RETRY_HINT}"))
     }
 
     /// Decides what follows an error. `outages` is the number of outages that directly preceded it.

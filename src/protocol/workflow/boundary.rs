@@ -23,7 +23,7 @@ use std::time::Duration;
 use super::dispatch::Roster;
 use super::history::History;
 use crate::model::history::{CallNumber, Completion, Entry, Target};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::request::CoordinationRequest;
 use crate::model::run::{Message, MessageBody, RunLog};
@@ -231,8 +231,9 @@ pub enum ActivationReply {
 pub enum Purpose {
     /// Make one attempt. For a child workflow: start it, and respond with [`TaskAnswer::Pending`].
     Attempt,
-    /// Wait until no other call that is suspected of crashing is running, and respond with
-    /// [`TaskAnswer::Pending`]. An attempt follows, and then [`RunEffect::EndIsolation`].
+    /// Wait until nothing else that is suspected of crashing is running, and respond with
+    /// [`TaskAnswer::Pending`]. An attempt follows, and then [`RunEffect::EndIsolation`]. For the
+    /// call [`crate::model::history::FUNCTION`], activations follow instead.
     Isolate,
     /// Find out whether a transaction has committed, and change nothing.
     Inspect,
@@ -269,6 +270,8 @@ pub struct Task {
     pub generation: u64,
     /// Whether the attempt counts against a rate limit.
     pub is_rated: bool,
+    /// For a transaction: the stores that it must not change, each with the reason.
+    pub other_stores: Vec<(StoreName, String)>,
 }
 
 /// What a compensation needs to know about its call, besides the arguments.

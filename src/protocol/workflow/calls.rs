@@ -243,6 +243,10 @@ impl Workflow {
     }
 
     fn attempt(&mut self, now: Timestamp, call: CallNumber, effects: &mut Effects) {
+        if let Some(message) = self.reason_of_stores() {
+            self.release_step_slot(call);
+            return self.open.set(call, Activity::Held { message, retry_at: None });
+        }
         if !self.prepare_attempt(now, call) {
             return;
         }
@@ -311,12 +315,16 @@ impl Workflow {
             failures: recorded.attempts.failures,
             generation: self.history.generation_number(),
             is_rated: self.history.tickets.stage_of(Holder::Call(call)) == Some(Stage::Granted),
+            other_stores: Vec::new(),
         };
         if purpose == Purpose::Isolate {
             task.crashes = recorded.attempts.crashes_of(&self.policy_of(scheduled).code);
         }
         if purpose != Purpose::Attempt {
             return Some(task);
+        }
+        if scheduled.target.kind == CallKind::Transaction {
+            task.other_stores = self.other_stores().collect();
         }
         let values = &self.history.values;
         let original = self.history.calls.get(&scheduled.undoes.unwrap_or(call))?;

@@ -23,7 +23,7 @@ use crate::model::notes::{CALL_KEY, INCARNATION_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::queue::{Holder, Stage};
 use crate::model::record::{Durability, Record};
-use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::run::{CANCEL_ID, Message, MessageBody, RunState, RunStatus, call_number_in};
 use crate::model::schedule::ScheduleCommand;
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
@@ -218,6 +218,7 @@ impl Workflow {
     fn end(&mut self, now: Timestamp, effects: &mut Effects) {
         let Some(completion) = self.completion() else { return };
         let (id, outcome) = (self.assignment.request.id.clone(), outcome_of(&completion));
+        let is_expected = self.is_cancellation(&completion);
         let steps = vec![self.step_summary(Some(&completion), now)];
         let record = Record::End { outcome: outcome.clone(), stores: Vec::new(), steps };
         (self.phase, self.outcome) = (Phase::Leaving, Some(outcome.clone()));
@@ -232,13 +233,27 @@ impl Workflow {
         }
         let duration_ms = u64::try_from(now.since(self.began_at).as_millis()).unwrap_or(u64::MAX);
         let (success, state) = (outcome.is_success(), outcome.state.as_str());
-        let completed =
-            CoordinationEvent::Completed { id, success, state, duration_ms, is_workflow_run: true };
+        let completed = CoordinationEvent::Completed {
+            id,
+            success,
+            state,
+            duration_ms,
+            is_workflow_run: true,
+            is_expected,
+        };
         out.append(&mut effects.late);
         if self.awaits_response {
             out.push(Effect::Answer(super::status::running_outcome()));
         }
         out.extend([Effect::Publish(completed), Effect::Finish(outcome), Effect::Close]);
+    }
+
+    /// Whether the run ends because it was cancelled or replaced, and not with another error.
+    fn is_cancellation(&self, completion: &Completion) -> bool {
+        match (self.history.message(CANCEL_ID).map(|it| &it.body), completion.error_message()) {
+            (Some(MessageBody::Cancel { reason }), Some(message)) => message.contains(reason),
+            _ => false,
+        }
     }
 
     /// Continues after the journal has rejected a suspension or a seal.
@@ -281,7 +296,7 @@ impl Workflow {
         let (seen, epoch) = (self.reads.received(), self.epoch() + 1);
         let wake_at = wake_at.map(|at| at.min(WAKE_AT_MAX));
         let record = Record::Suspended { seen, epoch, wake_at };
-        if !self.unwritten.is_empty() {
+        if !self.unwritten.is_empty() || self.settled_epoch() != self.status.epoch {
             self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.late);
         }
         self.phase = Phase::Leaving;

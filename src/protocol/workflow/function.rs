@@ -163,6 +163,16 @@ impl Workflow {
             let message = "its history was written by a newer release of unanimity".to_owned();
             return self.park_function(now, message, false, effects);
         }
+        if let Some(message) = self.reason_of_stores() {
+            return self.park_function(now, message, false, effects);
+        }
+        if let Some(message) = self.reason_of_size(&[]) {
+            return self.park_function(now, message, true, effects);
+        }
+        if !self.may_activate(now, effects) {
+            return;
+        }
+        self.bind_stores();
         self.jobs.clear();
         self.new_calls.clear();
         self.abandoned.clear();
@@ -174,7 +184,7 @@ impl Workflow {
         }
         self.is_undoing_all = false;
         let job = Job::Replay(Arc::clone(&self.history));
-        effects.early.push(self.activate(self.run_time(now), vec![job]));
+        self.run_function(now, vec![job], effects);
     }
 
     /// Activates an idle function, if it has something to receive.
@@ -200,13 +210,13 @@ impl Workflow {
             self.is_catching_up = false;
             return;
         }
-        if !self.acquire_run_slot(now) {
+        if !self.acquire_run_slot(now) || !self.may_activate(now, effects) {
             return;
         }
         let pending = std::mem::take(&mut self.jobs);
         let mut jobs: Vec<Job> = pending.into_iter().filter_map(|job| self.job_of(job)).collect();
         jobs.extend(fires_timers.then_some(Job::Time));
-        effects.early.push(self.activate(self.run_time(now), jobs));
+        self.run_function(now, jobs, effects);
     }
 
     fn job_of(&self, pending: PendingJob) -> Option<Job> {
@@ -273,9 +283,13 @@ impl Workflow {
                 if let Some(traceback) = traceback {
                     self.note_function_error(now, shortened(message.clone()), &traceback);
                 }
+                self.suspicion.clear();
                 return self.park_function(now, message, is_bug, effects);
             }
             ActivationReply::Waiting(commands, wait) if self.phase == Phase::Active => {
+                if let Some(message) = self.reason_of_size(&commands) {
+                    return self.park_function(now, message, true, effects);
+                }
                 self.buffered.clone_from(&wait.buffered);
                 self.function = Function::Waiting(wait);
                 commands
@@ -373,7 +387,7 @@ impl Workflow {
     /// When the function must be activated, in the machine's time.
     pub(super) fn function_deadline(&self) -> Option<Timestamp> {
         match &self.function {
-            _ if self.history.abort_reason.is_some() => None,
+            _ if self.history.abort_reason.is_some() || self.suspicion.awaits_isolation() => None,
             Function::Interrupted(at) => Some(*at),
             Function::Parked { retry_at, abort_from, .. } => {
                 Some(abort_from.map_or(*retry_at, |at| at.min(*retry_at)))

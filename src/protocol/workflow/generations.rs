@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::function::Function;
+use super::growth::Growth;
 use super::history::History;
 use super::values::ValueIndex;
 use super::{Effects, NEVER_BEGAN, Workflow};
@@ -46,7 +47,9 @@ impl Workflow {
         let next_call = old.next_call;
         let (version, options) =
             (old.version.unwrap_or(0).max(HISTORY_VERSION), old.options.clone());
-        let mut entries = vec![Entry::Started { version, converted: 0, next_call, options }];
+        let stores = old.stores.clone();
+        let mut entries =
+            vec![Entry::Started { version, converted: 0, next_call, options, stores }];
         entries.extend(unread.into_iter().map(Entry::Imported));
         entries.extend(old.streams.to_carry());
         entries.extend(old.tickets.all().map(|ticket| Entry::Ticket(Box::new(ticket.clone()))));
@@ -61,6 +64,7 @@ impl Workflow {
         self.history = Arc::new(History::from_entries(entries.iter(), &[]));
         (self.unwritten, self.value_index) = (entries, ValueIndex::default());
         (self.function, self.scanned, self.buffered) = (Function::Absent, 0, Vec::new());
+        self.growth = Growth::default();
         let (first_batch, first_message) = (self.batches, self.reads.received());
         let kept = Kept { first_batch, first_message, first_call: next_call };
         let status = RunStatus { kept, ..RunStatus::default() };

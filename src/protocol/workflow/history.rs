@@ -12,10 +12,10 @@ use super::attempts::Attempts;
 use super::failures::Failures;
 use super::streams::Streams;
 use super::tickets::Tickets;
-use super::values::Values;
+use super::values::{Values, weight};
 use crate::model::history::{
     CallKind, CallNumber, Completion, Entry, Event, FUNCTION, Generation, HISTORY_VERSION_REMOTE,
-    Scheduled, Stored,
+    Scheduled, StoreIdentities, Stored,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::queue::RunOptions;
@@ -97,6 +97,10 @@ pub struct History {
     /// The completed options of a remote start.
     pub(super) options: Option<Arc<RunOptions>>,
     pub(super) tickets: Tickets,
+    /// The stores that the run is bound to.
+    pub(super) stores: StoreIdentities,
+    /// The approximate size of the shared and the published values.
+    pub(super) bytes: u64,
     /// The published values.
     pub streams: Streams,
     /// The errors of the function that have parked the run, or have caused its compensations.
@@ -166,11 +170,18 @@ impl History {
             self.tickets.unused.remove(call);
         }
         match entry {
-            Entry::Started { version, next_call, options, .. } => {
+            Entry::Started { version, next_call, options, stores, .. } => {
+                if !stores.is_empty() {
+                    self.stores.clone_from(stores);
+                }
                 (self.version, self.options) = (Some(*version), options.clone());
                 self.next_call = self.next_call.max(*next_call);
             }
-            Entry::Value(definition) => self.values.define(definition),
+            Entry::Value(definition) => {
+                let before = self.values.bytes();
+                self.values.define(definition);
+                self.bytes += self.values.bytes().saturating_sub(before) as u64;
+            }
             Entry::Scheduled(scheduled) => self.schedule(scheduled),
             Entry::AttemptFailed { call: FUNCTION, at, attempt, message, traceback, .. } => {
                 self.function_errors.push((*attempt, *at), message, traceback);
@@ -217,6 +228,7 @@ impl History {
             Entry::Joined(run) => self.joined = Some(run.clone()),
             Entry::Published(value) => {
                 self.streams.push(value, false);
+                self.bytes += (size_of_val(&**value) + weight(&value.value)) as u64;
                 // Not every attempt is recorded, but one that has published must keep its number.
                 if let Some((call, _, attempt)) = &value.source
                     && let Some(call) = self.open_call(*call)

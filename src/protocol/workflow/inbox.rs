@@ -10,13 +10,13 @@ use super::function::{Function, PendingJob};
 use super::history::History;
 use super::open::Activity;
 use super::values::ValueIndex;
-use super::{Effects, PAUSE, Phase, Workflow};
+use super::{DEADLOCK, Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, HISTORY_VERSION};
 use crate::model::outcome::Decision;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::protocol::Effect;
+use crate::protocol::{Effect, Machine};
 
 /// The reads that a run needs, and the one that is outstanding.
 #[derive(Clone, Debug, Default)]
@@ -174,6 +174,8 @@ impl Workflow {
         (self.batches, self.status) = (log.summary.batches, log.summary.status);
         self.buffered.clone_from(&self.status.buffered);
         self.reads.abort_reason = log.abort_reason;
+        let epoch = self.epoch();
+        self.suspicion.load(&self.status, epoch);
         if history.version.is_some() {
             self.history = Arc::new(history);
             self.open_history();
@@ -183,12 +185,7 @@ impl Workflow {
     /// Continues a run that had no history, with the entries for an earlier release's records.
     pub(super) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
         let converted = entries.len();
-        entries.push(Entry::Started {
-            version: HISTORY_VERSION,
-            converted,
-            next_call,
-            options: None,
-        });
+        entries.push(Entry::started(HISTORY_VERSION, converted, next_call));
         self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
         self.unwritten = entries;
         self.function = Function::Absent;
@@ -201,6 +198,7 @@ impl Workflow {
     fn open_history(&mut self) {
         self.phase = Phase::Active;
         self.value_index = ValueIndex::of(&self.history.values);
+        self.load_growth();
         self.reopen_calls();
     }
 
@@ -253,6 +251,12 @@ impl Workflow {
                     self.complete(time, *call, completion.clone());
                 }
             }
+            MessageBody::Resolve { call, reason, .. } if reason.starts_with(DEADLOCK) => {
+                // The call may have got its slot since, because another run was cancelled.
+                if self.open.get(*call).is_some_and(|it| !it.has_task() && !it.has_slot) {
+                    self.complete(time, *call, Completion::Stopped { message: reason.clone() });
+                }
+            }
             MessageBody::Resolve { call, decision, reason } => {
                 if self.target_of(*call).is_none_or(|target| target.kind == CallKind::Child) {
                     return true;
@@ -291,6 +295,11 @@ impl Workflow {
                 (open.activity, open.is_resumed) = (Activity::Ready, true);
                 (open.outages, open.is_failing) = (0, false);
             });
+        }
+        self.rebind_stores();
+        if only.is_none() {
+            self.suspicion.forgive();
+            self.growth.retried();
         }
         if only.is_none() && matches!(self.function, Function::Parked { .. }) {
             self.function = Function::Absent;

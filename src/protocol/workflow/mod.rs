@@ -10,7 +10,9 @@
 //! the journal's rules for its records, and `batches` builds them. `slots` waits in queues, with
 //! the run's `tickets`, and `capacity` for a slot of its process. `roles` handles a run that this
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
-//! `dispatch` has the machines of queues and schedules.
+//! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
+//! binds the run to its stores. `dispatch` has the machines of queues and schedules, and
+//! `deadlocks` finds runs that wait for each other's slots.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
 //! alone. A resumed run therefore takes the same path as a new one.
@@ -29,11 +31,14 @@ mod batches;
 mod boundary;
 mod calls;
 mod capacity;
+mod crashes;
+mod deadlocks;
 pub mod dispatch;
 mod ending;
 mod failures;
 mod function;
 mod generations;
+mod growth;
 mod history;
 mod inbox;
 mod open;
@@ -41,6 +46,7 @@ mod pivots;
 mod roles;
 mod slots;
 mod status;
+mod stores;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -54,6 +60,7 @@ pub use boundary::{
     Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use capacity::{Capacity, Reserver};
+pub use deadlocks::{DEADLOCK, Examination, Need, SlotDeadlock};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
 pub use roles::{CANCELLED, Role};
@@ -66,7 +73,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::capacity::{Reservation, Reservations};
+use self::crashes::Suspicion;
 use self::function::{Function, PendingJob};
+use self::growth::Growth;
 use self::inbox::Reads;
 use self::open::{Group, OpenCalls};
 use self::slots::Reports;
@@ -75,7 +84,9 @@ use self::values::ValueIndex;
 use super::lifecycle::began_at;
 use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 use crate::model::event::CoordinationEvent;
-use crate::model::history::{CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, Stored};
+use crate::model::history::{
+    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, StoreIdentities, Stored,
+};
 use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
 use crate::model::queue::{Holder, QueueSpec, RunOptions};
@@ -90,6 +101,9 @@ const WRITE_DELAY_MAX: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(500);
 /// The size from which a run drops its shared values from memory.
 const VALUE_BYTES_MAX: usize = 8 << 20;
+/// See [`Settings::history_max`].
+const HISTORY_ITEMS_MAX: u64 = 1_000_000;
+const HISTORY_BYTES_MAX: u64 = 2048 << 20;
 /// How long the start of a run waits until the runs that it supersedes have been notified.
 const SUCCESSION_WAIT: Duration = Duration::from_secs(5);
 
@@ -146,6 +160,8 @@ pub struct Settings {
     pub code_retry_interval: Duration,
     /// The retries of a compensation before it is parked.
     pub compensation_retries: u32,
+    /// The number of calls and events, and of bytes, at which a history is full.
+    pub history_max: (u64, u64),
     /// Whether the journal accepts a record before it is on disk. The begin record then shares a
     /// sync with the first call.
     pub shares_first_sync: bool,
@@ -165,6 +181,7 @@ impl Default for Settings {
             wake_lead_time: Duration::from_secs(3),
             code_retry_interval: Duration::from_secs(60),
             compensation_retries: 12,
+            history_max: (HISTORY_ITEMS_MAX, HISTORY_BYTES_MAX),
             shares_first_sync: false,
             has_chains: false,
             can_record: true,
@@ -208,11 +225,14 @@ pub struct Workflow {
     /// Whether the run may leave this machine. See [`RunMachine::allow_suspension`].
     suspension: Suspension,
     role: Role,
+    /// The stores of this service.
+    stores: StoreIdentities,
     /// The outcome, once the end record has been requested.
     outcome: Option<Outcome>,
 
     history: Arc<History>,
     value_index: ValueIndex,
+    growth: Growth,
     /// The entries that are applied to `history` but not yet in a record.
     unwritten: Vec<Entry>,
     /// How many of them need no record of their own.
@@ -237,6 +257,7 @@ pub struct Workflow {
     held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
 
     function: Function,
+    suspicion: Suspicion,
     /// See [`RunStatus::buffered`].
     buffered: Vec<(Text, u64)>,
     activations: u64,
@@ -287,6 +308,9 @@ impl Workflow {
             is_closing: false,
             suspension: Suspension::Never,
             role: Role::Executor,
+            stores: Vec::new(),
+            growth: Growth::default(),
+            suspicion: Suspicion::default(),
             outcome: None,
             history: Arc::default(),
             value_index: ValueIndex::default(),
@@ -409,7 +433,8 @@ impl Workflow {
         }
         self.phase = Phase::Active;
         let version = if self.options.is_remote { HISTORY_VERSION_REMOTE } else { HISTORY_VERSION };
-        self.note(Entry::Started { version, converted: 0, next_call: 0, options: None });
+        let stores = if self.has_code() { self.stores.clone() } else { Vec::new() };
+        self.note(Entry::Started { version, converted: 0, next_call: 0, options: None, stores });
         if is_deferred {
             self.respond_by = self.options.succession.map(|_| now + SUCCESSION_WAIT);
             return self.advance(now, Effects { early: effects, late: Vec::new() });
@@ -481,6 +506,7 @@ impl Workflow {
             self.advance_stewardship(now, &mut effects);
             self.advance_admission(now, &mut effects);
             self.advance_function(now, &mut effects);
+            self.advance_suspicion(now, &mut effects);
             self.advance_calls(now, &mut effects);
             self.advance_generation(now, &mut effects);
             // Stopping a call may have completed it.
@@ -494,6 +520,7 @@ impl Workflow {
             }
             self.yield_run_slot(now);
             self.raise_alerts(&mut effects);
+            self.warn_about_growth(&mut effects);
             effects.early.append(&mut self.reservations.effects);
         }
         self.write(now, &mut effects);
@@ -529,7 +556,7 @@ impl Workflow {
             }
             return;
         }
-        let status = self.current_status();
+        let status = self.completed_status(self.current_status());
         if self.has_news() || status != *self.status {
             self.write_batches(status, Durability::Forced, &mut effects.early);
             self.respond(&mut effects.early);
@@ -546,6 +573,7 @@ impl Workflow {
         if std::mem::take(&mut self.is_begin_unwritten) {
             out.extend(self.begin(Durability::Forced));
         }
+        let status = RunStatus { epoch: self.settled_epoch(), ..self.completed_status(status) };
         let kept = std::mem::replace(&mut self.status, Arc::new(status)).kept;
         let entries = std::mem::take(&mut self.unwritten);
         batches::write(entries, &mut self.batches, (kept, &self.status), durability, out);
@@ -670,7 +698,9 @@ impl Machine for Workflow {
     }
 
     fn is_quiet(&self) -> bool {
-        !self.function.is_busy() && !self.open.has(Group::Working)
+        !self.function.is_busy()
+            && !self.open.has(Group::Working)
+            && !self.suspicion.awaits_isolation()
     }
 
     fn is_held(&self) -> bool {

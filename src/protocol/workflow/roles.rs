@@ -69,7 +69,8 @@ impl Workflow {
             self.advance_ticket(Holder::Run, Stage::Released);
         }
         let (version, options) = (HISTORY_VERSION_REMOTE, Some(options));
-        self.note(Entry::Started { version, converted: 0, next_call: 0, options });
+        let stores = Vec::new();
+        self.note(Entry::Started { version, converted: 0, next_call: 0, options, stores });
         self.function = Function::Absent;
     }
 

@@ -16,6 +16,8 @@ use crate::protocol::Effect;
 
 /// The prefix of the message of a run that this code cannot continue.
 pub const NEEDS_CODE: &str = "waits for other code: ";
+/// How an operator retries whatever is parked in a run.
+pub(super) const RETRY_HINT: &str = "send the message 'unanimity.retry' to the run";
 /// The number of open calls that a status names.
 const CALLS_NAMED: usize = 5;
 /// The number of parked calls that a status lists. Others appear when these have been handled.
@@ -67,7 +69,8 @@ impl Workflow {
         let is_decided = self.reason_to_hold().is_some() || self.history.abort_reason.is_some();
         if !is_settled && !is_decided {
             // A replay does not change what the run is waiting for.
-            let status = RunStatus { queue, ..(*self.status).clone() };
+            let is_blocked = self.status.is_blocked && !self.has_news();
+            let status = RunStatus { queue, is_blocked, ..(*self.status).clone() };
             return if self.has_code() { status } else { self.status_without_code(status) };
         }
         let parked: Vec<ParkedCall> = self.parked_calls().collect();
@@ -77,7 +80,14 @@ impl Workflow {
         // An outage is not recorded with every attempt, so take the time from the history.
         let recorded = |call| self.history.calls.get(&call)?.attempts.due;
         let attempt = self.open.of(Group::Failing).next().and_then(recorded);
+        let waits_only_for_calls =
+            self.function.wait().is_some_and(|it| it.timer.is_none() && it.topics.is_empty());
         RunStatus {
+            is_blocked: state == RunState::Waiting
+                && waits_only_for_calls
+                && self.jobs.is_empty()
+                && !self.open.is_empty()
+                && !self.is_settling(),
             state,
             message,
             calls: self.open.numbers().take(CALLS_NAMED).filter_map(name).collect(),
@@ -89,6 +99,17 @@ impl Workflow {
             queue,
             kept,
             ..RunStatus::default()
+        }
+    }
+
+    /// Adds the fields that every status has. A new epoch alone is no reason for a record.
+    pub(super) fn completed_status(&self, status: RunStatus) -> RunStatus {
+        RunStatus {
+            is_past_pivot: self.history.is_past_pivot,
+            fullness: self.fullness(),
+            epoch: self.status.epoch,
+            crashes: self.counted_crashes(),
+            ..status
         }
     }
 
@@ -118,10 +139,9 @@ impl Workflow {
         let request = &self.assignment.request;
         let (id, workflow) = (&request.id, &request.stores[0]);
         let held = self.reason_to_hold().map(|reason| {
-            format!(
-                "the run '{id}' of {workflow} {NEEDS_CODE}{reason}; start a compatible version, or \
-                 abort the run"
-            )
+            let advice =
+                if reason.ends_with(RETRY_HINT) { "" } else { " start a compatible version," };
+            format!("the run '{id}' of {workflow} {NEEDS_CODE}{reason};{advice} or abort the run")
         });
         let parked = self.parked_calls().map(|call| {
             let what = if call.is_compensation { "the compensation of " } else { "" };

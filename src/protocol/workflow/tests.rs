@@ -1,13 +1,14 @@
 //! Tests the machine with a scripted worker, and a journal that accepts every record immediately.
 //!
 //! The engine's simulation covers races and faults. `format` has the samples of the stored format,
-//! and `storage` tests the sharing of values.
+//! `storage` tests the sharing of values, and `guards` what parks a function.
 
 mod format;
+mod guards;
 mod storage;
 
 use super::*;
-use crate::model::history::{Completion, Target};
+use crate::model::history::{Completion, FUNCTION, Target};
 use crate::model::request::{CoordinationRequest, RequestParts};
 use crate::model::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState};
 
@@ -103,7 +104,7 @@ impl Run {
                 return Some(RunInput::Answered(task.call, TaskAnswer::Pending));
             }
             Effect::Run(RunEffect::Work(task)) => assert!(self.task.replace(*task).is_none()),
-            Effect::Run(RunEffect::EndIsolation(call)) => {
+            Effect::Run(RunEffect::EndIsolation(call)) if call != FUNCTION => {
                 self.after_isolation = Some(self.call(call));
             }
             Effect::Alert { message } => self.alerts.push(message),

@@ -345,7 +345,7 @@ fn fits(value: &Value, left: &mut usize) -> bool {
 }
 
 /// The approximate size of a value in bytes.
-fn weight(value: &Value) -> usize {
+pub(super) fn weight(value: &Value) -> usize {
     let mut left = usize::MAX;
     fits(value, &mut left);
     usize::MAX - left

@@ -28,6 +28,12 @@ ROWS = [
     ("`coordination_id` of a chor", "src/engine/plan.rs:SAGA_ID_MAX", "src/engine/plan.rs"),
     ("resource of a lock", "src/model/lock.rs:RESOURCE_CHARACTERS_MAX", "src/model/ids.rs"),
     ("id, type and stream", "src/events/check.rs:CHARACTERS_MAX", "src/events/check.rs"),
+    (
+        "calls and events in",
+        "src/protocol/workflow/mod.rs:HISTORY_ITEMS_MAX",
+        "src/protocol/workflow/growth.rs",
+    ),
+    ("values in the history", "src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX", ""),
     ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/permits.rs"),
     (
         "requests that wait for locks",

@@ -9,7 +9,7 @@ from waiting import until
 OPERATIONS = [("first", "new", "a"), ("second", "old", "a"), ("alone", "new", "b")]
 
 
-def test_an_operation_is_not_handed_over_while_another_is_queued_behind_it(tmp_path):
+def test_an_operation_is_handed_over_and_the_one_behind_it_waits_for_its_end(tmp_path):
     calls = []
 
     async def fail(request):
@@ -38,10 +38,8 @@ def test_an_operation_is_not_handed_over_while_another_is_queued_behind_it(tmp_p
         older = service(note, "old")
         await older.start()
         async with service(note, "old", "new"):
-            await until(lambda: "alone" in calls)
-            assert calls == ["alone"]
-            await stop(older)
             await until(lambda: len(calls) == len(OPERATIONS))
-        assert calls == ["alone", "first", "second"]
+        await older.close()
+        assert [it for it in calls if it != "alone"] == ["first", "second"]
 
     asyncio.run(main())

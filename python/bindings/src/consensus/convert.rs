@@ -46,7 +46,9 @@ impl NodeError {
 impl From<ClusterError> for NodeError {
     fn from(error: ClusterError) -> Self {
         let (class, code) = match error {
-            ClusterError::NoQuorum { .. } => ("NoQuorum", "consensus.no_quorum"),
+            ClusterError::NoQuorum { .. } | ClusterError::Behind { .. } => {
+                ("NoQuorum", "consensus.no_quorum")
+            }
             ClusterError::Unknown { .. } => ("ConsensusError", "consensus.unknown"),
             ClusterError::Stopped { .. } => ("ConsensusError", "consensus.stopped"),
             ClusterError::Closed => ("ServiceClosed", "service.closed"),

@@ -142,7 +142,11 @@ impl RaftNode {
         let reply = Reply::new(move |answer: Result<Vec<Answer>, ClusterError>| {
             // The contract requires false for a proposal that gets no majority or no response.
             reply.send(match answer {
-                Err(ClusterError::NoQuorum { .. } | ClusterError::Unknown { .. }) => Ok(Vec::new()),
+                Err(
+                    ClusterError::NoQuorum { .. }
+                    | ClusterError::Behind { .. }
+                    | ClusterError::Unknown { .. },
+                ) => Ok(Vec::new()),
                 other => other,
             });
         });

@@ -58,7 +58,7 @@ impl RunHistory {
         if let Some(converted) = converted {
             let mut entries = entries_of(converted)?;
             let (version, converted) = (HISTORY_VERSION, entries.len());
-            entries.push(Entry::Started { version, converted, next_call: 0, options: None });
+            entries.push(Entry::started(version, converted, 0));
             batches = vec![entries.into()];
         }
         Ok(Self(Arc::new(History::of(&RunLog { batches, messages, ..RunLog::default() }))))

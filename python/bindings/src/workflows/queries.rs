@@ -319,6 +319,7 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
         status.load.as_ref().map(serde_json::to_string).transpose().map_err(json_error)?,
     )?;
     row.set_item("is_stuck", status.is_stuck)?;
+    row.set_item("is_past_pivot", status.is_past_pivot)?;
     row.set_item("is_recorded", stored.run.as_ref().is_some_and(|run| run.batches > 0))?;
     let unread = status.unread.iter().map(|(topic, count)| (topic.as_str(), *count));
     row.set_item("unread", unread.collect::<BTreeMap<_, _>>())?;

@@ -100,6 +100,16 @@ impl Task {
     }
 
     #[getter]
+    fn is_for_function(&self) -> bool {
+        self.task.call == unanimity::model::history::FUNCTION
+    }
+
+    #[getter]
+    fn other_stores(&self) -> Vec<(&str, &str)> {
+        self.task.other_stores.iter().map(|(store, why)| (store.as_str(), why.as_str())).collect()
+    }
+
+    #[getter]
     fn has_chosen_id(&self) -> bool {
         self.task.target.id.is_some()
     }

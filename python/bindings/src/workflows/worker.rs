@@ -97,6 +97,7 @@ pub(crate) struct PythonWorker {
     queue: Option<QueueSpec>,
     step_queues: Vec<QueueSpec>,
     required: Vec<Text>,
+    code: Text,
 }
 
 impl PythonWorker {
@@ -113,8 +114,9 @@ impl PythonWorker {
             strings("step_queues")?.into_iter().filter_map(|it| queue_of(Some(&it)).transpose());
         let step_queues = step_queues.collect::<PyResult<_>>()?;
         let required = strings("required")?.into_iter().map(Text::from).collect();
+        let code = worker.getattr("code")?.extract::<String>()?.into();
         let (bridge, worker) = (Arc::clone(bridge), Arc::new(worker.unbind()));
-        Ok(Self { bridge, worker, work, queue, step_queues, required })
+        Ok(Self { bridge, worker, work, queue, step_queues, required, code })
     }
 
     fn run(&self, call: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<Py<PyAny>> + Send + 'static) {
@@ -134,6 +136,10 @@ impl WorkflowWorker for PythonWorker {
 
     fn required(&self) -> &[Text] {
         &self.required
+    }
+
+    fn code(&self) -> Text {
+        self.code.clone()
     }
 
     fn activate(

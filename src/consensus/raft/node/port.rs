@@ -18,7 +18,7 @@ fn queue_full() -> ClusterError {
     let message =
         "too many requests are queued on this node; this request was not submitted to the cluster"
             .to_owned();
-    ClusterError::NoQuorum { message }
+    ClusterError::Behind { message }
 }
 
 impl Inner {

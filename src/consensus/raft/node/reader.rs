@@ -7,7 +7,7 @@
 //! openraft 0.9 lets a restarted leader keep its old vote, so readers wait until it has applied its
 //! entire log.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use openraft::LogIdOptionExt;
 use openraft::error::{CheckIsLeaderError, RaftError as OpenraftError};
@@ -29,10 +29,13 @@ pub(super) async fn run(inner: Arc<Inner>) {
         }
         let readers = inner.reads.drain();
         let until = Instant::now() + inner.options.election_timeout * TIMEOUT_FACTOR;
+        let index = OnceLock::new();
         let ready = tokio::select! {
-            ready = wait_until_current(&inner) => ready,
+            ready = wait_until_current(&inner, &index) => ready,
             () = inner.ended() => Err(end_error(&inner)),
-            () = sleep_until(until) => Err(no_leader(&inner)),
+            () = sleep_until(until) => {
+                Err(index.get().map_or_else(|| no_leader(&inner), |index| behind(&inner, *index)))
+            }
         };
         answer(&inner, readers, &ready);
         let failure = inner.applied.replica().archive_failure().map(str::to_owned);
@@ -45,6 +48,12 @@ pub(super) async fn run(inner: Arc<Inner>) {
 fn no_leader(inner: &Inner) -> ClusterError {
     let failures = inner.peers.failures();
     ClusterError::NoQuorum { message: format!("no leader responded; failed calls: {failures}") }
+}
+
+fn behind(inner: &Inner, index: u64) -> ClusterError {
+    let applied = *inner.applied.index().borrow();
+    let message = format!("it is catching up, and has applied {applied} of {index} log entries");
+    ClusterError::Behind { message }
 }
 
 fn end_error(inner: &Inner) -> ClusterError {
@@ -61,9 +70,11 @@ fn answer(inner: &Inner, readers: Vec<ReplicaReader>, ready: &Result<(), Cluster
 }
 
 /// Waits until this node has applied everything that was committed at the time of the call.
-async fn wait_until_current(inner: &Inner) -> Result<(), ClusterError> {
+/// `known` receives the index of the last such entry.
+async fn wait_until_current(inner: &Inner, known: &OnceLock<u64>) -> Result<(), ClusterError> {
     loop {
         if let Some(index) = request_index(inner).await {
+            known.get_or_init(|| index);
             let mut applied = inner.applied.index();
             let reached = applied.wait_for(|applied| *applied >= index).await;
             return reached.map(drop).map_err(|_| ClusterError::Closed);

@@ -12,6 +12,7 @@
 
 mod lanes;
 mod latest;
+mod occupancy;
 mod queue;
 mod registry;
 mod schedule;
@@ -20,6 +21,7 @@ mod tests;
 mod timetable;
 mod watchdog;
 
+pub(super) use occupancy::Occupancy;
 pub use queue::position_in_queue;
 pub use registry::Roster;
 pub use schedule::{Schedule, run_of_schedule};
@@ -328,9 +330,7 @@ impl Dispatcher {
 
     fn record(&mut self, mut entries: Vec<Entry>, kept: Kept, out: &mut Vec<Effect>) {
         if self.batches == kept.first_batch {
-            let version = HISTORY_VERSION;
-            entries
-                .insert(0, Entry::Started { version, converted: 0, next_call: 0, options: None });
+            entries.insert(0, Entry::started(HISTORY_VERSION, 0, 0));
         }
         let status = Arc::new(RunStatus { kept, ..self.rules().status() });
         let before = std::mem::replace(&mut self.status, status).kept;

@@ -55,12 +55,7 @@ fn declared<'a>(all: impl IntoIterator<Item = &'a (InstanceId, Limits)>) -> Queu
 /// The position at which a run waits in the queue with these records, starting at 1. It assumes
 /// that no other run arrives, and that no key or workflow is held back by a limit.
 pub fn position_in_queue(log: &RunLog, run: &CoordinationId) -> Option<usize> {
-    let mut queue = Queue::default();
-    queue.load(&mut entries_of(log));
-    for message in log.messages.iter().skip(handled_in(log)) {
-        queue.receive(message.sent_at, message);
-    }
-    let mut lanes = queue.lanes;
+    let mut lanes = Queue::of(log).lanes;
     lanes.set_max_per_key(None);
     let mut position = 1;
     loop {
@@ -77,6 +72,24 @@ pub fn position_in_queue(log: &RunLog, run: &CoordinationId) -> Option<usize> {
 impl Queue {
     pub(super) fn new(name: Text) -> Self {
         Self { name, ..Self::default() }
+    }
+
+    /// The state of the queue with these records, once it has read its messages.
+    pub(super) fn of(log: &RunLog) -> Self {
+        let mut queue = Self::default();
+        queue.load(&mut entries_of(log));
+        for message in log.messages.iter().skip(handled_in(log)) {
+            queue.receive(message.sent_at, message);
+        }
+        queue
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = (&TicketId, &Member)> {
+        self.lanes.members().iter()
+    }
+
+    pub(super) fn declared_limits(&self) -> impl Iterator<Item = &Limits> {
+        self.declarations.iter().map(|(_, limits)| limits)
     }
 
     fn apply(&mut self, entry: &QueueEntry) {

@@ -12,6 +12,46 @@ use crate::model::time::Timestamp;
 
 const SECOND: i64 = 1_000_000;
 
+/// The first value of a cron field, its number of values, and their names.
+type Field = (usize, usize, &'static str);
+
+const MONTHS: &str = "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC";
+const DAYS: &str = "SUN MON TUE WED THU FRI SAT";
+/// The fields of an expression. The first, for the seconds, is optional.
+const FIELDS: [Field; 6] =
+    [(0, 60, ""), (0, 60, ""), (0, 24, ""), (1, 31, ""), (1, 12, MONTHS), (0, 7, DAYS)];
+
+/// Replaces each range that wraps, such as `FRI-MON` or `22-2`, with a list of its values.
+fn without_wrapping(pattern: &str) -> String {
+    let texts: Vec<_> = pattern.split_whitespace().collect();
+    let Some(skipped) = FIELDS.len().checked_sub(texts.len()) else { return pattern.to_owned() };
+    let expand = |(text, field): (&str, &Field)| {
+        let (prefix, list) = text.split_at(usize::from(text.starts_with('+')));
+        let expand = |item: &str| wrapping_values(item, *field).unwrap_or_else(|| item.to_owned());
+        format!("{prefix}{}", list.split(',').map(expand).collect::<Vec<_>>().join(","))
+    };
+    texts.into_iter().zip(&FIELDS[skipped..]).map(expand).collect::<Vec<_>>().join(" ")
+}
+
+/// The values of an item, if it is a valid range that wraps.
+fn wrapping_values(item: &str, (first, count, names): Field) -> Option<String> {
+    // Sunday is both 0 and 7.
+    let valid = first..first + count + usize::from(names == DAYS);
+    let value = |text: &str| {
+        let named = || names.split_whitespace().position(|it| it.eq_ignore_ascii_case(text));
+        text.parse::<usize>()
+            .ok()
+            .or_else(|| Some(first + named()?))
+            .filter(|it| valid.contains(it))
+    };
+    let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+    let (from, to) = range.split_once('-')?;
+    let (from, to, step) =
+        (value(from)?, value(to)?, step.parse::<usize>().ok().filter(|it| *it > 0)?);
+    let values = (from..=to + count).step_by(step).map(|it| (it - first) % count + first);
+    (from > to).then(|| values.map(|it| it.to_string()).collect::<Vec<_>>().join(","))
+}
+
 /// The parsed form of [`Times`].
 #[derive(Clone, Debug)]
 pub enum Timetable {
@@ -35,9 +75,10 @@ impl Timetable {
                 "unknown time zone '{zone}'; use an IANA name, such as 'Europe/Berlin' or 'UTC'"
             )
         })?;
+        let expanded = without_wrapping(pattern);
         let parse = |rule| {
             let parser = CronParser::builder().year(Year::Disallowed).sloppy_ranges(true);
-            parser.fixed_time_rule(rule).build().parse(pattern).map_err(|error| {
+            parser.fixed_time_rule(rule).build().parse(&expanded).map_err(|error| {
                 format!(
                     "invalid cron expression '{pattern}' ({error}); give the minute, hour, day of \
                      the month, month and day of the week, as in '30 2 * * *'"
@@ -84,5 +125,26 @@ impl Timetable {
             }
         }
         latest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_may_wrap_around_the_end_of_its_field() {
+        for (pattern, expanded) in [
+            ("0 22-2 * * fri-MON", "0 22,23,0,1,2 * * 5,6,0,1"),
+            ("58-1 0 0 30-2 NOV-FEB/2 +6-1,3", "58,59,0,1 0 0 30,31,1,2 11,1 +6,0,1,3"),
+            ("0 2-22 * * 7-2", "0 2-22 * * 0,1,2"),
+        ] {
+            assert_eq!(without_wrapping(pattern), expanded);
+            Timetable::new(&Times::Cron { pattern: pattern.into(), zone: "UTC".into() }).unwrap();
+        }
+        for invalid in ["0 24-2 * * *", "0 22-2/0 * * *", "0 0 * * 8-1", "0 0 5-0 * *"] {
+            Timetable::new(&Times::Cron { pattern: invalid.into(), zone: "UTC".into() })
+                .unwrap_err();
+        }
     }
 }

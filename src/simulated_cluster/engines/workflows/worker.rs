@@ -272,6 +272,9 @@ impl WorkflowWorker for Worker {
         }
         let what = format!("{:?} {} ({}) from {instance}", task.purpose, task.id, task.path);
         network.note(|| what.clone());
+        if task.call == crate::model::history::FUNCTION {
+            return self.host.inbox.add(network.arrival(), move || reply.send(TaskAnswer::Pending));
+        }
         if let Err(invariant) = workflows.check_task(id, &task, instance) {
             network.fail(format!("{invariant}: {what}"));
         }

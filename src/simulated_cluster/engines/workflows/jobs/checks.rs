@@ -170,10 +170,32 @@ impl Jobs {
         let runs = here().filter(|it| Kind::of(&it.run).has_queue()).count();
         within(network, "limit of a process's runs", runs, self.runs.limits.max_per_process)?;
         let open = observed.begun.iter().filter(|it| key_of(it) == key_of(id)).count();
-        if matches!(Kind::of(id), Kind::Queued | Kind::Chat | Kind::Parent | Kind::Child) {
+        if matches!(
+            Kind::of(id),
+            Kind::Queued | Kind::Chat | Kind::Parent | Kind::Nested | Kind::Child
+        ) {
             return within(network, "limit of a key's runs", open, self.runs.limits.max_per_key);
         }
         ensure(open <= 1, "the runs of a key or a schedule overlap")
+    }
+
+    /// Checks that parents held all slots of a child's key when it was aborted as a victim.
+    fn check_victim(
+        &self,
+        network: &Network,
+        child: &CoordinationId,
+        at: Timestamp,
+        all: &[Arc<Coordination>],
+    ) -> Verdict {
+        network.count("deadlocks");
+        let holders = all.iter().filter(|row| {
+            let id = &row.request.id;
+            (Kind::of(id), key_of(id)) == (Kind::Nested, key_of(child))
+                && history(row).began_at.is_some_and(|began| began <= at + CLOCK_ERROR)
+                && row.ended_at().is_some_and(|ended| ended + CLOCK_ERROR >= at)
+        });
+        let is_full = self.runs.limits.max_per_key.is_some_and(|most| holders.count() >= most);
+        ensure(is_full, "a run is the victim of a deadlock that does not exist")
     }
 
     /// Checks all jobs, once they have finished.
@@ -183,7 +205,10 @@ impl Jobs {
         let (mut starts, mut times) = (Vec::new(), BTreeSet::new());
         for row in &rows {
             let id = &row.request.id;
-            let verdict = check_outcome(network, row, &rows).and(check_streams(network, row));
+            let verdict = match deadlock_found_at(row).filter(|_| returned(row).is_none()) {
+                Some(at) => self.check_victim(network, id, at, &rows),
+                None => check_outcome(network, row, &rows).and(check_streams(network, row)),
+            };
             verdict.map_err(|invariant| format!("{invariant}: {id}"))?;
             for entry in entries(row).filter(|_| Kind::of(id).has_queue()) {
                 match entry {
@@ -215,6 +240,15 @@ impl Jobs {
             self.steps.limits.rate,
         )
     }
+}
+
+fn deadlock_found_at(row: &Coordination) -> Option<Timestamp> {
+    row.records.iter().find_map(|(_, record)| match record {
+        Record::Message { message, .. } if matches!(message.body, MessageBody::Abort { .. }) => {
+            Some(message.sent_at)
+        }
+        _ => None,
+    })
 }
 
 fn check_outcome(network: &Network, row: &Coordination, all: &[Arc<Coordination>]) -> Verdict {

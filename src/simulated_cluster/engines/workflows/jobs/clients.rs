@@ -83,9 +83,10 @@ pub(super) fn request_of(
 
 impl Client {
     fn new(network: &Network, jobs: &Arc<Jobs>, number: usize) -> Self {
-        use Kind::{Chat, Debounced, Latest, Parent, Queued, Replacing, Settled};
+        use Kind::{Chat, Debounced, Latest, Nested, Parent, Queued, Replacing, Settled};
         let debounced = network.pick(&[Debounced, Settled, Latest]);
-        let kinds = [Queued, Queued, Queued, Parent, debounced, debounced, Replacing, Replacing];
+        let parent = network.pick(&[Parent, Nested]);
+        let kinds = [Queued, Queued, Queued, parent, debounced, debounced, Replacing, Replacing];
         let kind = if number % 12 == 1 { Chat } else { network.pick(&kinds) };
         let key = network.pick(&[0, 0, 0, 1]);
         let id = CoordinationId::new(&format!("{kind:?}{key}@{number}")).unwrap();

@@ -88,7 +88,7 @@ impl Function {
         use Operation::{Receive, Sleep, Step};
         let operations: [_; OPERATIONS] = match self.kind {
             Kind::Chat => [Receive, Step(QUEUED_STEP), Receive],
-            Kind::Parent => [Step("plain"), Step(CHILD), Step(QUEUED_STEP)],
+            Kind::Parent | Kind::Nested => [Step("plain"), Step(CHILD), Step(QUEUED_STEP)],
             _ => [Step("plain"), Sleep, Step(QUEUED_STEP)],
         };
         operations.get(self.position).copied().filter(|_| !self.is_cancelled)

@@ -39,17 +39,19 @@ enum Kind {
     Latest,
     Chat,
     Parent,
+    /// A parent whose child has its key, which may be a deadlock.
+    Nested,
     Child,
     Scheduled,
 }
 
 impl Kind {
     fn of(id: &CoordinationId) -> Self {
-        use Kind::{Chat, Child, Debounced, Latest, Parent, Queued, Replacing, Settled};
+        use Kind::{Chat, Child, Debounced, Latest, Nested, Parent, Queued, Replacing, Settled};
         if id.as_str().contains("//") {
             return Child;
         }
-        let all = [Queued, Debounced, Replacing, Settled, Latest, Chat, Parent];
+        let all = [Queued, Debounced, Replacing, Settled, Latest, Chat, Parent, Nested];
         let is_named = |kind: &Self| id.as_str().starts_with(&format!("{kind:?}"));
         all.into_iter().find(is_named).unwrap_or(Self::Scheduled)
     }
@@ -71,7 +73,8 @@ impl Kind {
 }
 
 fn key_of(id: &CoordinationId) -> &str {
-    if Kind::of(id) == Kind::Child { "Child" } else { id.as_str().split_once('@').unwrap().0 }
+    let has_own_key = Kind::of(id) == Kind::Child && !id.as_str().starts_with("Nested");
+    if has_own_key { "Child" } else { id.as_str().split_once('@').unwrap().0 }
 }
 
 /// An attempt that a worker has started, and not answered.

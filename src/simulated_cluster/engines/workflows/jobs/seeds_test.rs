@@ -14,6 +14,7 @@ const HAPPENS: &[&str] = &[
     "chains",
     "consecutive times",
     "crashes",
+    "deadlocks",
     "delayed runs",
     "forwarded messages",
     "joined runs",

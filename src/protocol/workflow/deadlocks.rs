@@ -1,0 +1,333 @@
+//! Finds runs that wait for slots which can never become free, as when parents hold all slots of a
+//! key and wait for children with that key.
+//!
+//! An [`Examination`] builds a wait-for graph from the journal, and asks for the records that it
+//! needs. Invariants: whatever could continue by itself, by a timer or by a message that was sent,
+//! is not part of a deadlock. The reads are not a snapshot, so a deadlock counts only if the next
+//! examination finds an equal one, in which no run has a new record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::dispatch::Occupancy;
+use super::history::{Call, History};
+use crate::model::history::{CallKind, CallNumber};
+use crate::model::ids::CoordinationId;
+use crate::model::outcome::Decision;
+use crate::model::queue::{Holder, Stage, Ticket, TicketId};
+use crate::model::run::{MessageBody, RunLog, RunSummary, call_id};
+use crate::model::time::Timestamp;
+use crate::model::value::Text;
+
+/// The prefix of the outcome of a call that was stopped to break a deadlock.
+pub const DEADLOCK: &str = "deadlock: ";
+
+/// Records that an examination needs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// The argument for [`Examination::add_queue`].
+    Queue(Text),
+    /// The argument for [`Examination::add_summary`].
+    Summary(CoordinationId),
+    /// The argument for [`Examination::add_log`].
+    Log(CoordinationId),
+}
+
+/// A cycle of waits, and how to break it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SlotDeadlock {
+    /// The runs in it, each with its numbers of batches and messages.
+    pub runs: Vec<(CoordinationId, u64, u64)>,
+    /// The queues in it.
+    pub queues: BTreeSet<Text>,
+    /// The run whose calls fail: the youngest that waits for calls, if possible before its pivot.
+    pub victim: CoordinationId,
+    /// The messages that stop those calls.
+    pub remedy: Vec<(CoordinationId, MessageBody)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Node {
+    Run(CoordinationId),
+    /// A ticket that waits in a queue.
+    Ticket(Text, TicketId),
+    /// The slots of `max_per_key` of one key in a queue, or those of its `max_running`.
+    Slots(Text, Option<Text>),
+}
+
+enum Waits {
+    Unknown(Need),
+    Nothing,
+    /// It continues as soon as one of these does.
+    One(Vec<Node>),
+    /// It continues only when all of these do.
+    All(Vec<Node>),
+}
+
+impl Waits {
+    fn nodes(&self) -> &[Node] {
+        match self {
+            Self::One(nodes) | Self::All(nodes) => nodes,
+            Self::Unknown(_) | Self::Nothing => &[],
+        }
+    }
+}
+
+struct Run {
+    created_at: Timestamp,
+    summary: RunSummary,
+    history: Option<History>,
+}
+
+/// What has been read about queues and runs.
+#[derive(Default)]
+pub struct Examination {
+    queues: BTreeMap<Text, Occupancy>,
+    /// `None` for a run that has finished, or is missing.
+    runs: BTreeMap<CoordinationId, Option<Run>>,
+}
+
+/// The nodes that cannot continue, unless an unknown one can, and the edges between them.
+struct Graph {
+    waits: BTreeMap<Node, Waits>,
+    waiters: BTreeMap<Node, Vec<Node>>,
+}
+
+impl Examination {
+    /// Adds the records of a queue. The examination starts from its waiting tickets.
+    pub fn add_queue(&mut self, name: Text, log: &RunLog) {
+        self.queues.insert(name, Occupancy::of(log));
+    }
+
+    /// Adds the start time and the summary of a run, or `None` unless it is open.
+    pub fn add_summary(&mut self, id: CoordinationId, run: Option<(Timestamp, RunSummary)>) {
+        let run = run.map(|(created_at, summary)| Run { created_at, summary, history: None });
+        self.runs.insert(id, run);
+    }
+
+    /// Adds the records of a run.
+    pub fn add_log(&mut self, id: &CoordinationId, log: RunLog) {
+        if let Some(Some(run)) = self.runs.get_mut(id) {
+            (run.history, run.summary) = (Some(History::of(&log)), log.summary);
+        }
+    }
+
+    /// The deadlocks, or else the records that must be added first.
+    pub fn result(&self) -> Result<Vec<SlotDeadlock>, BTreeSet<Need>> {
+        let roots = self.queues.iter().flat_map(|(name, queue)| {
+            queue.waiting_keys().map(|key| Node::Slots(name.clone(), key))
+        });
+        let roots: BTreeSet<_> = roots.collect();
+        let graph = Graph::new(roots.iter().cloned(), |node| self.waits_of(node));
+        let stuck = graph.reach(&roots, |node| graph.waits[node].nodes());
+        let need = |node: &&Node| match &graph.waits[*node] {
+            Waits::Unknown(need) => Some(need.clone()),
+            _ => None,
+        };
+        let needs: BTreeSet<_> = stuck.iter().filter_map(need).collect();
+        if !needs.is_empty() {
+            return Err(needs);
+        }
+        let roots = roots.iter().filter(|it| graph.waits.contains_key(it));
+        let cycles: BTreeSet<_> = roots.map(|root| graph.last_cycle_from(root)).collect();
+        Ok(cycles.iter().filter_map(|cycle| self.deadlock_of(cycle)).collect())
+    }
+
+    fn run(&self, id: &CoordinationId) -> Option<&Run> {
+        self.runs.get(id)?.as_ref()
+    }
+
+    fn waits_of(&self, node: &Node) -> Waits {
+        let name = match node {
+            Node::Run(id) if !self.runs.contains_key(id) => {
+                return Waits::Unknown(Need::Summary(id.clone()));
+            }
+            Node::Run(id) => return self.run(id).map_or(Waits::Nothing, |it| it.waits(id)),
+            Node::Ticket(name, _) | Node::Slots(name, _) => name,
+        };
+        let Some(queue) = self.queues.get(name) else {
+            return Waits::Unknown(Need::Queue(name.clone()));
+        };
+        match node {
+            Node::Ticket(_, ticket) => {
+                let limits = queue.limits_of(ticket).map(|key| Node::Slots(name.clone(), key));
+                Waits::All(limits.collect())
+            }
+            Node::Slots(_, key) => {
+                let end = if key.is_some() { Stage::Released } else { Stage::Paused };
+                let holders = queue.holders_if_full(key.as_ref());
+                let is_kept = |(id, number): &TicketId| {
+                    // The slot of a step is released by its attempt, whatever the run waits for.
+                    let keeps =
+                        |it: &Ticket| it.stage < end && !matches!(it.holder, Holder::Call(_));
+                    let history = self.run(id).and_then(|it| it.history.as_ref());
+                    history.is_none_or(|it| it.tickets.get(*number).is_some_and(keeps))
+                };
+                if holders.is_empty() || !holders.iter().all(is_kept) {
+                    return Waits::Nothing;
+                }
+                Waits::One(holders.iter().map(|(id, _)| Node::Run(id.clone())).collect())
+            }
+            Node::Run(_) => Waits::Nothing,
+        }
+    }
+
+    fn deadlock_of(&self, cycle: &BTreeSet<&Node>) -> Option<SlotDeadlock> {
+        let (mut runs, mut queues) = (Vec::new(), BTreeSet::new());
+        for node in cycle {
+            match node {
+                Node::Run(id) => runs.push((id, self.run(id)?)),
+                Node::Slots(name, _) => drop(queues.insert(name.clone())),
+                Node::Ticket(..) => {}
+            }
+        }
+        let candidates = runs.iter().filter(|(_, run)| run.stoppable_calls().next().is_some());
+        let (victim, run) = candidates
+            .max_by_key(|(id, run)| (!run.summary.status.is_past_pivot, run.created_at, *id))?;
+        let names: Vec<_> = queues.iter().map(|name| format!("'{name}'")).collect();
+        let stop = |(number, call): (CallNumber, &Call)| {
+            let reason = format!(
+                "{DEADLOCK}{}() can never get a slot, because the runs that hold the slots of the \
+                 queue {} are waiting for slots too; give children and steps a queue or a key \
+                 that their callers do not use",
+                call.scheduled.target.name,
+                names.join(" and ")
+            );
+            match child_of(victim, number, call) {
+                Some(child) => (child, MessageBody::Abort { reason }),
+                None => {
+                    let decision = Decision::Abort;
+                    ((*victim).clone(), MessageBody::Resolve { call: number, decision, reason })
+                }
+            }
+        };
+        let remedy = run.stoppable_calls().map(stop).collect();
+        let version = |(id, run): &(&CoordinationId, &Run)| {
+            ((*id).clone(), run.summary.batches, run.summary.messages)
+        };
+        let (victim, runs) = ((*victim).clone(), runs.iter().map(version).collect());
+        Some(SlotDeadlock { runs, queues, victim, remedy })
+    }
+}
+
+fn child_of(run: &CoordinationId, number: CallNumber, call: &Call) -> Option<CoordinationId> {
+    let target = &call.scheduled.target;
+    let id = || target.id.clone().unwrap_or_else(|| call_id(run, number));
+    (target.kind == CallKind::Child).then(id)
+}
+
+impl Run {
+    fn open_calls(&self) -> impl Iterator<Item = (CallNumber, &Call)> {
+        let calls = self.history.iter().flat_map(|history| &history.calls);
+        calls.filter(|(_, it)| it.completed.is_none()).map(|(number, it)| (*number, it))
+    }
+
+    /// The calls that a blocked run waits for, except a pivot that may have succeeded.
+    fn stoppable_calls(&self) -> impl Iterator<Item = (CallNumber, &Call)> {
+        let is_in_doubt = |it: &Call| it.scheduled.target.is_pivot && it.attempts.count > 0;
+        self.open_calls().filter(move |(_, it)| self.summary.status.is_blocked && !is_in_doubt(it))
+    }
+
+    fn waits(&self, id: &CoordinationId) -> Waits {
+        let RunSummary { status, messages, is_sealed, wake_at, .. } = &self.summary;
+        let waiting = |queue: &Text, number| Node::Ticket(queue.clone(), (id.clone(), number));
+        if *is_sealed || wake_at.is_some() {
+            return Waits::Nothing;
+        }
+        let history = match (&self.history, &status.queue) {
+            (Some(history), _) => history,
+            (None, None) if !status.is_blocked => return Waits::Nothing,
+            // A backlog needs no reads. Without a message, no ticket of the run has been granted.
+            (None, Some(queue)) if *messages == 0 && status.calls.is_empty() => {
+                return Waits::One(vec![waiting(queue, Occupancy::ANY_TICKET)]);
+            }
+            (None, _) => return Waits::Unknown(Need::Log(id.clone())),
+        };
+        let has_command =
+            history.inbox.iter().skip(history.handled).any(|it| !it.body.is_for_function());
+        if has_command || history.undelivered_cancellation().is_some() {
+            return Waits::Nothing;
+        }
+        let requested = |holder| {
+            let ticket = history.tickets.of(holder).filter(|it| it.stage == Stage::Requested)?;
+            Some(waiting(&ticket.queue.name, ticket.number))
+        };
+        if let Some(own) =
+            [Holder::Key, Holder::Run, Holder::Resumption].into_iter().find_map(requested)
+        {
+            return Waits::One(vec![own]);
+        }
+        let of_call = |(number, call)| {
+            child_of(id, number, call).map(Node::Run).or_else(|| requested(Holder::Call(number)))
+        };
+        let calls: Vec<_> = self.open_calls().filter_map(of_call).collect();
+        if !status.is_blocked || calls.is_empty() || history.undelivered().next().is_some() {
+            return Waits::Nothing;
+        }
+        Waits::One(calls)
+    }
+}
+
+impl Graph {
+    fn new(roots: impl Iterator<Item = Node>, waits_of: impl Fn(&Node) -> Waits) -> Self {
+        let (mut waits, mut waiters) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let (mut next, mut free) = (roots.collect::<Vec<_>>(), Vec::new());
+        while let Some(node) = next.pop() {
+            if waits.contains_key(&node) {
+                continue;
+            }
+            let found = waits_of(&node);
+            for other in found.nodes() {
+                waiters.entry(other.clone()).or_default().push(node.clone());
+                next.push(other.clone());
+            }
+            if found.nodes().is_empty() && !matches!(found, Waits::Unknown(_)) {
+                free.push(node.clone());
+            }
+            waits.insert(node, found);
+        }
+        while let Some(node) = free.pop() {
+            if waits.remove(&node).is_none() {
+                continue;
+            }
+            for waiter in waiters.remove(&node).unwrap_or_default() {
+                let is_free = match waits.get(&waiter) {
+                    Some(Waits::All(all)) => !all.iter().any(|it| waits.contains_key(it)),
+                    _ => true,
+                };
+                free.extend(is_free.then_some(waiter));
+            }
+        }
+        Self { waits, waiters }
+    }
+
+    /// The nodes of the graph that can be reached from these.
+    fn reach<'a>(
+        &'a self,
+        from: impl IntoIterator<Item = &'a Node>,
+        edges: impl Fn(&'a Node) -> &'a [Node],
+    ) -> BTreeSet<&'a Node> {
+        let (mut next, mut seen) = (Vec::from_iter(from), BTreeSet::new());
+        while let Some(node) = next.pop() {
+            if self.waits.contains_key(node) && seen.insert(node) {
+                next.extend(edges(node));
+            }
+        }
+        seen
+    }
+
+    /// Follows the waits to nodes that wait only for each other. Breaking any other would not help.
+    fn last_cycle_from<'a>(&'a self, mut node: &'a Node) -> BTreeSet<&'a Node> {
+        loop {
+            let awaited = self.reach([node], |it| self.waits[it].nodes());
+            let waiting = self.reach([node], |it| match self.waiters.get(it) {
+                Some(waiters) if awaited.contains(it) => waiters,
+                _ => &[],
+            });
+            let further = awaited.difference(&waiting).next().copied();
+            match further {
+                Some(further) => node = further,
+                None => return awaited,
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Binds a run to the stores of the first service that executes it.
+//!
+//! Another service on the same journal can have other stores under the same names. Invariants: a
+//! service that has none of the run's stores, but others in their place, executes nothing of the
+//! run. No transaction changes a store that has replaced one of them, until an operator says so.
+
+use super::Workflow;
+use super::status::RETRY_HINT;
+use crate::model::history::{Entry, HISTORY_VERSION, StoreIdentities};
+use crate::model::ids::StoreName;
+use crate::model::time::Timestamp;
+
+const OTHER_STORE: &str = "so the run began with a different store";
+
+fn find(identities: &[(StoreName, Timestamp)], store: &StoreName) -> Option<Timestamp> {
+    identities.iter().find(|(name, _)| name == store).map(|(_, at)| *at)
+}
+
+impl Workflow {
+    /// Sets the identities of this service's stores.
+    pub fn with_stores(self, stores: StoreIdentities) -> Self {
+        Self { stores, ..self }
+    }
+
+    /// The stores of this service that are not those of the run, each with an explanation.
+    pub(super) fn other_stores(&self) -> impl Iterator<Item = (StoreName, String)> {
+        self.stores.iter().filter_map(|(store, at)| {
+            let recorded = find(&self.history.stores, store).filter(|it| it != at)?;
+            let message = format!(
+                "store '{store}' was created at {at}, not at {recorded}, {OTHER_STORE}; correct \
+                 the store's path or address, or start the service that the run belongs to; to \
+                 continue with this store, {RETRY_HINT}"
+            );
+            Some((store.clone(), message))
+        })
+    }
+
+    /// Why the run belongs to another service, if it does.
+    pub(super) fn reason_of_stores(&self) -> Option<String> {
+        let is_shared = self.stores.iter().any(|it| self.history.stores.contains(it));
+        if is_shared { None } else { self.other_stores().next().map(|(_, message)| message) }
+    }
+
+    /// Records the stores that the history does not know yet. They need no record of their own.
+    pub(super) fn bind_stores(&mut self) {
+        let known = &self.history.stores;
+        let new = || self.stores.iter().filter(|(store, _)| find(known, store).is_none());
+        if new().next().is_some() {
+            self.note_lazily(self.binding(known.iter().chain(new()).cloned().collect()));
+        }
+    }
+
+    /// Adopts this service's stores, if an operator retries a run that is parked because of them.
+    pub(super) fn rebind_stores(&mut self) {
+        let is_reported = self.status.message.as_ref().is_some_and(|it| it.contains(OTHER_STORE));
+        if is_reported && self.has_code() && self.other_stores().next().is_some() {
+            self.note(self.binding(self.stores.clone()));
+        }
+    }
+
+    fn binding(&self, stores: StoreIdentities) -> Entry {
+        let version = self.history.version.unwrap_or(HISTORY_VERSION);
+        let options = self.history.options.clone();
+        Entry::Started { version, converted: 0, next_call: 0, options, stores }
+    }
+}

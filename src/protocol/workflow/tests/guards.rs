@@ -1,0 +1,149 @@
+//! Tests what the machine parks a function for: crashes, the size of its history, and its stores.
+
+use super::*;
+use crate::model::ids::StoreName;
+
+impl Run {
+    /// Replaces the owner with a customized machine, and does not respond to its replay.
+    fn adopt(&mut self, customize: impl FnOnce(Workflow) -> Workflow) {
+        self.epoch += 1;
+        let machine = Workflow::from_records(assignment(self.epoch), Settings::default(), 7, &[]);
+        (self.machine, self.activation, self.task) = (customize(machine), None, None);
+        self.step(Input::Resumed);
+    }
+
+    fn retry(&mut self) {
+        self.send(MessageBody::Retry { call: None, reason: None });
+    }
+
+    fn message(&self) -> &str {
+        self.log.summary.status.message.as_deref().unwrap_or_default()
+    }
+
+    /// Has the function receive this many events.
+    fn tick(&mut self, count: usize) {
+        if self.activation.is_none() {
+            self.step(Input::Run(RunInput::Woken));
+        }
+        let event = Command::Delivered(Delivery::Time, self.now);
+        self.reply(ActivationReply::Waiting(vec![event; count], Wait::default()));
+    }
+}
+
+/// A run that waits for the next attempt of its call.
+fn waiting() -> Run {
+    let mut run = Run::start(policy(None));
+    run.answer(TaskAnswer::RetryAfter(3_000 * SECOND));
+    run
+}
+
+#[test]
+fn a_function_that_crashes_is_parked_until_an_operator_or_new_code_retries_it() {
+    for (has_new_code, survives_replay) in [(false, false), (true, false), (false, true)] {
+        let mut run = waiting();
+        run.send(MessageBody::Value { topic: "poison".into(), value: Value::Null });
+        for _ in 0..5 {
+            run.adopt(|it| it);
+            if survives_replay {
+                run.replay();
+            }
+            assert!(run.activation.is_some());
+        }
+        run.adopt(|it| it);
+        assert!(run.activation.is_none() && run.state() == RunState::Parked);
+        assert!(run.alerts.pop().unwrap().contains("kept dying while the workflow function"));
+        if has_new_code {
+            run.adopt(|it| it.with_code("v2".into()));
+        } else {
+            run.retry();
+        }
+        run.replay();
+        run.tick(1);
+        assert_ne!(run.state(), RunState::Parked);
+        assert!(run.log.summary.status.crashes.is_empty());
+    }
+}
+
+#[test]
+fn a_run_that_only_changes_its_owner_is_rarely_checked_and_never_parked() {
+    let mut run = waiting();
+    let batches = run.log.batches.len();
+    for takeovers in 1..=30 {
+        run.take_over();
+        assert_eq!(run.state(), RunState::Retrying);
+        assert_eq!(run.log.batches.len(), batches + takeovers / 3 * 2);
+    }
+}
+
+fn with_small_limit(mut machine: Workflow) -> Workflow {
+    machine.settings.history_max.0 = 100;
+    machine
+}
+
+#[test]
+fn a_full_history_parks_the_run_until_an_operator_lifts_the_limit() {
+    let mut run = waiting();
+    run.adopt(with_small_limit);
+    run.replay();
+    run.tick(99);
+    run.adopt(with_small_limit);
+    run.replay();
+    run.tick(1);
+    for _ in 0..2 {
+        assert!(run.activation.is_none() && run.message().contains("the limit of 100 calls"));
+        run.adopt(with_small_limit);
+    }
+    run.retry();
+    for _ in 0..2 {
+        run.replay();
+        run.tick(100);
+        assert_ne!(run.state(), RunState::Parked);
+        run.adopt(with_small_limit);
+    }
+}
+
+#[test]
+fn a_history_that_has_grown_without_a_limit_keeps_growing() {
+    let mut run = waiting();
+    run.tick(500);
+    run.adopt(with_small_limit);
+    run.replay();
+    run.tick(1);
+    assert_eq!((run.state(), History::of(&run.log).events.len()), (RunState::Retrying, 501));
+}
+
+#[test]
+fn a_service_with_other_stores_neither_replays_nor_compensates_until_an_operator_retries() {
+    let stores = |at| {
+        move |it: Workflow| it.with_stores(vec![(StoreName::new("a").unwrap(), Timestamp(at))])
+    };
+    let target = Arc::new(Target { is_compensable: true, ..Target::default() });
+    let mut run = Run::start(Policy { target, ..policy(None) });
+    run.adopt(stores(1));
+    run.replay();
+    run.answer(TaskAnswer::Completed(Completion::Returned(7.into()), None));
+    run.tick(1);
+    run.adopt(stores(2));
+    assert!(run.activation.is_none() && run.message().contains("a different store"));
+    run.send(MessageBody::Abort { reason: "stop".to_owned() });
+    assert!(run.task.is_none() && run.message().contains("a different store"));
+    run.retry();
+    assert!(run.task.is_some());
+    run.adopt(stores(1));
+    assert!(run.task.is_none());
+}
+
+#[test]
+fn the_stored_form_of_the_stores_and_the_counts_stays_readable() {
+    let entry = r#"{"started":{"version":2,"converted":0,"next_call":0,"stores":[["a",1]]}}"#;
+    assert_eq!(
+        serde_json::to_string(&serde_json::from_str::<Entry>(entry).unwrap()).unwrap(),
+        entry
+    );
+    let status = concat!(
+        r#"{"state":"waiting","is_blocked":true,"is_past_pivot":true,"fullness":"large","#,
+        r#""epoch":3,"crashes":[["v1",2]]}"#
+    );
+    let read: RunStatus = serde_json::from_str(status).unwrap();
+    assert_eq!(serde_json::to_string(&read).unwrap(), status);
+}

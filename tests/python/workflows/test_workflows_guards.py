@@ -1,0 +1,241 @@
+"""Runs that would otherwise hang, crash forever, grow without bound or change the wrong stores."""
+
+import asyncio
+import subprocess
+import sys
+from contextlib import nullcontext
+
+import pytest
+
+import cli_process
+from alert_recorder import Heard
+from small_disk import small_disk
+from unanimity import CoordinationService, DeadlockDetected, UnanimityError, durable
+from unanimity._workflows.runtime import SETTINGS
+from unanimity.stores import FileStore, MemoryStore, SqliteStore
+from waiting import until
+from workflow_journals import on_journal as on_journal
+
+QUICK = {"recovery": {"recovery_interval_seconds": 0.05}}
+
+
+async def shows(run, text):
+    async def is_shown():
+        description = await run.describe()
+        return text in f"{description.state} {description.message} {description.waits_for}"
+
+    await until(is_shown, text)
+
+
+async def test_parents_that_together_hold_all_slots_of_a_key_get_an_error(on_journal, caplog):
+    queue = durable.Queue("tenants", max_per_key=2)
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def child(tenant: str) -> str:
+        return "done"
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def parent(tenant: str) -> str:
+        await durable.receive("go")
+        try:
+            return await child(tenant)
+        except DeadlockDetected as error:
+            return str(error)
+
+    async with on_journal(workflows=[parent, child], config=QUICK) as service:
+        runs = [await service.start_workflow(parent, "ann", id=id) for id in ("older", "younger")]
+        for run in runs:
+            await shows(run, "'go'")
+        for run in runs:
+            await run.send("go")
+        older, younger = [await run.result(30) for run in runs]
+    assert older == "done" and "child() can never get a slot" in younger
+    assert "the calls that the run younger is waiting for fail" in caplog.text
+
+
+async def test_runs_whose_steps_wait_for_each_others_queues_get_an_error():
+    left, right = durable.Queue("left", max_running=1), durable.Queue("right", max_running=1)
+    both, arrived = asyncio.Event(), []
+
+    @durable.step
+    async def meet() -> None:
+        arrived.append(1)
+        both.set() if len(arrived) == 2 else await both.wait()
+
+    @durable.step(queue=left)
+    async def use_left() -> None: ...
+
+    @durable.step(queue=right)
+    async def use_right() -> None: ...
+
+    @durable.workflow(queue=left)
+    async def one() -> None:
+        await meet()
+        await use_right()
+
+    @durable.workflow(queue=right)
+    async def other() -> None:
+        await meet()
+        await use_left()
+
+    async with CoordinationService(
+        {}, journal="memory:", workflows=[one, other], config=QUICK
+    ) as service:
+        older, younger = [await service.start_workflow(it) for it in (one, other)]
+        with pytest.raises(DeadlockDetected, match="queue 'left' and 'right'"):
+            await younger.result(30)
+        await older.result(30)
+
+
+CRASHING = """
+import asyncio, os
+from unanimity import CoordinationService, durable
+
+@durable.workflow
+async def job(is_poisoned: bool):
+    await durable.receive("go")
+    if is_poisoned:
+        os._exit(9)
+
+async def main():
+    async with CoordinationService({}, journal="journal.db", workflows=[job]) as service:
+        runs = [await service.start_workflow(job, it == 3, id=str(it)) for it in range(6)]
+        await asyncio.gather(*(run.send("go", id="go") for run in runs))
+        while True:
+            states = [(await run.describe()).state for run in runs]
+            if set(states) <= {"completed", "parked"}:
+                return print(*states)
+            await asyncio.sleep(0.01)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+def test_only_the_function_that_crashes_its_process_is_parked(tmp_path):
+    for _ in range(10):
+        done = subprocess.run(
+            [sys.executable, "-c", CRASHING],
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+            timeout=60,
+        )
+        if done.returncode != 9:
+            break
+    assert done.stdout.split() == [*["completed"] * 3, "parked", *["completed"] * 2], done.stderr
+    assert "kept dying while the workflow function was running" in done.stderr
+
+
+async def test_a_long_history_is_reported_and_then_parks_the_run(tmp_path, monkeypatch, caplog):
+    monkeypatch.setitem(SETTINGS, "run_history_max", 100)
+
+    @durable.step
+    async def nothing() -> None: ...
+
+    @durable.workflow
+    async def job(steps: int, generations: int) -> None:
+        for _ in range(steps):
+            await nothing()
+        if generations > 1:
+            await durable.continue_as_new(job, steps, generations - 1)
+
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[job]) as service:
+        await (await service.start_workflow(job, 40, 3, id="renewed")).result(30)
+        assert "the history of the run renewed has reached 1" in caplog.text
+        run = await service.start_workflow(job, 60, 1)
+        await shows(run, "has reached the limit of 100 calls and events")
+        await run.retry()
+        await run.result(30)
+
+
+@pytest.mark.parametrize("shares_a_store", [False, True])
+async def test_a_service_with_other_stores_does_not_continue_a_run(tmp_path, shares_a_store):
+    @durable.workflow
+    async def job() -> None:
+        await durable.receive("go")
+        async with durable.transaction() as tx:
+            tx.on("files").put("order", b"paid")
+
+    def service(folder):
+        stores = {"files": FileStore(tmp_path / folder)}
+        if shares_a_store:
+            stores["shared"] = SqliteStore(tmp_path / "shared.db")
+        return CoordinationService(stores, journal=tmp_path / "journal.db", workflows=[job])
+
+    async with service("right") as right:
+        for id in ("returns", "moves"):
+            await shows(await right.start_workflow(job, id=id), "'go'")
+    async with service("wrong") as wrong:
+        for id in ("returns", "moves"):
+            await wrong.send(id, "go")
+            await shows(wrong.get_workflow(id), "so the run began with a different store")
+        assert not (tmp_path / "wrong" / "order").exists()
+        await wrong.get_workflow("moves").retry()
+        await wrong.get_workflow("moves").result(30)
+    async with service("right") as right:
+        await right.get_workflow("returns").result(30)
+    assert [(tmp_path / it / "order").exists() for it in ("right", "wrong")] == [True, True]
+
+
+async def test_abort_past_the_pivot_says_that_nothing_is_compensated(tmp_path):
+    @durable.step(pivot=True)
+    async def ship() -> None: ...
+
+    @durable.workflow
+    async def job() -> None:
+        await ship()
+        await durable.receive("go")
+
+    journal = str(tmp_path / "journal.db")
+    async with CoordinationService({}, journal=journal, workflows=[job]) as service:
+        await shows(await service.start_workflow(job, id="job"), "'go'")
+    said = cli_process.run("abort", "job", "--reason", "test", "--journal", journal).stdout
+    assert "none: the run is past its pivot" in said and "undoing" not in said
+
+
+async def test_replaced_runs_and_outdated_drafts_are_not_failures(tmp_path):
+    @durable.workflow(key="document", replace=True)
+    async def index(document: str) -> None:
+        if await durable.receive("go"):
+            raise LookupError
+
+    stores = {"keys": MemoryStore(), "drafts": SqliteStore(tmp_path / "drafts.db")}
+    rules = {"evaluation_interval_seconds": 0.02, "minimum_samples": 1}
+    heard, config = Heard(), {"monitoring": {"alerts": rules}}
+    async with CoordinationService(
+        stores, journal="memory:", workflows=[index], alerting_service=heard, config=config
+    ) as service:
+        first = await service.start_workflow(index, "a")
+        await shows(first, "'go'")
+        second = await service.start_workflow(index, "a", id="fails")
+        with pytest.raises(durable.WorkflowCancelled):
+            await first.result(30)
+        draft = service.draft("title")
+        await draft.add(lambda tx: tx.on("keys").put("key", 1))
+        async with service.transaction() as tx:
+            tx.on("keys").put("key", 2)
+        with pytest.raises(durable.DraftOutdated):
+            await draft.apply()
+        await second.send("go", True)
+        examples = (await heard.hear("high_failure_rate", "firing"))["details"]["examples"]
+        assert [it["coordination_id"] for it in examples] == ["fails"]
+        assert "coordination_transactions_expected_aborts_total 0" not in service.metrics.render()
+
+
+def test_a_full_disk_is_named_when_a_service_starts():
+    async def start(**places):
+        store = SqliteStore(places["store"]) if "store" in places else MemoryStore()
+        async with CoordinationService({"a": store}, journal=places.get("journal", "memory:")):
+            pass
+
+    with small_disk(64) as disk:
+        if disk is None:
+            pytest.skip("platform: it cannot mount a small disk")
+        for is_full in (False, True):
+            for kind in ("journal", "store"):
+                error = pytest.raises(UnanimityError, match="the disk is full; free some space")
+                with error if is_full else nullcontext():
+                    asyncio.run(start(**{kind: str(disk.folder / f"{kind}.db")}))
+            if not is_full:
+                disk.fill()
