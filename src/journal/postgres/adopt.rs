@@ -2,7 +2,7 @@
 //!
 //! Invariants: if several processes try to adopt a coordination, exactly one succeeds, with a
 //! higher epoch than any before; a coordination is returned only after its adoption record is
-//! durable on the server; two processes that claim the same coordination never wait for each other.
+//! durable on the server; a claim waits for a lock only while it holds no other.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -157,8 +157,12 @@ async fn take(
     size: usize,
 ) -> Result<Vec<(CachedCoordination, OpenCoordination)>> {
     let mut found = Vec::new();
-    for portion in ids.chunks(size) {
-        found.extend(with_failpoints(claim.claim(connection, portion)).await?);
+    let is_queue = |id: &String| CoordinationId::new(id).is_ok_and(|id| tails::is_queue(&id));
+    let (queues, others): (Vec<String>, Vec<String>) = ids.iter().cloned().partition(is_queue);
+    // Busy senders keep the row of a queue locked nearly all the time, so its claim waits.
+    let portions = others.chunks(size).map(|ids| (ids, "SKIP LOCKED"));
+    for (portion, skipping) in portions.chain(queues.chunks(1).map(|id| (id, ""))) {
+        found.extend(with_failpoints(claim.claim(connection, portion, skipping)).await?);
     }
     for portion in due.chunks(size) {
         found.extend(with_failpoints(claim.wake(connection, portion, size)).await?);
@@ -200,13 +204,18 @@ impl Claim<'_> {
         Ok(ids)
     }
 
-    async fn claim(&self, connection: &Connection, ids: &[String]) -> Result<Vec<StoredRow>> {
+    async fn claim(
+        &self,
+        connection: &Connection,
+        ids: &[String],
+        skipping: &str,
+    ) -> Result<Vec<StoredRow>> {
         let sql = format!(
             "WITH picked AS (SELECT coordination_id FROM coordination_transactions \
                  WHERE coordination_id = ANY($1::text[]) AND completed_at IS NULL \
                  AND (owner = ANY($2::text[]) \
                      OR (owner = $3::text AND coordination_id = ANY($4::text[]))) \
-                 ORDER BY position FOR UPDATE SKIP LOCKED), \
+                 ORDER BY position FOR UPDATE {skipping}), \
              claimed AS (UPDATE coordination_transactions t SET owner = $3::text, \
                  epoch = t.epoch + 1, version = t.version + 1, \
                  updated_at = $5::timestamptz FROM picked p \

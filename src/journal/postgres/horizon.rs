@@ -12,13 +12,18 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// A holder matters once it is this old, and 1,000 transactions have begun since.
 const AGE_MIN: Duration = Duration::from_secs(30);
 
+/// If the age of a holder is unknown, a single check needs this many transactions instead.
+const TRANSACTIONS_MIN: i32 = 10_000;
+
 /// Every snapshot goes back to the oldest transaction id, so the holder of that id ranks first. The
 /// start of another role's transaction is NULL. Sessions without a user are those of autovacuum.
 const OLDEST: &str = "SELECT held::text, age(held), \
          extract(epoch FROM clock_timestamp() - since)::bigint, holder, remedy FROM (\
      SELECT transaction, 0, prepared, \
          format('the prepared transaction %L in the database %I', gid, database), \
-         'start the service that has prepared it, or commit it or roll it back' \
+         CASE WHEN gid LIKE 'unanimity%' THEN 'start a service with its journal and its store, \
+             and do not end it by hand, because its other stores may have committed' \
+         ELSE 'have the program that has prepared it commit it or roll it back' END \
      FROM pg_prepared_xacts UNION ALL \
      SELECT it.held, it.rank, xact_start, \
          format('the transaction of the session with pid %s (user %I, application %L)', \
@@ -37,7 +42,8 @@ const OLDEST: &str = "SELECT held::text, age(held), \
 pub(super) struct Holder {
     /// The transaction id from which on the server keeps all row versions.
     held: String,
-    age: Duration,
+    age: Option<Duration>,
+    transactions: i32,
     pub(super) problem: String,
     pub(super) remedy: String,
 }
@@ -52,12 +58,12 @@ impl Holder {
             "{holder} has kept vacuum from removing the journal's old row versions for \
              {transactions} transactions, so its tables grow and its queries slow down"
         );
-        let age = Duration::from_secs(seconds.unwrap_or(0));
-        Ok(Some(Self { held: get(row, 0)?, age, problem, remedy: get(row, 4)? }))
+        let age = seconds.map(Duration::from_secs);
+        Ok(Some(Self { held: get(row, 0)?, age, transactions, problem, remedy: get(row, 4)? }))
     }
 
     pub(super) fn is_old(&self) -> bool {
-        self.age >= AGE_MIN
+        self.age.map_or(self.transactions >= TRANSACTIONS_MIN, |age| age >= AGE_MIN)
     }
 }
 
@@ -80,13 +86,13 @@ impl Watch {
             return;
         }
         self.check_at = now + CHECK_INTERVAL;
-        let Ok(Some(mut holder)) = Holder::find(connection).await else { return };
+        let Ok(Some(holder)) = Holder::find(connection).await else { return };
         self.seen.take_if(|(held, _)| *held != holder.held);
         let (_, since) = self.seen.get_or_insert_with(|| (holder.held.clone(), now));
-        holder.age = holder.age.max(now - *since);
-        if holder.is_old() {
+        let age = holder.age.unwrap_or_default().max(now - *since);
+        if age >= AGE_MIN {
             self.check_at = now + WARNING_INTERVAL;
-            let seconds = holder.age.as_secs();
+            let seconds = age.as_secs();
             tracing::warn!(server, seconds, "{}; {}", holder.problem, holder.remedy);
         }
     }

@@ -60,11 +60,12 @@ static HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
 const LEAVE: &str = "DELETE FROM journal_instances WHERE instance_id = $1";
 
 /// Deletes rows of dead instances that own nothing. A live instance re-inserts its row at the next
-/// heartbeat.
+/// heartbeat. That of an earlier release goes in any case, because it rules out `tails`.
 const DELETE_DEAD: &str = "DELETE FROM journal_instances i WHERE i.instance_id = ANY($1::text[]) \
-     AND i.heartbeat_at < clock_timestamp() - interval '1 minute' AND NOT EXISTS \
+     AND i.heartbeat_at < clock_timestamp() - interval '1 minute' \
+     AND (substr(i.instance_id, 21, 4) <> '7772' OR NOT EXISTS \
      (SELECT FROM coordination_transactions t WHERE t.owner = i.instance_id \
-      AND t.completed_at IS NULL)";
+      AND t.completed_at IS NULL))";
 
 /// The instances that have a row.
 pub(super) struct Instances {

@@ -7,7 +7,8 @@
 //!
 //! Invariants: whoever loads the row of a queue counts its tail; the row of a queue that may have a
 //! tail is updated only under its lock, except by an adoption, which leaves the counts unchanged; a
-//! suspended queue has no tail.
+//! suspended queue has no tail. A message whose write commits after its retry is in the tail twice,
+//! which a queue tolerates.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -82,8 +83,15 @@ pub(super) fn count_messages(queue: &mut StoredCoordination, messages: u64) {
     }
 }
 
-/// Whether a record of the batch changes the row of a queue that may have a tail.
+/// Whether a record of the batch changes the row of a queue that may have a tail, or the batch
+/// would otherwise lock its rows in another order than `contention` does.
 pub(super) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bool {
+    let is_locked_too_early = |queue: &CoordinationId| {
+        batch.iter().filter_map(|pending| view.get(&pending.append.id)).any(|other| {
+            let id = &other.stored.request.id;
+            may_have_tail(&other.stored) || (!is_queue(id) && id > queue)
+        })
+    };
     batch.iter().filter(|pending| is_queue(&pending.append.id)).any(|pending| {
         let Some(queue) = view.get(&pending.append.id).map(|it| &it.stored) else { return false };
         let fits_tail = match &pending.append.record {
@@ -93,7 +101,11 @@ pub(super) fn need_lock(batch: &[&Pending], view: &View, can_append: bool) -> bo
             _ => false,
         };
         let has_history = queue.run.as_ref().is_some_and(|run| run.batches > 0);
-        may_have_tail(queue) && !(can_append && fits_tail && has_history)
+        if may_have_tail(queue) {
+            !(can_append && fits_tail && has_history)
+        } else {
+            can_append && is_locked_too_early(&pending.append.id)
+        }
     })
 }
 

@@ -24,7 +24,8 @@ const MESSAGES: &str = "SELECT run_id, recorded_at, body FROM workflow_records \
      WHERE run_id = ANY($1::text[]) AND kind = 'message' AND recorded_at = ANY($2::timestamptz[])";
 
 /// Returns the positions of the records that a failed attempt has written. Call this after loading
-/// their coordinations, so that a write which commits in between causes a conflict.
+/// their coordinations, so that a write which commits in between causes a conflict, unless it only
+/// has messages for `tails`.
 pub(super) async fn find_written(
     connection: &Connection,
     batch: &[&Pending],

@@ -208,6 +208,39 @@ async def test_other_processes_and_backups_see_the_tail_of_a_queue(postgres, dat
         assert [await service.get_workflow(id).result() for id in "bc"] == ["key", "key"]
 
 
+async def test_a_queue_is_adopted_although_senders_keep_its_row_locked(postgres, database):
+    async with service_on(postgres, database) as old:
+        await repeat(old, queued, 1)
+    waits = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'picked'"
+    with psycopg.connect(postgres.dsn(database)) as sender:
+        sender.execute(
+            "SELECT FROM coordination_transactions WHERE coordination_id = %s FOR NO KEY UPDATE",
+            [QUEUE],
+        )
+        # A service with a queue would wait for the lock in order to declare it.
+        new = CoordinationService({}, journal=postgres.dsn(database), workflows=[plain])
+        started = asyncio.ensure_future(new.ready())
+        await until(lambda: postgres.query(database, waits))
+    await started
+    await new.close()
+
+
+async def test_doctor_reports_a_snapshot_whose_age_its_role_cannot_see(postgres, database):
+    postgres.query(database, f"CREATE ROLE {database} LOGIN")
+    postgres.query(database, f"ALTER DATABASE {database} OWNER TO {database}")
+    journal = postgres.dsn(database).replace("//postgres", f"//{database}")
+    async with CoordinationService({}, journal=journal):
+        pass
+    with psycopg.connect(postgres.dsn(database), autocommit=True) as backup:
+        backup.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        postgres.query(
+            database,
+            "DO $$ BEGIN FOR i IN 1..10000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$",
+        )
+        doctor = await asyncio.to_thread(command, "doctor", "--json", "--journal", journal)
+        assert f"pg_terminate_backend({backup.info.backend_pid})" in doctor.stdout
+
+
 async def test_processes_share_a_queue_across_its_snapshots(postgres, database):
     async with service_on(postgres, database) as one, service_on(postgres, database) as two:
 
@@ -238,11 +271,12 @@ async def test_a_transaction_that_holds_back_vacuum_is_reported(holder, caplog):
                 other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
                 expected = f"pg_terminate_backend({other.info.backend_pid})"
             else:
-                other.execute("BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'forgotten'")
-                expected = "the prepared transaction 'forgotten' in the database postgres"
+                other.execute("BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'unanimity:a'")
+                expected = "the prepared transaction 'unanimity:a' in the database postgres"
             await repeat(service, plain, 260)
             await until(lambda: "vacuum" in caplog.text)
             assert expected in caplog.text
+            assert ("do not end it by hand" in caplog.text) == (holder == "prepared")
             doctor = await asyncio.to_thread(
                 command, "doctor", "--json", "--journal", server.dsn(database)
             )
