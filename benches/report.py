@@ -122,12 +122,6 @@ _MIXED = """\
 not all run on the same machine or at the same commit. The machine is recorded only for the latest
 batch.
 """
-# Remove this once those workloads have been measured again.
-_CAVEAT = """\
-In batches before 2026-12-26, `PostgresStore` had a statement cache that has since been removed.
-Workloads that use this store may be slower now. The batch of 2026-12-26 was built with opt-level 2
-and without link-time optimization, and used restate-server 1.7.12.
-"""
 
 
 def screen_table(workload: Workload, rows: list[dict[str, Any]]) -> str:
@@ -180,7 +174,7 @@ def page(facts: dict[str, Any], rows: list[dict[str, Any]]) -> str:
     counts = [_rounds(own) for _, own in measured.values()]
     rounds = min((count for count in counts if count > 1), default=facts["rounds"])
     parts = [_PREFACE.format(rounds=rounds, seconds=facts["seconds"])]
-    parts += [*_batches(facts, rows), _CAVEAT, _machine(facts)]
+    parts += [*_batches(facts, rows), _machine(facts), *_unmeasured(rows)]
     listed = {name for names in _TOPICS.values() for name in names}
     others = tuple(name for name in measured if name not in listed)
     for topic, names in {**_TOPICS, "Other measurements": others}.items():
@@ -202,6 +196,13 @@ def _batches(facts: dict[str, Any], rows: list[dict[str, Any]]) -> list[str]:
         return []
     lines = [f"| {date} | {', '.join(batches[date])} |" for date in sorted(batches, reverse=True)]
     return [_MIXED, "\n".join(["| batch | workloads |", "| --- | --- |", *lines, ""])]
+
+
+def _unmeasured(rows: list[dict[str, Any]]) -> list[str]:
+    """Name the workloads that the run has left out."""
+    measured = {row["workload"] for row in rows}
+    names = ", ".join(f"`{each.name}`" for each in WORKLOADS if each.name not in measured)
+    return [f"`make bench BENCH=NAME` also measures {names}.\n"] if names else []
 
 
 def _machine(facts: dict[str, Any]) -> str:
