@@ -247,7 +247,7 @@ class Driver:
     def _deliver(self, run: Run) -> None:
         """Deliver the next job, or else the timers that were due before its event."""
         job = self._jobs[0]
-        due = run.next_timer()
+        due = run.next_timer() if run.has_waited else None
         if due is not None and due <= job[1] / 1e6 + 1e-6:
             self._commands.append(("time", job[1]))
             return run.deliver_time(job[1])
@@ -299,12 +299,13 @@ class Driver:
         return True
 
     def _report_waiting(self, activation: Activation, run: Run) -> None:
-        due = run.next_timer()
+        due = run.next_timer() if run.has_waited else None
         timer = None if due is None else ceil(min(due, _TIME_MAX) * 1e6)
-        commands, topics = self._take_commands(run), run.awaited_topics()
+        inbox = (run.awaited_topics(), run.unread()) if run.has_waited else ([], {})
+        commands = self._take_commands(run)
         is_costly, bytes_max = not self.workflow.is_async, self._workflows.limits[0]
         try:
-            activation.waiting(commands, timer, (topics, run.unread()), is_costly, bytes_max)
+            activation.waiting(commands, timer, inbox, is_costly, bytes_max)
         except UnanimityError as problem:
             message = (
                 f"the arguments of a call, or a published value, cannot be recorded: {problem}"

@@ -131,6 +131,8 @@ class Run:
     """The thread of a synchronous function."""
     has_deferred_cancel = False
     """Whether a pivot has kept a cancellation from the function."""
+    has_waited = False
+    """Whether it has timers or a mailbox, which most runs lack."""
     continuation: dict[str, Any] | None = None
     """The arguments of the next generation, once the function has asked for one."""
 
@@ -226,6 +228,7 @@ class Run:
     @cached_property
     def mailbox(self) -> Mailbox:
         """The messages that were delivered to the run."""
+        self.has_waited = True
         return Mailbox()
 
     @cached_property
@@ -241,7 +244,7 @@ class Run:
     def timers(self) -> Timers:
         """The timers of the run's event loop."""
         if self._timers is None:
-            self._timers = Timers()
+            self._timers, self.has_waited = Timers(), True
         return self._timers
 
     # ---- what the driver does ----------------------------------------------------------------
