@@ -410,11 +410,12 @@ def test_new_code_is_checked_for_mistakes_and_renamed_topics(
             checked = check_open_runs(reader, {"order": order}, {})
             return [problem async for _, problem in checked]
 
+    line = version("paid").function.__code__.co_firstlineno + 2
     assert asyncio.run(asyncio.wait_for(main(), 60)) == [
         [None],
         [
             "recorded: the run waits for a message 'paid'; "
-            "the current code waits for a message 'payment'"
+            f"the current code waits for a message 'payment' (at {__file__}:{line} in order)"
         ],
         ["the code has a bug: AttributeError: 'NoneType' object has no attribute 'lower'"],
     ]
