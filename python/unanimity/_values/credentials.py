@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
 
 from .tags import SCALARS, Tagged, tagged
 
@@ -91,10 +91,9 @@ def secrets_in_value(value: Any) -> set[str]:
     found, waiting, seen = set(), [(False, value)], set()
     for is_secret, item in waiting:
         room = max(_VALUES_SEARCHED - len(waiting), 0)
-        if isinstance(item, str):
+        if isinstance(item, (str, bytes, bytearray)):
             if is_secret and _SECRET_MIN <= len(item) <= _SECRET_MAX:
-                text = str.__str__(item)
-                found |= {text, repr(text)[1:-1], json.dumps(text)[1:-1]}
+                found |= _printed_forms(item)
         elif (is_secret, id(item)) not in seen and type(item) not in SCALARS:
             seen.add((is_secret, id(item)))
             if isinstance(item, (list, tuple)):
@@ -103,6 +102,17 @@ def secrets_in_value(value: Any) -> set[str]:
                 fields = islice(_fields_of(item), room)
                 waiting += [(is_secret or is_secret_field(name), it) for name, it in fields]
     return found
+
+
+def _printed_forms(secret: str | bytes | bytearray) -> set[str]:
+    if isinstance(secret, str):
+        text = str.__str__(secret)
+        raw = text.encode(errors="backslashreplace")
+    else:
+        raw = bytes(secret)
+        text = raw.decode(errors="backslashreplace")
+    escaped = {repr(text)[1:-1], repr(raw)[2:-1], json.dumps(text)[1:-1]}
+    return {text, *escaped, quote(raw), quote(raw, safe=""), quote_plus(raw)}
 
 
 def _fields_of(value: object) -> Iterable[tuple[object, object]]:

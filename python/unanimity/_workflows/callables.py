@@ -34,6 +34,9 @@ def as_function(given: Any, name: str | None) -> Any:
     function.__name__ = name if isinstance(name, str) else named.__name__
     # Like local functions, several objects can be defined under one name.
     function.__qualname__ = f"{named.__name__}.<locals>.{function.__name__}"
+    if name is None and hasattr(inner, "shape") and hasattr(inner, "function"):
+        # It would replace the step that it calls, so let the registry reject it.
+        function.__qualname__ = f"partial({named.__name__})"
     function.__module__, function.__doc__ = named.__module__, named.__doc__
     signature = signature_of(given)
     free = [it for it in signature.parameters.values() if it.name not in bound]

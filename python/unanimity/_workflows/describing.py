@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
@@ -174,7 +175,10 @@ def _current_traceback(
 def _without(secrets: Collection[str], text: str | None) -> str | None:
     """Mask the secrets of the run, which a step may have received under another name."""
     for secret in sorted(secrets, key=len, reverse=True):
-        text = text and text.replace(secret, "***")
+        if text and secret in text:
+            # A mask in the path of a frame would hint at the secret, and hide the location.
+            pattern = rf'(^[ |]*File "[^"\n]*", line \d+)|{re.escape(secret)}'
+            text = re.sub(pattern, lambda found: found[1] or "***", text, flags=re.MULTILINE)
     return text
 
 

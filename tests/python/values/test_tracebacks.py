@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sys
 import traceback
+from urllib.parse import quote, quote_plus
 
 import httpx
 import pytest
 
-from unanimity._values.credentials import masked_message
+from unanimity._values.credentials import masked_message, secrets_in_value
 from unanimity._values.errors import rebuilt_error, record_of_error
 from unanimity._values.tracebacks import TEXT_MAX, attach_traceback, report_of
 from unanimity._views.masked import masked
+from unanimity._workflows.describing import _without
 
 needs_groups = pytest.mark.skipif(sys.version_info < (3, 11), reason="platform: no groups")
 
@@ -172,3 +174,15 @@ def test_an_attached_traceback_is_printed_and_does_not_change_the_record(functio
     assert record_of_error(error) == record and vars(error) == {}
     again = report_of(raised(throw, error)).traceback
     assert "in throw" in again and again.count("in look_up") == 1
+
+
+@pytest.mark.parametrize("secret", ["Zq81x/a+b= c", b"Zq81x/a+b=\xff"])
+@pytest.mark.parametrize("form", [repr, ascii, quote, quote_plus])
+def test_a_credential_is_found_in_each_form_that_a_message_prints(secret, form) -> None:
+    printed = form(secret).removeprefix("b'").strip("'")
+    assert printed in secrets_in_value({"password": secret})
+
+
+def test_a_credential_that_is_also_a_folder_stays_in_the_path_of_a_frame() -> None:
+    text = '  File "/srv/postgres/app.py", line 3, in login\nValueError: rejected postgres'
+    assert _without({"postgres"}, text) == text.replace("rejected postgres", "rejected ***")

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable
+from unanimity import ConfigError, CoordinationService, InvalidRequest, InvalidUse, durable
 from unanimity._workflows import loop
 from unanimity._workflows.fingerprint import fingerprint
 from unanimity.testing import memory_service
@@ -222,3 +222,13 @@ async def test_day_fields_that_other_crons_combine_differently_are_reported(capl
     async with memory_service(workflows=[job]) as service:
         await service.schedule(job, id="s", cron=cron)
     assert advice in caplog.text if advice else "cron expression" not in caplog.text
+
+
+@durable.step
+def subtract(first: int, second: int) -> int:
+    return first - second
+
+
+def test_a_partial_of_a_step_needs_its_own_name():
+    with pytest.raises(ConfigError, match=r"partial\(subtract\).*name="):
+        durable.step(partial(subtract, 7))

@@ -411,13 +411,14 @@ def test_new_code_is_checked_for_mistakes_and_renamed_topics(
             return [problem async for _, problem in checked]
 
     line = version("paid").function.__code__.co_firstlineno + 2
+    at = f"(at {__file__}:{line} in order)"
     assert asyncio.run(asyncio.wait_for(main(), 60)) == [
         [None],
         [
             "recorded: the run waits for a message 'paid'; "
-            f"the current code waits for a message 'payment' (at {__file__}:{line} in order)"
+            f"the current code waits for a message 'payment' {at}"
         ],
-        ["the code has a bug: AttributeError: 'NoneType' object has no attribute 'lower'"],
+        [f"the code has a bug: AttributeError: 'NoneType' object has no attribute 'lower' {at}"],
     ]
 
 
