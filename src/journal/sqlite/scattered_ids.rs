@@ -42,7 +42,9 @@ impl Writer {
         self.upgrade_tried_at = Some(Instant::now());
         let (instances, path) = (Arc::clone(&self.instances), self.path.clone());
         let upgrade = move |tables: &mut Tables| {
-            if instances.alive().iter().any(InstanceId::is_before_rosters) {
+            // If the processes cannot be listed, one of them may be older.
+            let is_listed = instances.others_alive().is_ok();
+            if !is_listed || instances.alive().iter().any(InstanceId::is_before_rosters) {
                 return;
             }
             match tables.attempt(|tables| operation_table::convert(tables.connection_mut())) {

@@ -5,11 +5,13 @@
 //! disk. We assume that no attacker modifies the folders under the root between the two checks.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use crate::base::system;
+use crate::participants::key_value::KeyOperation;
 
 /// The metadata folder, which the store keeps under its root.
 pub(super) const METADATA_FOLDER: &str = ".unanimity";
@@ -95,9 +97,6 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
         if metadata.is_symlink() {
             return Err(format!("{shown} is a symbolic link, which the store does not follow"));
         }
-        if system::IGNORES_CASE {
-            check_spelling(&path)?;
-        }
         if components.peek().is_some() && !metadata.is_dir() {
             return Err(format!("{shown} is not a folder, so it cannot contain other keys"));
         }
@@ -116,7 +115,36 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
     Ok(KeyTarget::File(path))
 }
 
-/// Rejects a path that reaches an existing file or folder under another spelling of its name.
+/// Like [`find`], but rejects a key that reaches an existing file or folder under another spelling.
+/// A transaction that is already decided must not use this, because it may not fail.
+pub(super) fn find_exact(root: &Path, key: &str) -> Result<KeyTarget, String> {
+    let found = find(root, key)?;
+    if system::IGNORES_CASE {
+        found.path().ancestors().take(key.split('/').count()).try_for_each(check_spelling)?;
+    }
+    Ok(found)
+}
+
+/// Checks that operations spell each file and folder as the other operations and `held` keys do.
+pub(super) fn check_case<'a>(
+    operations: &[KeyOperation<'a>],
+    held: impl Iterator<Item = &'a str>,
+) -> Result<(), String> {
+    let paths = |key: &'a str| key.match_indices('/').map(|(end, _)| &key[..end]).chain([key]);
+    let mut spellings: HashMap<_, _> = held.flat_map(paths).map(|it| (folded(it), it)).collect();
+    for operation in operations {
+        for path in paths(operation.key) {
+            let first = *spellings.entry(folded(path)).or_insert(path);
+            if first != path {
+                return Err(operation.refuse(format_args!(
+                    "this file system takes '{path}' for '{first}'; use one spelling"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 fn check_spelling(path: &Path) -> Result<(), String> {
     match fs::canonicalize(path) {
         Ok(real) if real.file_name() != path.file_name() => Err(format!(

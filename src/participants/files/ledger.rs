@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::entry::{Entry, Manifest, TransactionName};
-use super::key::folded;
+use super::key::{check_case, folded};
 use super::takeover;
+use crate::base::system;
 use crate::model::lock::Fence;
 use crate::participants::key_value::KeyOperation;
 use crate::protocol::fence;
@@ -131,6 +132,9 @@ impl Ledger {
                     holder.transaction
                 )));
             }
+        }
+        if system::IGNORES_CASE {
+            check_case(operations, self.open().flat_map(|it| &it.keys).map(String::as_str))?;
         }
         if fences.is_empty() {
             return Ok(());

@@ -254,7 +254,7 @@ impl Participant for FileStore {
         let root = self.root.clone();
         self.workers.run_unordered(move || {
             let explain = |what| ParticipantError::new(format!("the key '{key}': {what}"));
-            let content = key::find(&root, &key).and_then(|found| plan::read(&found));
+            let content = key::find_exact(&root, &key).and_then(|found| plan::read(&found));
             reply.send(content.map(|content| content.map(Value::Bytes)).map_err(explain));
         });
     }

@@ -10,7 +10,6 @@ use std::path::Path;
 
 use super::entry::Effect;
 use super::key::{self, KeyTarget};
-use crate::base::system;
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 use crate::participants::PrepareCall;
@@ -38,7 +37,7 @@ pub(super) fn plan<'a>(
     let mut indexes: HashMap<&str, usize> = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
         let refuse = |what: String| operation.refuse(what);
-        let found = key::find(root, operation.key).map_err(refuse)?;
+        let found = key::find_exact(root, operation.key).map_err(refuse)?;
         let content = match operation.action {
             Action::Put(value) => bytes_of(value),
             Action::Delete => None,
@@ -64,9 +63,6 @@ pub(super) fn plan<'a>(
         plan.sources.push(number);
     }
     check_folders(&plan.effects)?;
-    if system::IGNORES_CASE {
-        check_case(operations)?;
-    }
     Ok(plan)
 }
 
@@ -118,23 +114,6 @@ fn failure(
         }
     };
     Ok((!holds).then(|| describe_failed_check(expected, exists)))
-}
-
-/// Checks that the keys do not spell one file or folder in several ways.
-fn check_case(operations: &[KeyOperation<'_>]) -> Result<(), String> {
-    let mut spellings = HashMap::new();
-    for operation in operations {
-        let folders = operation.key.match_indices('/').map(|(end, _)| &operation.key[..end]);
-        for path in folders.chain([operation.key]) {
-            let first = *spellings.entry(key::folded(path)).or_insert(path);
-            if first != path {
-                return Err(operation.refuse(format_args!(
-                    "this file system takes '{path}' for '{first}'; use one spelling"
-                )));
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Checks that no key in the transaction is an ancestor of another.

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import sysconfig
 import urllib.request
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.cookiejar import CookieJar
 
 import pytest
@@ -146,6 +146,21 @@ async def test_keys_that_differ_in_case_never_share_a_file(tmp_path, keys, is_on
         else:
             await write()
             assert tuple([await files.get_text(key) for key in keys]) == keys
+
+
+async def test_concurrent_transactions_do_not_spell_a_folder_in_two_ways(tmp_path):
+    files = FileStore(tmp_path / "files")
+    async with CoordinationService({"files": files}, journal="memory:") as service:
+
+        async def put(key):
+            with suppress(TransactionAborted):
+                async with service.transaction() as tx:
+                    tx.on(files).put(key, key)
+                return key
+
+        written = [it for it in await asyncio.gather(put("Docs/a"), put("docs/b")) if it]
+        assert len(written) == (1 if IGNORES_CASE else 2)
+        assert [await files.get_text(key) for key in written] == written
 
 
 async def test_a_file_is_replaced_while_a_program_reads_it(tmp_path):

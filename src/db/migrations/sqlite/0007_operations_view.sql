@@ -3,7 +3,10 @@
 -- is applied when such ids overload the tables, and only while no process of an older release has the
 -- journal open. It rewrites no row.
 
+-- Without this setting, the views of users would follow the table to its new name.
+PRAGMA legacy_alter_table = ON;
 ALTER TABLE coordination_operations RENAME TO earlier_operations;
+PRAGMA legacy_alter_table = OFF;
 
 -- A JSON array with the columns of each operation, in the order of `operations`. NULL if the
 -- operations are in `earlier_operations`.

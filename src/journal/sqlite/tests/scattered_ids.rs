@@ -34,8 +34,10 @@ fn write(client: &Client, numbers: impl IntoIterator<Item = i64>) {
 
 fn operations(path: &str) -> (Vec<String>, Vec<Vec<SqlValue>>) {
     let connection = Connection::open(path).unwrap();
-    let mut select =
-        connection.prepare("SELECT * FROM coordination_operations ORDER BY 2, 1").unwrap();
+    // A view of the user's own must keep working too.
+    let own = "CREATE VIEW IF NOT EXISTS own AS SELECT * FROM coordination_operations";
+    connection.execute_batch(own).unwrap();
+    let mut select = connection.prepare("SELECT * FROM own ORDER BY 2, 1").unwrap();
     let names: Vec<String> = select.column_names().map(str::to_owned).collect();
     let cells = |row: &rusqlite::Row<'_>| (0..names.len()).map(|at| row.get(at)).collect();
     let rows = select.query_map([], cells).unwrap().map(Result::unwrap).collect();
