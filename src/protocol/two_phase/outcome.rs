@@ -206,7 +206,7 @@ impl TwoPhase {
             // Results from older journals are rebuilt with this text, so it must not change.
             let _ = write!(
                 message,
-                " store '{}' reported a different outcome: {note};",
+                " store '{}' gave a contrary final word: {note};",
                 participant.store
             );
         }
