@@ -196,6 +196,7 @@ class HttpServer:
         # Writing a byte to this socket pair wakes the thread.
         self._wake_sender, self._wake_receiver = socket.socketpair()
         self._wake_sender.setblocking(False)
+        self._wake_receiver.setblocking(False)
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._selector.register(self._wake_receiver, selectors.EVENT_READ)
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -237,7 +238,7 @@ class HttpServer:
             self._accept()
         elif source is self._wake_receiver:
             with contextlib.suppress(OSError):
-                self._wake_receiver.recv(_READ_BYTES, socket.MSG_DONTWAIT)
+                self._wake_receiver.recv(_READ_BYTES)
         elif isinstance(source, socket.socket) and source in self._connections:
             self._try(self._connections[source], self._receive_or_send)
 

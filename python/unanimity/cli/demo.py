@@ -33,6 +33,7 @@ from .._demo.archive import (
 from .._engine import make_private_folder
 from .._exceptions import ConfigError, StoreError
 from .._views.text import text_table
+from . import output
 from .journal import open_journal
 from .output import print_json
 from .progress import Progress
@@ -111,7 +112,7 @@ def demo_verb(arguments: Namespace) -> int:
     """Run the demo."""
     work = _work_folder(arguments.into)
     try:
-        story = _run(arguments, work, (lambda text: None) if arguments.json else print)
+        story = _run(arguments, work, (lambda text: None) if arguments.json else output.say)
     finally:
         if arguments.into is None:
             shutil.rmtree(work, ignore_errors=True)
