@@ -111,7 +111,12 @@ def _printed_forms(secret: str | bytes | bytearray) -> set[str]:
     else:
         raw = bytes(secret)
         text = raw.decode(errors="backslashreplace")
-    escaped = {repr(text)[1:-1], repr(raw)[2:-1], json.dumps(text)[1:-1]}
+    escaped = {
+        repr(text)[1:-1],
+        repr(raw)[2:-1],
+        repr(bytearray(raw))[12:-2],
+        json.dumps(text)[1:-1],
+    }
     return {text, *escaped, quote(raw), quote(raw, safe=""), quote_plus(raw)}
 
 
