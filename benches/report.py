@@ -218,7 +218,8 @@ def _section(workload: Workload, rows: list[dict[str, Any]]) -> str:
     rule = ["---"] + ["---:"] * (len(header) - 1)
     about = f"Workload `{workload.name}`{', a single run' if is_single else ''}. {workload.note}"
     text = [f"### {workload.title}", "", about.rstrip(), ""]
-    setup = [f"- **{each.name}**: {each.how}." for each in workload.subjects if each.how]
+    shown = [each for each in workload.subjects if any(it["subject"] == each.name for it in rows)]
+    setup = [f"- **{each.name}**: {each.how}." for each in shown if each.how]
     setup += [f"- Could not run {failure}" for failure in failures_of(rows)]
     text += [*setup, ""] if setup else []
     text += ["| " + " | ".join(line) + " |" for line in [header, rule, *lines]]
