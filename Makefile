@@ -34,10 +34,9 @@ SEED ?=
 SEEDS ?=
 FOLDER ?= docs
 NOTES ?= examples/notes
-PROTOCOL_TESTS := test(/^(protocol|model|scenarios|coverage|protocols_page|simulation|tidy)/)
 NEXTEST := cargo nextest run --no-fail-fast
 # The whole engine, as the wheel has it; without, it has neither MySQL nor NATS nor ZooKeeper.
-ENGINE := -p unanimity --all-features
+ENGINE := -p unanimity -p unanimity-core --all-features
 PYTHON_SOURCES := python/unanimity tests/python examples benches website packaging
 PYTEST_OPTIONS = -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=15
 STAGES = MAKE="$(MAKE)" .ci/stages
@@ -181,9 +180,9 @@ target/released/%/ready: | $(VENV)/ready
 	$(@D)/venv/bin/python -m pip install --quiet --disable-pip-version-check $(RELEASED_WHEELS)/$*/*.whl
 	touch $@
 
-# make quick            the tests of the words and the rules only
+# make quick            the tests of the pure core, which needs no driver
 quick:
-	$(NEXTEST) $(ENGINE) -E '$(PROTOCOL_TESTS)'
+	$(NEXTEST) -p unanimity-core
 
 $(BIN)/python:
 	@test -n "$(PYTHON)" || { echo "no Python 3.10 or later found; install python3 and python3-venv"; exit 1; }
@@ -330,9 +329,9 @@ simulate-cluster:
 	SEED=$(SEED) SEEDS=$(SEEDS) $(NEXTEST) $(ENGINE) --no-capture \
 		-E 'test(/^simulated_cluster::.*keeps_its_promises/)'
 
-# make scenarios        rewrites the expected output of tests/scenarios; read the difference
+# make scenarios        rewrites the expected output of the scenarios; read the difference
 scenarios:
-	UPDATE_SCENARIOS=1 $(NEXTEST) $(ENGINE) -E 'test(/^scenarios::/)'
+	UPDATE_SCENARIOS=1 $(NEXTEST) -p unanimity-core -E 'test(/^scenarios::/)'
 
 # make docs             rewrites what is printed from the code: protocols.md, configuration.md, metrics.md, the matrices
 docs: python

@@ -14,7 +14,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 MODULE = "unanimity-python"
-OWN = {"unanimity", MODULE}
+OWN = {"unanimity", "unanimity-core", MODULE}
 BEGINNINGS = ("LICEN", "COPYING", "NOTICE", "UNLICENSE", "COPYRIGHT")
 RULE = "=" * 80
 # Code that is bundled in crates and has no package metadata.

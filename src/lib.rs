@@ -14,6 +14,8 @@
 //! - [`engine`] (layer 3): the driver. It alone steps the state machines and executes their
 //!   effects.
 //!
+//! [`model`] and [`protocol`] are the crate `unanimity-core`, which has no I/O.
+//!
 //! The Python bindings (`python/bindings`, layer 4) and the public package (`python/unanimity`,
 //! layer 5) are built on top. `tests/engine/tidy.rs` defines and enforces the layers.
 
@@ -30,9 +32,9 @@ pub mod engine;
 pub mod events;
 pub mod journal;
 pub mod locks;
-pub mod model;
 pub mod observe;
 pub mod participants;
-pub mod protocol;
 #[cfg(test)]
 mod simulated_cluster;
+
+pub use unanimity_core::{model, protocol};

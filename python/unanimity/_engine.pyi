@@ -117,7 +117,7 @@ __all__ = [
     "plain_copy",
 ]
 
-# The keys of a request's metadata that the engine reads. See `src/model/notes.rs`.
+# The keys of a request's metadata that the engine reads. See `unanimity-core/src/model/notes.rs`.
 HELD_LOCKS_KEY: str
 HISTORY_KEY: str
 LABELS_KEY: str

@@ -6,7 +6,6 @@
 #![allow(missing_docs)]
 
 mod choreography;
-mod coverage;
 #[cfg(feature = "zookeeper")]
 mod drop_on_runtime;
 mod events_durable;
@@ -19,7 +18,6 @@ mod fencing;
 mod fencing_stopped;
 mod journal_duties;
 mod late_answers;
-mod lock_table;
 mod locks_postgres;
 #[cfg(feature = "zookeeper")]
 mod locks_zookeeper;
@@ -50,11 +48,9 @@ mod postgres_repeated;
 mod postgres_settings;
 mod postgres_steps;
 mod postgres_tls;
-mod protocols_page;
 mod recovery;
 #[cfg(feature = "mysql")]
 mod redis_restart;
-mod scenarios;
 #[cfg(all(feature = "mysql", feature = "nats", feature = "zookeeper"))]
 mod secured;
 mod strong;

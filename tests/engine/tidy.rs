@@ -90,16 +90,17 @@ const ONLY_IN: &[(&str, &[&str])] = &[
     ("pyo3", &["python/bindings/"]),
 ];
 
-/// Words that make a rule depend on more than its inputs.
+const CORE: &str = "unanimity-core/";
+/// The crates that the core may depend on, because they do no I/O.
+const PURE_CRATES: &str = "aho-corasick base64 compact_str croner foldhash itoa jiff memchr serde \
+                           serde_json sha2 thiserror";
+
+/// Words of the standard library that make a rule depend on more than its inputs.
 const IMPURE: &[&str] = &[
     "async",
     "await",
-    "tokio",
-    "rusqlite",
-    "tokio_postgres",
     "Instant",
     "SystemTime",
-    "rand",
     "thread",
     "Mutex",
     "RwLock",
@@ -114,19 +115,19 @@ const IMPURE: &[&str] = &[
 ];
 /// Files in which hash order is not observable, because they only do lookups or sort the result.
 const HASH_ALLOWED: &[&str] = &[
-    "src/model/request.rs",
-    "src/protocol/lock_table/registry.rs",
-    "src/protocol/replica/locks.rs",
-    "src/protocol/snapshot.rs",
+    "unanimity-core/src/model/request.rs",
+    "unanimity-core/src/protocol/lock_table/registry.rs",
+    "unanimity-core/src/protocol/replica/locks.rs",
+    "unanimity-core/src/protocol/snapshot.rs",
 ];
 
 const LINE_COLUMNS_MAX: usize = 100;
 /// Tables whose rows each take two lines.
 const WIDE_TABLES: &[&str] = &[
-    "src/protocol/two_phase/rules.rs",
-    "src/protocol/lock_table/rules.rs",
-    "src/protocol/saga/rules.rs",
-    "src/protocol/eventual/rules.rs",
+    "unanimity-core/src/protocol/two_phase/rules.rs",
+    "unanimity-core/src/protocol/lock_table/rules.rs",
+    "unanimity-core/src/protocol/saga/rules.rs",
+    "unanimity-core/src/protocol/eventual/rules.rs",
 ];
 
 fn fail_on(offences: &[String]) {
@@ -152,12 +153,14 @@ fn lines_with_word(text: &str, word: &str) -> Vec<usize> {
 }
 
 fn engine_sources() -> Vec<Source> {
-    sources().into_iter().filter(|source| source.path.starts_with("src/")).collect()
+    let is_engine = |it: &Source| it.path.trim_start_matches(CORE).starts_with("src/");
+    sources().into_iter().filter(is_engine).collect()
 }
 
-/// `model` for `src/model/ids.rs`, with the depth of the file's module under the root.
+/// `model` for `unanimity-core/src/model/ids.rs`, with the depth of the file's module under the root.
 fn module_of(path: &str) -> (String, usize) {
-    let inner = path.trim_start_matches("src/").trim_end_matches(".rs").trim_end_matches("/mod");
+    let inner = path.trim_start_matches(CORE).trim_start_matches("src/");
+    let inner = inner.trim_end_matches(".rs").trim_end_matches("/mod");
     (inner.split('/').next().unwrap_or_default().to_owned(), inner.split('/').count())
 }
 
@@ -208,7 +211,7 @@ fn imports(source: &Source) -> Vec<&str> {
 fn imports_go_down_only_and_siblings_never_meet() {
     let is_root = |name: &str| MAY_IMPORT.iter().any(|(module, _)| *module == name);
     let mut offences = Vec::new();
-    for source in engine_sources().iter().filter(|source| source.path != "src/lib.rs") {
+    for source in engine_sources().iter().filter(|source| !source.path.ends_with("src/lib.rs")) {
         let (module, _) = module_of(&source.path);
         let Some((_, allowed)) = MAY_IMPORT.iter().find(|(name, _)| *name == module) else {
             offences
@@ -227,11 +230,7 @@ fn imports_go_down_only_and_siblings_never_meet() {
 #[test]
 fn the_rules_know_no_clock_task_lock_or_chance() {
     let mut offences = Vec::new();
-    let pure = ["src/protocol", "src/model"];
-    for source in engine_sources() {
-        if !pure.iter().any(|folder| source.path.starts_with(folder)) {
-            continue;
-        }
+    for source in engine_sources().iter().filter(|source| source.path.starts_with(CORE)) {
         let hash_allowed = HASH_ALLOWED.contains(&source.path.as_str());
         for word in IMPURE.iter().filter(|word| !(hash_allowed && word.starts_with("Hash"))) {
             for line in lines_with_word(source.shipped_code(), word) {
@@ -240,6 +239,16 @@ fn the_rules_know_no_clock_task_lock_or_chance() {
         }
     }
     fail_on(&offences);
+}
+
+#[test]
+fn the_core_depends_only_on_crates_without_io() {
+    let manifest = fs::read_to_string(root().join(CORE).join("Cargo.toml")).unwrap();
+    let (_, section) = manifest.split_once("\n[dependencies]\n").unwrap();
+    let lines = section.lines().take_while(|line| !line.starts_with('['));
+    let names = lines.filter_map(|line| line.split(['.', ' ']).next());
+    let names: Vec<&str> = names.filter(|name| !["", "#"].contains(name)).collect();
+    assert_eq!(names.join(" "), PURE_CRATES);
 }
 
 #[test]
@@ -400,7 +409,7 @@ fn link_targets(page: &str) -> Vec<String> {
 
 #[test]
 fn links_between_pages_resolve() {
-    let mut pages = files(&["docs", "examples", "tests", "benches"], "md");
+    let mut pages = files(&["docs", "examples", "tests", "benches", "unanimity-core"], "md");
     pages.extend(["README.md", "CHANGELOG.md"].map(|name| root().join(name)));
     let mut offences = Vec::new();
     for page in pages.iter().filter(|page| page.exists()) {

@@ -1,6 +1,6 @@
 """The person whose data is being erased: how to find them, and how to name a location without them.
 
-The rules of a search are in `src/protocol/footprint`.
+The rules of a search are in `unanimity-core/src/protocol/footprint`.
 """
 
 from __future__ import annotations

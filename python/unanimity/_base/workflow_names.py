@@ -35,7 +35,7 @@ NEEDS_CODE = "waits for other code: "
 NOBODY = "nobody"
 """The owner of a coordination that is up for adoption. See `src/engine/handover.rs`."""
 _PREFIX = "workflow "
-# A suspended run has a pseudo-owner instead of a process. See `src/model/sleep.rs`.
+# A suspended run has a pseudo-owner instead of a process. See `unanimity-core/src/model/sleep.rs`.
 _ASLEEP, _UNTIL = "asleep, ", " until "
 
 

@@ -121,7 +121,7 @@ pub(super) fn files(folders: &[&str], extension: &str) -> Vec<PathBuf> {
 
 /// Every Rust and Python source of the project.
 pub(super) fn sources() -> Vec<Source> {
-    let folders = ["src", "tests", "python", "examples", "benches"];
+    let folders = ["src", "unanimity-core", "tests", "python", "examples", "benches"];
     let rust = files(&folders, "rs").into_iter().map(|path| (path, Language::Rust));
     let python = files(&folders, "py").into_iter().map(|path| (path, Language::Python));
     rust.chain(python).map(|(path, language)| Source::read(&root(), &path, language)).collect()

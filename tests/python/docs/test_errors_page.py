@@ -22,7 +22,12 @@ _OTHER = {"journal.db", "lock.replacing", "memory.id", "step.lua", "step.now"}
 
 
 def _shipped() -> Iterator[Path]:
-    for folder, suffix in (("src", "rs"), ("python/bindings/src", "rs"), ("python", "py")):
+    for folder, suffix in (
+        ("src", "rs"),
+        ("unanimity-core/src", "rs"),
+        ("python/bindings/src", "rs"),
+        ("python", "py"),
+    ):
         for path in (ROOT / folder).rglob(f"*.{suffix}"):
             inside = path.relative_to(ROOT).as_posix()
             if not re.search(r"(_test|/tests?|test_kit|simulated)\b|/tests/|simulated", inside):

@@ -24,21 +24,29 @@ ROWS = [
     ("the same with a journal in a cluster", "src/journal/replicated/mod.rs:BATCH_BYTES_MAX", ""),
     ("body of an event", "src/events/check.rs:BODY_BYTES_MAX", "src/events/check.rs"),
     ("nesting of a value", "python/bindings/src/convert.rs:DEPTH_MAX", ""),
-    ("`coordination_id`, names", "src/model/ids.rs:ID_CHARACTERS_MAX", "src/model/ids.rs"),
+    (
+        "`coordination_id`, names",
+        "unanimity-core/src/model/ids.rs:ID_CHARACTERS_MAX",
+        "unanimity-core/src/model/ids.rs",
+    ),
     ("`coordination_id` of a chor", "src/engine/plan.rs:SAGA_ID_MAX", "src/engine/plan.rs"),
-    ("resource of a lock", "src/model/lock.rs:RESOURCE_CHARACTERS_MAX", "src/model/ids.rs"),
+    (
+        "resource of a lock",
+        "unanimity-core/src/model/lock.rs:RESOURCE_CHARACTERS_MAX",
+        "unanimity-core/src/model/ids.rs",
+    ),
     ("id, type and stream", "src/events/check.rs:CHARACTERS_MAX", "src/events/check.rs"),
     (
         "calls and events in",
-        "src/protocol/workflow/mod.rs:HISTORY_ITEMS_MAX",
-        "src/protocol/workflow/growth.rs",
+        "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_ITEMS_MAX",
+        "unanimity-core/src/protocol/workflow/growth.rs",
     ),
-    ("values in the history", "src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX", ""),
+    ("values in the history", "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX", ""),
     ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/permits.rs"),
     (
         "requests that wait for locks",
         "src/locks/local.rs:WAITS_MAX",
-        "src/protocol/lock_table/acquire.rs",
+        "unanimity-core/src/protocol/lock_table/acquire.rs",
     ),
 ]
 

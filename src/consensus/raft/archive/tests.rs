@@ -7,7 +7,7 @@ use openraft::testing::log_id;
 use openraft::{SnapshotMeta as Meta, StoredMembership};
 
 use super::*;
-use crate::protocol::replica::tests::RandomHistory;
+use crate::protocol::replica::test_kit::RandomHistory;
 use crate::protocol::replica::{Answered, Effect, Entry, Position};
 
 /// A replica with an archive, and the entries since its last checkpoint.

@@ -1,19 +1,21 @@
 //! `docs/internals/protocols.md` is generated from the transition tables and must match them.
 //!
 //! `UPDATE_DOCS=1` writes the page. Details of the rules are in the module documentation of
-//! `src/protocol`.
+//! `unanimity-core/src/protocol`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use unanimity::model::lock::LockMode;
-use unanimity::protocol::{choreography, event_sourcing, eventual, lock_table, saga, two_phase};
+use unanimity_core::model::lock::LockMode;
+use unanimity_core::protocol::{
+    choreography, event_sourcing, eventual, lock_table, saga, two_phase,
+};
 
 const HEAD: &str = "\
 # Protocols
 
-`make docs` prints this page from the transition tables in `src/protocol`. Do not edit it by
+`make docs` prints this page from the transition tables in `unanimity-core/src/protocol`. Do not edit it by
 hand.
 
 Each protocol is a state machine. Its inputs are events, such as a vote or a timeout, and its
@@ -26,7 +28,7 @@ itself. The machine of a workflow run has no transition table, and is described 
 Each coordination has its own state machine. Actions that are listed after a record wait until
 the record is as durable as the row says: *forced* is on disk, *accepted* has its place in the
 log, *lazy* is not waited for. `same` means that the state does not change. A scenario in
-`tests/scenarios/two_phase` or the simulation covers every row.
+`unanimity-core/tests/scenarios/two_phase` or the simulation covers every row.
 
 ### States
 
@@ -40,7 +42,7 @@ is the decision. The order of the log determines each event's version and global
 participating store has a projection that passes it every event in order. The machine waits
 until these projections have applied the events of its request. Event sourcing takes no locks:
 the expected version isolates the writers of a stream. A scenario in
-`tests/scenarios/event_sourcing` covers every row.
+`unanimity-core/tests/scenarios/event_sourcing` covers every row.
 
 ### States
 
@@ -67,7 +69,7 @@ compensated in reverse order. After the pivot, a saga only goes forward. Three t
 disk before the next action: the intent before a step is called, the result before a dependent
 step is called, and the decision to abort before the first compensation. One input can trigger
 several rows, one after the other. Rows with the input `any` apply as soon as their condition is
-true. A scenario in `tests/scenarios/saga` covers every row.
+true. A scenario in `unanimity-core/tests/scenarios/saga` covers every row.
 
 ### States
 
@@ -78,7 +80,7 @@ const EVENTUAL: &str = "
 
 The begin record is the decision. Then each operation is delivered separately. Operations on the
 same key are delivered in the order in which their coordinations were accepted. A scenario in
-`tests/scenarios/eventual` covers every row.
+`unanimity-core/tests/scenarios/eventual` covers every row.
 
 ### States
 
@@ -92,7 +94,7 @@ compatible with every request ahead of it, held or waiting; requests of the same
 conflict. Compatible neighbours in the queue are granted together, and an upgrade goes to the
 front. Each grant has a higher fencing token than all earlier grants of the resource. A deadlock
 is detected when the wait that completes it begins. Its youngest requester that is neither
-prepared nor decided is then refused. A scenario in `tests/scenarios/lock_table` or a random
+prepared nor decided is then refused. A scenario in `unanimity-core/tests/scenarios/lock_table` or a random
 history covers every row of the second table.
 
 ### Compatible modes
@@ -228,7 +230,7 @@ fn diagram(rows: &[Row]) -> String {
 
 #[test]
 fn the_page_matches_the_tables() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/internals/protocols.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/protocols.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&file, page()).expect("the page can be written");
     }

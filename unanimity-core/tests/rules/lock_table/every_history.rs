@@ -8,7 +8,7 @@
 
 use std::collections::HashSet;
 
-use unanimity::model::lock::LockMode;
+use unanimity_core::model::lock::LockMode;
 
 use super::action::{Action, RealTable, TestedTable};
 use super::oracle::Claim;

@@ -12,7 +12,7 @@ mod random_history;
 use action::{Action, Notice, RealTable, TestedTable};
 use oracle::Oracle;
 pub(crate) use random_history::run_all;
-use unanimity::model::lock::LockMode;
+use unanimity_core::model::lock::LockMode;
 
 /// A table and the oracle, side by side.
 #[derive(Clone)]

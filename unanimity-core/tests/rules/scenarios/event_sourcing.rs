@@ -13,13 +13,13 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use unanimity::model::ids::{InstanceId, StreamId};
-use unanimity::model::record::{Durability, Record};
-use unanimity::model::request::{CoordinationRequest, RequestParts};
-use unanimity::model::time::Timestamp;
-use unanimity::model::value::{Text, Value};
-use unanimity::protocol::event_sourcing::{EventSourcing, Rule};
-use unanimity::protocol::{Assignment, Effect, Input, Machine};
+use unanimity_core::model::ids::{InstanceId, StreamId};
+use unanimity_core::model::record::{Durability, Record};
+use unanimity_core::model::request::{CoordinationRequest, RequestParts};
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::model::value::{Text, Value};
+use unanimity_core::protocol::event_sourcing::{EventSourcing, Rule};
+use unanimity_core::protocol::{Assignment, Effect, Input, Machine};
 
 use super::two_phase::{
     Runner, decision_of, duration, shown_durability, shown_outcome, shown_record, split,

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 
-use unanimity::model::lock::LockMode;
-use unanimity::protocol::claim::is_granted;
+use unanimity_core::model::lock::LockMode;
+use unanimity_core::protocol::claim::is_granted;
 
 use super::action::{Action, BUGS, Bug, Notice, RealTable, TestedTable, resource};
 use super::oracle::Oracle;
 use super::{Comparison, downgrades};
-use crate::support::random::Random;
-use crate::support::seed::{first_seed, from_environment, sized};
+use crate::random::Random;
+use crate::seed::{first_seed, from_environment, sized};
 
 const SEEDS: u64 = 750;
 const STEPS: usize = 80;

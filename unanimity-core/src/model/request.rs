@@ -130,7 +130,7 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(86_400 * 365 * 300);
 pub const HOP_KEY: &str = "unanimity.stop";
 
 /// The id of the choreographed saga, if this metadata belongs to one of its hops.
-pub(crate) fn root_of(metadata: &Value) -> Option<CoordinationId> {
+pub fn root_of(metadata: &Value) -> Option<CoordinationId> {
     let root = metadata.get(HOP_KEY)?.get("coordination_id")?.as_text()?;
     CoordinationId::new(root).ok()
 }

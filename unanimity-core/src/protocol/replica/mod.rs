@@ -28,8 +28,10 @@ mod ledger;
 mod locks;
 mod rules;
 mod sessions;
+#[cfg(any(test, feature = "test-kit"))]
+pub mod test_kit;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 pub use archive::{Archive, Archived, Changes, Ended, Owners, RunKey, Sleeper};
 pub use arrival::{Copied, MoveChange, MoveState, MoveStep};

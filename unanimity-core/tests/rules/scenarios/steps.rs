@@ -23,17 +23,17 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use unanimity::model::ids::InstanceId;
-use unanimity::model::record::{Durability, Reason, Record};
-use unanimity::model::request::{CoordinationRequest, RequestParts};
-use unanimity::model::step::{StepAnswer, TransientCause, Work};
-use unanimity::model::time::Timestamp;
-use unanimity::model::value::{Text, Value};
-use unanimity::protocol::eventual::{self, Eventual};
-use unanimity::protocol::lock_plan::locks_of;
-use unanimity::protocol::retry::Backoff;
-use unanimity::protocol::saga::{self, Saga};
-use unanimity::protocol::{Assignment, Effect, Input, Machine};
+use unanimity_core::model::ids::InstanceId;
+use unanimity_core::model::record::{Durability, Reason, Record};
+use unanimity_core::model::request::{CoordinationRequest, RequestParts};
+use unanimity_core::model::step::{StepAnswer, TransientCause, Work};
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::model::value::{Text, Value};
+use unanimity_core::protocol::eventual::{self, Eventual};
+use unanimity_core::protocol::lock_plan::locks_of;
+use unanimity_core::protocol::retry::Backoff;
+use unanimity_core::protocol::saga::{self, Saga};
+use unanimity_core::protocol::{Assignment, Effect, Input, Machine};
 
 use super::two_phase::{
     Runner, decision_of, decision_status, duration, shown_durability, shown_outcome, shown_record,

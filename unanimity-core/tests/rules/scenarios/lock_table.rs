@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use unanimity::model::lock::{Grant, LockId, LockMode, RequesterId, ResourceId, WaitId};
-use unanimity::model::time::Timestamp;
-use unanimity::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
+use unanimity_core::model::lock::{Grant, LockId, LockMode, RequesterId, ResourceId, WaitId};
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
 
 use super::two_phase::{Runner, duration};
 

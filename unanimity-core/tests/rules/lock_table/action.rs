@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use unanimity::model::lock::{
+use unanimity_core::model::lock::{
     Deadlock, Grant, LockError, LockId, LockMode, RequesterId, ResourceId, WaitId,
 };
-use unanimity::model::time::Timestamp;
-use unanimity::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::protocol::lock_table::{AcquireRequest, Answer, Effect, LockTable};
 
 use super::oracle::Oracle;
 

@@ -20,16 +20,16 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use unanimity::model::ids::{InstanceId, StoreName};
-use unanimity::model::outcome::{Acknowledgement, Decision, Outcome, Receipt, Vote};
-use unanimity::model::record::{Durability, Reason, Record};
-use unanimity::model::request::{CoordinationRequest, RequestParts};
-use unanimity::model::time::Timestamp;
-use unanimity::model::value::Value;
-use unanimity::protocol::lock_plan::locks_of;
-use unanimity::protocol::retry::Backoff;
-use unanimity::protocol::two_phase::{ParticipantPlan, Plan, Rule, TwoPhase};
-use unanimity::protocol::{Assignment, DecisionStatus, Effect, Input, Machine};
+use unanimity_core::model::ids::{InstanceId, StoreName};
+use unanimity_core::model::outcome::{Acknowledgement, Decision, Outcome, Receipt, Vote};
+use unanimity_core::model::record::{Durability, Reason, Record};
+use unanimity_core::model::request::{CoordinationRequest, RequestParts};
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::model::value::Value;
+use unanimity_core::protocol::lock_plan::locks_of;
+use unanimity_core::protocol::retry::Backoff;
+use unanimity_core::protocol::two_phase::{ParticipantPlan, Plan, Rule, TwoPhase};
+use unanimity_core::protocol::{Assignment, DecisionStatus, Effect, Input, Machine};
 
 /// A running scenario.
 pub(super) trait Runner {

@@ -5,7 +5,7 @@
 //! cycles, it adopts the real table's choice, and checks that it is a cycle whose youngest member
 //! is the victim.
 
-use unanimity::model::lock::LockMode;
+use unanimity_core::model::lock::LockMode;
 
 use super::action::{Action, Bug, Notice, RefusalReason, WaitEdge};
 

@@ -1,11 +1,11 @@
 //! Random deadlocks: each requester holds a resource and requests another's. Each cycle has one
 //! victim, and all other requests are granted.
 
-use unanimity::model::lock::LockMode;
+use unanimity_core::model::lock::LockMode;
 
 use super::action::{Action, Notice};
 use super::{Comparison, RealTable};
-use crate::support::random::Random;
+use crate::random::Random;
 
 const GRAPHS: u64 = 200;
 

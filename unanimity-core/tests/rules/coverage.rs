@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use unanimity::protocol::{choreography, event_sourcing, eventual, lock_table, saga, two_phase};
+use unanimity_core::protocol::{
+    choreography, event_sourcing, eventual, lock_table, saga, two_phase,
+};
 
 use crate::scenarios;
 

@@ -1,0 +1,14 @@
+//! Tests of the rules through their public interface. They need no driver and no server.
+
+#![allow(missing_docs)]
+
+mod coverage;
+mod lock_table;
+mod protocols_page;
+#[allow(dead_code, reason = "shared with the engine's tests")]
+#[path = "../../../tests/engine/support/random.rs"]
+mod random;
+mod scenarios;
+#[allow(dead_code, reason = "shared with the engine's tests")]
+#[path = "../../../tests/engine/support/seed.rs"]
+mod seed;
