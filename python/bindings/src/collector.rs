@@ -63,7 +63,7 @@ impl Collector {
             CoordinationEvent::Failed { .. } => self.add(&FAILED, None),
             CoordinationEvent::Deadlock(_) => self.add(&DEADLOCKS, None),
             CoordinationEvent::Partition { .. } => self.add(&PARTITIONS, None),
-            _ => {}
+            CoordinationEvent::PartitionHealed { .. } => {}
         }
     }
 

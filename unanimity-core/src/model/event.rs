@@ -11,7 +11,6 @@ use super::value::Value;
 
 /// An event about a coordination, a deadlock, or the cluster.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum CoordinationEvent {
     /// `COORDINATION_STARTED`.
     Started {

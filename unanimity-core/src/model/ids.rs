@@ -14,7 +14,6 @@ pub const ID_CHARACTERS_MAX: usize = 128;
 
 /// The reason why a string is not a valid id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum IdError {
     /// The string is empty.
     #[error("it must not be empty")]

@@ -252,7 +252,6 @@ pub struct Deadlock {
 
 /// An error from a lock request or a lock query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum LockError {
     /// The request timed out.
     #[error(

@@ -28,7 +28,6 @@ pub struct Operation {
 
 /// An invalid operation. The message is displayed after the operation's index.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum OperationError {
     /// The operation is not a map.
     #[error("must be a dict with the keys 'store' and 'type', got {kind}")]

@@ -38,7 +38,6 @@ impl Durability {
 /// A journal entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "record", rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Record {
     /// A coordination starts, owned by `owner`.
     Begin {

@@ -156,7 +156,6 @@ pub struct RequestParts {
 
 /// An invalid request. The message says what is wrong and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum RequestError {
     /// The id is invalid.
     #[error("invalid coordination_id: {0}")]

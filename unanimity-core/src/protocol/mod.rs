@@ -214,7 +214,6 @@ pub struct View {
 
 /// An impossible input, which indicates a bug in the machine or its driver.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ProtocolError {
     /// There is no such participant.
     #[error("there is no participant {participant}")]

@@ -22,7 +22,6 @@ pub struct Route {
 
 /// An error in a request's trigger events.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum RouteError {
     /// There are no operations.
     #[error("a choreographed saga requires at least one operation")]

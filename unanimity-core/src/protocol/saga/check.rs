@@ -18,7 +18,6 @@ const MAX_RETRIES: u32 = 3;
 
 /// An invalid saga. The message names the operation and says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum CheckError {
     /// A key has a value of the wrong type.
     #[error("operation '{operation}' has '{key}' of type {kind}; expected {expected}")]
