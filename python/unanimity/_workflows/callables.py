@@ -8,7 +8,7 @@ from typing import Any
 from .._stores import is_async
 from .._values.annotations import signature_of
 
-__all__ = ["as_function"]
+__all__ = ["as_function", "is_adapted"]
 
 
 def as_function(given: Any, name: str | None) -> Any:
@@ -38,6 +38,7 @@ def as_function(given: Any, name: str | None) -> Any:
         # It would replace the step that it calls, so let the registry reject it.
         function.__qualname__ = f"partial({named.__name__})"
     function.__module__, function.__doc__ = named.__module__, named.__doc__
+    function._is_adapted = True
     signature = signature_of(given)
     free = [it for it in signature.parameters.values() if it.name not in bound]
     function.__signature__, function.__wrapped__ = signature.replace(parameters=free), given
@@ -45,3 +46,8 @@ def as_function(given: Any, name: str | None) -> Any:
         it.name: it.annotation for it in free if it.annotation is not it.empty
     }
     return function
+
+
+def is_adapted(function: Any) -> bool:
+    """Whether `as_function` has made this function."""
+    return getattr(function, "_is_adapted", False) is True

@@ -38,7 +38,6 @@ from .._stores import is_async
 from .._values import module_of
 from .._values.annotations import signature_of
 from . import retries
-from .callers import expects_coroutine
 from .fingerprint import fingerprint
 from .inbox import checked_id
 from .keys import IS_DYNAMIC_TOOL, unrecorded
@@ -58,6 +57,7 @@ __all__ = [
     "StepFunction",
     "StepOptions",
     "WorkflowFunction",
+    "check_unshadowed",
     "checked_name",
     "compensation_arguments",
     "for_call",
@@ -188,11 +188,23 @@ def register(step: Registered) -> None:
     known[step.module] = step
 
 
+def check_unshadowed(step: Registered) -> None:
+    """Reject a step whose name refers to another function, which a restart would call."""
+    found = _STEPS[step.name][step.module]
+    own, other = (getattr(one.function, "__code__", None) for one in (step, found))
+    is_same = own is not None and own == other and not getattr(step.function, "__closure__", None)
+    if found is not step and not is_same:
+        raise ConfigError(
+            f"{step.module} has several steps named '{step.name}'; give each a unique name by "
+            "passing name=... to its decorator"
+        )
+
+
 class StepFunction(Generic[_Parameters, _Result]):
     """A function that a workflow calls as a step.
 
-    Inside a workflow, its result is recorded. Elsewhere it behaves like the original function,
-    except that asynchronous code awaits a synchronous step too.
+    Inside a workflow, its result is recorded. Elsewhere nothing is recorded. A call always returns
+    a coroutine, even if the function is synchronous; `function` is the undecorated function.
 
     Examples:
         >>> from unanimity import durable
@@ -249,18 +261,20 @@ class StepFunction(Generic[_Parameters, _Result]):
                 # The interpreter is closing the coroutines of runs that were never evicted.
                 return _never()
             self._check_unrecorded()
-            if not self.is_async and (
-                self._is_called_plainly or not expects_coroutine(sys._getframe().f_back)
-            ):
+            if self._is_called_plainly and not self.is_async:
                 with unrecorded():
                     return self.function(*args, **kwargs)  # type: ignore[return-value]
-            return self._run_unrecorded(args, kwargs)
+            call: Any = self._run_unrecorded(args, kwargs)
+            # Python shows this name in its warning about a coroutine that was never awaited.
+            advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"
+            call.__qualname__ = f"{self.__name__}{advice}"
+            return call  # type: ignore[no-any-return]
         return self.call_with(run, self.shape.bind(args, kwargs, self.name))
 
     def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
         """Call the step with arguments that are already serialized."""
         if _STEPS[self.name][self.module] is not self and self.unbound is None:
-            self._check_name()
+            check_unshadowed(self)
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
 
     def _check_unrecorded(self) -> None:
@@ -273,16 +287,6 @@ class StepFunction(Generic[_Parameters, _Result]):
     async def _run_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Result:
         with unrecorded():
             return await self.run(*args, **kwargs)
-
-    def _check_name(self) -> None:
-        """Reject a step whose name refers to another function, which a restart would call."""
-        found = _STEPS[self.name][self.module]
-        own, other = (getattr(one.function, "__code__", None) for one in (self, found))
-        if own is None or own != other or getattr(self.function, "__closure__", None):
-            raise ConfigError(
-                f"{self.module} has several steps named '{self.name}'; give each a unique name "
-                "with @durable.step(name=...)"
-            )
 
     @overload
     def __get__(self, instance: None, owner: type) -> StepFunction[_Parameters, _Result]: ...

@@ -29,10 +29,11 @@ from .._values.operation_id import OperationId
 from .._values.recording import WORKFLOWS
 from .._values.tags import untagged
 from .._values.untyped import as_earlier_releases, for_stores
-from .callables import as_function
+from .callables import as_function, is_adapted
 from .definitions import (
     StepOptions,
     check_compensation,
+    check_unshadowed,
     checked_name,
     compensation_arguments,
     for_call,
@@ -272,6 +273,9 @@ class TransactionFunction(Generic[_Parameters, _Result]):
 
     def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
         """Call the function with arguments that are already serialized."""
+        # Unlike a local function that is defined again, another partial or object has other state.
+        if self.options.compensation is not None and is_adapted(self.function):
+            check_unshadowed(self)
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
 
     @property

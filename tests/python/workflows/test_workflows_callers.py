@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from unanimity import ConfigError, CoordinationService, InvalidRequest, InvalidUse, durable
+from unanimity import ConfigError, CoordinationService, InvalidRequest, InvalidUse, durable, sync
 from unanimity._workflows import loop
 from unanimity._workflows.fingerprint import fingerprint
 from unanimity.testing import memory_service
@@ -25,46 +25,26 @@ async def result_of(*workflows):
         return await (await service.start_workflow(workflows[0])).result(30)
 
 
-CALLS = {
-    "result = double(2)": 4,
-    "result = [double(it) for it in (1, 2)]": [2, 4],
-    "result = (lambda: double(2))()": 4,
-    "run(main()); result = double(2); run(main())": 4,
-    "result = run(double(2))": 4,
-    "result = asyncio.run(\n  double(\n 2)\n)": 4,
-    "call = double(2); print(); result = asyncio.run(call)": 4,
-    "result = asyncio.run((lambda: double(2))())": 4,
-    "result = run(every(*[double(it) for it in (1, 2)]))": [2, 4],
-    "calls = [double(1), double(2)]; result = run(every(*calls))": [2, 4],
-    "calls = []; calls.append(double(1)); result = run(every(*calls))": [2],
-    "result = run(main())": 4,
-}
+def test_a_synchronous_step_outside_a_workflow_returns_a_coroutine_to_every_caller():
+    def wait_until_done(call):
+        return asyncio.run(call)
+
+    run = {"number": 2}
+    call = double(run["number"])
+    assert [wait_until_done(call), wait_until_done(double(3))] == [4, 6]
 
 
-@pytest.mark.parametrize("is_local", [False, True])
-@pytest.mark.parametrize("code", CALLS)
-def test_a_synchronous_step_outside_a_workflow_is_a_coroutine_only_for_asyncio(code, is_local):
-    async def main():
-        return await double(2)
+def test_a_synchronous_step_can_be_called_directly():
+    @sync.durable.step
+    def triple(number: int) -> int:
+        return 3 * number
 
-    async def every(*calls):
-        return await asyncio.gather(*calls)
-
-    names = {"asyncio": asyncio, "run": asyncio.run, "double": double, "main": main, "every": every}
-    exec(f"def f(): {code}; return [result]\nresult, = f()" if is_local else code, names)
-    assert names["result"] == CALLS[code]
+    assert [double.function(2), triple(2)] == [4, 6]
 
 
-async def test_a_synchronous_step_can_call_another():
-    @durable.step
-    def quadruple(number: int) -> int:
-        return double(double(number))
-
-    @durable.workflow
-    async def job():
-        return await quadruple(1)
-
-    assert await result_of(job) == 4
+def test_a_step_that_is_not_awaited_outside_a_workflow_is_reported():
+    with pytest.warns(RuntimeWarning, match=r"call double\.function\(\).* was never awaited"):
+        double(2)
 
 
 @dataclass
@@ -101,6 +81,26 @@ async def test_callable_objects_and_partials_are_steps():
     with pytest.raises(LookupError, match="6"):
         await result_of(job)
     assert (charge.name, bank.charged, refunded) == ("Charge", [Price(5)], [Price(5)])
+
+
+async def test_partials_with_different_compensations_cannot_share_a_name():
+    def put(key, tx) -> None:
+        tx.on("keys").put(key, 1)
+
+    def delete(key, tx) -> None:
+        tx.on("keys").delete(key)
+
+    first, second = (
+        durable.transaction(compensation=partial(delete, key))(partial(put, key)) for key in "ab"
+    )
+
+    @durable.workflow
+    async def job():
+        await second()
+        await first()
+
+    with pytest.raises(ConfigError, match=r"several steps named 'put'.*name="):
+        await result_of(job)
 
 
 def test_the_code_of_objects_and_methods_has_a_fingerprint():
