@@ -281,12 +281,8 @@ def _found(name: str) -> object:
     for module_name in reversed(module_names) if name.endswith(_MAIN) else module_names:
         if (found := _attribute(module_name, path)) is not None:
             return found
-    if not name.endswith(_MAIN):
-        return _attribute("__main__", path) if is_main_file(module) else None
-    # The script `app/shop.py` is recorded as `shop`, and other programs import it as `app.shop`.
-    packaged = [it for it in list(sys.modules) if it.endswith(f".{module}")]
-    others = {id(it): it for other in packaged if (it := _attribute(other, path)) is not None}
-    return others.popitem()[1] if len(others) == 1 else None
+    is_this_script = not name.endswith(_MAIN) and is_main_file(module)
+    return _attribute("__main__", path) if is_this_script else None
 
 
 def _attribute(module: str, path: str) -> object:
@@ -295,6 +291,15 @@ def _attribute(module: str, path: str) -> object:
         # `getattr` would let a lazy module import what the name refers to.
         found = getattr(found, "__dict__", {}).get(part)
     return found
+
+
+def _script_advice(name: str) -> str:
+    """Explain why a class of the script `app/shop.py` is not found in the module `app.shop`."""
+    advice = (
+        ". It was recorded by a script, which does not know its package; start such a script with "
+        "`python -m`, or move the class to another module"
+    )
+    return advice if name.endswith(_MAIN) else ""
 
 
 def _as_enum(name: str, value: Any) -> Enum:
@@ -307,7 +312,7 @@ def _as_enum(name: str, value: Any) -> Enum:
             if module == "__main__"
             else f"import the module {module} before the service starts"
         )
-        raise LookupError(f"the enum {module}.{path} was not found; {where}")
+        raise LookupError(f"the enum {module}.{path} was not found; {where}{_script_advice(name)}")
     return kind(value)
 
 
@@ -316,18 +321,14 @@ def _as_registered(name: str, value: Any) -> Any:
     for known in (name, plain, f"{plain}{_MAIN}"):
         if known in _registered_decoders:
             return _registered_decoders[known](value)
-    # One of the two programs may have run the module as a script; see `_found`.
-    others = [
-        decode
-        for known, decode in _registered_decoders.items()
-        if (name.endswith(_MAIN) and known.endswith(f".{plain}"))
-        or (known.endswith(_MAIN) and plain.endswith(f".{known.removesuffix(_MAIN)}"))
-    ]
-    if len(others) == 1:
-        return others[0](value)
+    # The script `app/shop.py` registers `shop.Money`, which is `app.shop.Money` to other programs.
+    package, found, path = plain.partition(f".{_name_of_main()}.")
+    own = _registered_decoders.get(f"{_name_of_main()}.{path}{_MAIN}")
+    if found and own and is_main_file(f"{package}.{_name_of_main()}"):
+        return own(value)
     raise LookupError(
         f"the type {plain!r} is not registered in this process; call unanimity.register_type "
-        "before the service starts"
+        f"before the service starts{_script_advice(name)}"
     )
 
 

@@ -298,18 +298,14 @@ def test_a_class_of_the_program_itself_is_found_by_others(monkeypatch: pytest.Mo
     run("worker.py")
     assert values_from_json(text) is status.PAID
 
-    # `python app/shop.py` writes it, and another program imports `app.shop`; then the reverse.
+    # Nothing shows that the script `shop` was `app/shop.py`. The reverse can be checked.
     monkeypatch.delitem(sys.modules, "shop")
     packaged = types.ModuleType("app.shop")
     status = status_in(packaged)
     run("worker.py", **{"app.shop": packaged})
-    assert values_from_json(text) is status.PAID
-    of_package = values_to_json(status.PAID, "it")
-    other = types.ModuleType("other.shop")
-    status_in(other)
-    run("worker.py", **{"other.shop": other})
-    with pytest.raises(LookupError):
+    with pytest.raises(LookupError, match="python -m"):
         values_from_json(text)
+    of_package = values_to_json(status.PAID, "it")
     monkeypatch.delitem(sys.modules, "app.shop")
     own = status_in(run("app/shop.py"))
     assert values_from_json(of_package) is own.PAID
