@@ -9,15 +9,13 @@ from __future__ import annotations
 import logging
 import time
 from contextvars import Context
-from traceback import walk_tb
 
 from .._base.error_groups import members_of
 from .._base.log import logger
 from .._base.outages import is_outage
 from .._exceptions import Permanent
 from .._runtime.steps import CALL_SPAN, AbandonedStep
-from .._values.credentials import secrets_in_value
-from .._values.tracebacks import Report, report_of
+from .._values.tracebacks import Report, held_by_package, report_of
 
 __all__ = ["is_permanent", "report_store_error"]
 
@@ -61,8 +59,7 @@ def report_store_error(
     """
     if isinstance(error, AbandonedStep):
         return False, f"{type(error).__name__}: {error}", ""
-    given = _given_to(error)
-    report = report_of(error, secrets_in_value(given))
+    report = report_of(error)
     if traced is not None and (span := traced.get(CALL_SPAN)) is not None:
         report.add_to(span)
     is_logged = isinstance(error, (Exception, SystemExit)) and not is_permanent(error)
@@ -71,8 +68,7 @@ def report_store_error(
         is_first = step is not None and step[2] <= 1 and not is_outage(error)
         repeats = _repeats((owner, method, type(error), report.location), is_first=is_first)
         if repeats is not None:
-            event = given if method == "handler" and isinstance(given, dict) else {}
-            where = f" for the event '{event['event_id']}'" if "event_id" in event else ""
+            where = _naming_event(error) if method == "handler" else ""
             if step is not None:
                 where = f" in the step '{step[0]}' ({step[1]}) of '{coordination_id}'"
             where += f" ({repeats} more times since it was last logged)" if repeats else ""
@@ -91,12 +87,10 @@ def report_store_error(
     return is_mistake, described.encode(errors="replace").decode(), report.traceback
 
 
-def _given_to(error: BaseException) -> object:
-    """Return the request or the event of the step or handler that has raised an error."""
-    for frame, _ in walk_tb(error.__traceback__):
-        if frame.f_globals.get("__name__") == AbandonedStep.__module__:
-            return frame.f_locals.get("argument") or frame.f_locals.get("arguments")
-    return None
+def _naming_event(error: BaseException) -> str:
+    """Name the event with which a handler has failed."""
+    events = (it for it in held_by_package(error) if type(it) is dict and "event_id" in it)
+    return next((f" for the event '{it['event_id']}'" for it in events), "")
 
 
 def _repeats(kind: tuple[object, ...], *, is_first: bool) -> int | None:

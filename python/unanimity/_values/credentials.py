@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import islice
 from typing import Any
 from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
@@ -23,6 +23,8 @@ __all__ = [
 ]
 
 MASK = "***"
+UNKNOWN = "\0unknown"
+"""In a set of secrets: the search has failed, so any part of a message may be one."""
 _SENSITIVE = re.compile(
     r"authorization|cookie|credential|passw(or)?d|secret|signature|api[-_]?key|access[-_]?key"
     r"|(^|[-_])(auth|jwt|key|pwd|session|sessionid|sig)$|token$",
@@ -88,15 +90,23 @@ def is_secret_field(name: object) -> bool:
 
 def secrets_in_value(value: Any) -> set[str]:
     """Return the strings in the secret fields of a value, as a message may repeat them."""
+    try:
+        return _secrets_in_value(value)
+    except Exception:
+        return {UNKNOWN}
+
+
+def _secrets_in_value(value: Any) -> set[str]:
     found, waiting, seen = set(), [(False, value)], set()
     for is_secret, item in waiting:
         room = max(_VALUES_SEARCHED - len(waiting), 0)
-        if isinstance(item, (str, bytes, bytearray)):
+        # `isinstance` would ask a lazy proxy for its class, which can fail.
+        if issubclass(type(item), (str, bytes, bytearray)):
             if is_secret and _SECRET_MIN <= len(item) <= _SECRET_MAX:
                 found |= _printed_forms(item)
         elif (is_secret, id(item)) not in seen and type(item) not in SCALARS:
             seen.add((is_secret, id(item)))
-            if isinstance(item, (list, tuple)):
+            if issubclass(type(item), (list, tuple)):
                 waiting += [(is_secret, inner) for inner in islice(item, min(room, 100))]
             else:
                 fields = islice(_fields_of(item), room)
@@ -120,15 +130,24 @@ def _printed_forms(secret: str | bytes | bytearray) -> set[str]:
     return {text, *escaped, quote(raw), quote(raw, safe=""), quote_plus(raw)}
 
 
-def _fields_of(value: object) -> Iterable[tuple[object, object]]:
+def _fields_of(value: Any) -> Iterable[tuple[object, object]]:
     """Return the entries of a dict, or the fields of a dataclass or a pydantic model."""
-    if isinstance(value, dict):
-        return dict.items(value)
     kind = type(value)
+    if issubclass(kind, dict):
+        # Copied in one step, because another thread may change the dict.
+        return list(islice(dict.items(value), _VALUES_SEARCHED))
     names = getattr(kind, "__dataclass_fields__", ()) or getattr(kind, "__pydantic_fields__", ())
     # A property could run any code.
     stored = (name for name in names if not isinstance(getattr(kind, name, None), property))
-    return ((name, getattr(value, name, None)) for name in stored)
+    return ((name, _field(value, name)) for name in stored)
+
+
+def _field(value: object, name: str) -> object:
+    try:
+        return getattr(value, name)
+    except Exception:
+        # A field that cannot be read, such as an unloaded column, is not in a message either.
+        return None
 
 
 def secrets_masked_in(text: str, masked: str) -> set[str]:
@@ -151,8 +170,10 @@ def masked_source(line: str, secrets: Iterable[str] = ()) -> str:
     return line
 
 
-def masked_message(text: str, secrets: Iterable[str] = (), *, is_of_request: bool = False) -> str:
+def masked_message(text: str, secrets: Collection[str] = (), *, is_of_request: bool = False) -> str:
     """Mask the known secrets, and whatever looks like a credential, in a message."""
+    if UNKNOWN in secrets:
+        return MASK
     text = masked_source(_masked_text(text, []) if is_of_request else text, secrets)
     for pattern in _IN_MESSAGES:
         text = pattern.sub(rf"\1{MASK}", text)

@@ -6,7 +6,6 @@ Invariant: the variables are only searched. None of them is stored or shown.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from types import FrameType
 
 from .credentials import secrets_in_value
@@ -23,7 +22,5 @@ def secrets_in_frames(frames: Iterable[FrameType]) -> set[str]:
     # The variables of a module are its globals, of which there may be many.
     found, stack = set(), [it for it in frames if it.f_code.co_name != "<module>"]
     for frame in {*stack[:_OUTER_FRAMES], *stack[-_INNER_FRAMES:]}:
-        # Another thread may change a dict during the search.
-        with suppress(Exception):
-            found |= secrets_in_value(dict(frame.f_locals))
+        found |= secrets_in_value(dict(frame.f_locals))
     return {it for it in found if len(it) > _WORD_MAX or not it.isalpha()}

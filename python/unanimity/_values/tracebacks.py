@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import sysconfig
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from traceback import FrameSummary, StackSummary, extract_tb, walk_tb
 from types import FrameType
@@ -18,7 +17,7 @@ from typing import Any, NamedTuple
 from .._base.error_groups import is_group
 from .._base.formatting import plain
 from . import http_errors
-from .credentials import MASK, masked_message, masked_source
+from .credentials import MASK, UNKNOWN, masked_message, masked_source, secrets_in_value
 from .frame_secrets import secrets_in_frames
 from .limits import check_limits
 
@@ -26,6 +25,7 @@ __all__ = [
     "RemoteTraceback",
     "Report",
     "attach_traceback",
+    "held_by_package",
     "is_own",
     "linked_errors",
     "location_in",
@@ -42,6 +42,7 @@ _MASKED_MAX = 20_000
 _LINKS_MAX = 1_000
 _GROUP_DEPTH_MAX = 6
 _ERRORS_MAX = 100
+_OWN_FRAMES_MAX = 16
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH120
 _STANDARD = os.path.dirname(os.__file__) + os.sep  # noqa: PTH120
@@ -149,12 +150,15 @@ def linked_errors(error: BaseException) -> list[BaseException]:
     return waiting
 
 
-def _has_input(frame: FrameType) -> bool:
-    """Whether a frame is the application's, or holds the arguments of a workflow's call."""
-    code = frame.f_code
-    return (
-        code.co_name == "call" if is_own(code.co_filename) else not _is_standard(code.co_filename)
-    )
+def held_by_package(error: BaseException) -> list[object]:
+    """Return the values in the package's frames, which include the input of the failed call."""
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    own = [frame for frame in frames if is_own(frame.f_code.co_filename)][:_OWN_FRAMES_MAX]
+    return [value for frame in own for value in list(frame.f_locals.values())]
+
+
+def _is_of_application(frame: FrameType) -> bool:
+    return not (is_own(frame.f_code.co_filename) or _is_standard(frame.f_code.co_filename))
 
 
 def _is_standard(filename: str) -> bool:
@@ -258,11 +262,14 @@ class _Formatter:
         """Collect the credentials of the code and of its requests, which a message may repeat."""
         for one in linked_errors(error):
             frames = (frame for frame, _ in walk_tb(one.__traceback__))
-            self.secrets |= secrets_in_frames(it for it in frames if _has_input(it))
-            with suppress(Exception):
+            self.secrets |= secrets_in_frames(filter(_is_of_application, frames))
+            self.secrets.update(*map(secrets_in_value, held_by_package(one)))
+            try:
                 if http_errors.is_http_error(one):
                     self._has_http_error = True
                     self.secrets |= http_errors.secrets_of(one)
+            except Exception:
+                self.secrets.add(UNKNOWN)
 
     def text(self, error: BaseException) -> str:
         for self._limits in _LIMITS:

@@ -9,6 +9,7 @@ from urllib.parse import quote, quote_plus
 import httpx
 import pytest
 
+from unanimity._values import tracebacks
 from unanimity._values.credentials import masked_message, secrets_in_value
 from unanimity._values.errors import rebuilt_error, record_of_error
 from unanimity._values.tracebacks import TEXT_MAX, attach_traceback, report_of
@@ -186,3 +187,33 @@ def test_a_credential_is_found_in_each_form_that_a_message_prints(secret, form) 
 def test_a_credential_that_is_also_a_folder_stays_in_the_path_of_a_frame() -> None:
     text = '  File "/srv/postgres/app.py", line 3, in login\nValueError: rejected postgres'
     assert _without({"postgres"}, text) == text.replace("rejected postgres", "rejected ***")
+
+
+class Unbound:
+    """Like a proxy for a request that is not being served."""
+
+    @property
+    def __class__(self):
+        raise RuntimeError("no request")
+
+
+class Unreadable(list):
+    def __iter__(self):
+        raise RuntimeError("it changed")
+
+
+@pytest.mark.parametrize(("other", "shown"), [(Unbound, "rejected ***"), (Unreadable, "***")])
+def test_a_variable_that_cannot_be_searched_reveals_no_credential(other, shown) -> None:
+    def sign_in(unrelated, api_key):
+        raise ValueError(f"rejected {api_key}")
+
+    report = report_of(raised(lambda: sign_in(other(), SECRET)))
+    assert report.message == shown and SECRET not in report.traceback
+
+
+def test_the_input_of_a_call_is_found_in_any_frame_of_the_package() -> None:
+    names: dict = {}
+    source = "def renamed(function, anything): function(anything['password'])"
+    exec(compile(source, tracebacks.__file__, "exec"), names)
+    error = raised(lambda: names["renamed"](int, {"password": "swordfish"}))
+    assert "swordfish" not in report_of(error).message
