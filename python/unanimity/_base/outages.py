@@ -64,7 +64,10 @@ _FAILED_READS = frozenset(
     }
 )
 # In any package: the request was sent, and the response is missing.
-_LOST_RESPONSES = ("ConnectionError", "IncompleteReadError", "TransactionInDoubt")
+_LOST_RESPONSES = (
+    *("ClientConnectionError", "ClientPayloadError", "ConnectionError", "IncompleteReadError"),
+    "TransactionInDoubt",
+)
 # A gateway has lost the response of the server behind it.
 _GATEWAY_STATUSES = (502, 504)
 _FORKS = {"httpx2": "httpx", "httpcore": "httpx", "httpcore2": "httpx"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import sys
 import threading
@@ -244,6 +245,20 @@ def test_a_database_that_refuses_or_drops_a_connection_is_an_outage(call: Any) -
     for response in (None, b""):
         assert is_outage(error := error_of(call, response)), (response, error)
         assert may_have_succeeded(error) == (response is not None), error
+
+
+@pytest.mark.long("clients")
+def test_any_failure_of_aiohttp_after_the_connect_leaves_a_request_in_doubt() -> None:
+    import aiohttp
+
+    damaged = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: 4\r\n\r\npart"
+    for error in (
+        error_of(by_aiohttp, damaged),
+        aiohttp.ClientOSError(errno.ECONNRESET, "Connection reset by peer"),
+        aiohttp.ClientConnectionError("Connection closed"),
+    ):
+        assert may_have_succeeded(error), error
+    assert not may_have_succeeded(error_of(by_aiohttp, None))
 
 
 def test_a_request_to_a_missing_unix_socket_is_not_in_doubt() -> None:
