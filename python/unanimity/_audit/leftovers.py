@@ -10,12 +10,12 @@ import sqlite3
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from inspect import isawaitable
 from typing import TYPE_CHECKING, NamedTuple
 
 from .._base.batches import batches
 from .._base.formatting import count_of
+from .._base.log import logger
 from .._exceptions import StoreError
 from .._stores import own_method
 from ..stores import SqlStore
@@ -31,6 +31,7 @@ __all__ = ["REVIEW", "Leftovers", "Location", "listed"]
 
 REVIEW = "Add the person's to confirmed=, and the others to checked=, and erase again"
 
+_LOG = logger("unanimity.audit")
 _IDS_PER_BATCH = 200
 _NAMED_MAX = 10
 _RENAMES = (["alter"], ["table"])
@@ -114,10 +115,13 @@ class Leftovers:
         """Find the person's rows in other tables, before a foreign key's action unlinks them."""
         for it in sorted(it for it in self.locations if it.kind == "table"):
             store = self._service.stores.get(it.store)
-            # `check` repeats the read, and reports its error.
-            with suppress(StoreError, sqlite3.Error):
+            try:
                 if isinstance(store, SqlStore) and not await self._is_first_table(it):
                     await self._has_rows(store, it)
+            except (StoreError, sqlite3.Error) as error:
+                # `check` repeats the read. The message may contain personal data.
+                message = "erase could not read the table %s in store '%s' (%s), and will try again"
+                _LOG.warning(message, self._person.masked(it.name), it.store, type(error).__name__)
 
     def of_kind(self, kind: str) -> set[str]:
         """Return the names of the locations of one kind."""
