@@ -157,7 +157,7 @@ fn engine_sources() -> Vec<Source> {
     sources().into_iter().filter(is_engine).collect()
 }
 
-/// `model` for `unanimity-core/src/model/ids.rs`, with the depth of the file's module under the root.
+/// `model` for `src/model/ids.rs`, with the depth of the file's module under the root.
 fn module_of(path: &str) -> (String, usize) {
     let inner = path.trim_start_matches(CORE).trim_start_matches("src/");
     let inner = inner.trim_end_matches(".rs").trim_end_matches("/mod");

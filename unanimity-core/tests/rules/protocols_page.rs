@@ -15,7 +15,7 @@ use unanimity_core::protocol::{
 const HEAD: &str = "\
 # Protocols
 
-`make docs` prints this page from the transition tables in `unanimity-core/src/protocol`. Do not edit it by
+`make docs` prints this page from the transition tables in `unanimity-core`. Do not edit it by
 hand.
 
 Each protocol is a state machine. Its inputs are events, such as a vote or a timeout, and its
@@ -94,7 +94,7 @@ compatible with every request ahead of it, held or waiting; requests of the same
 conflict. Compatible neighbours in the queue are granted together, and an upgrade goes to the
 front. Each grant has a higher fencing token than all earlier grants of the resource. A deadlock
 is detected when the wait that completes it begins. Its youngest requester that is neither
-prepared nor decided is then refused. A scenario in `unanimity-core/tests/scenarios/lock_table` or a random
+prepared nor decided is then refused. A scenario in `scenarios/lock_table` or a random
 history covers every row of the second table.
 
 ### Compatible modes
