@@ -449,6 +449,11 @@ impl Coordinator {
         self.search(reply, move |journal| async move { search.find(&*journal, names).await });
     }
 
+    /// See [`Search::find_continued`].
+    pub fn find_continued(&self, search: Arc<Search>, reply: Traces<Traced>) {
+        self.search(reply, move |journal| async move { search.find_continued(&*journal).await });
+    }
+
     /// See [`erase_snapshots`].
     pub fn erase_snapshots(&self, streams: Vec<StreamId>, reply: Traces<StreamId>) {
         self.search(

@@ -57,24 +57,33 @@ pub async fn with_parts(
         let wholes = level.iter().filter(has_parts).map(|it| &it.request);
         let wholes: HashMap<_, _> = wholes.map(|it| (it.id.clone(), it.incarnation())).collect();
         all.append(&mut level);
-        if wholes.is_empty() {
-            break;
-        }
-        let names: Vec<String> = wholes.keys().map(ToString::to_string).collect();
-        each_containing(journal, Texts::new(&names), |stored| {
-            // Earlier releases did not record which run with this id a part belongs to.
-            let recorded = stored.request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
-            let whole = whole_of(&stored.request).and_then(|whole| wholes.get(&whole));
-            let is_part =
-                whole.is_some_and(|incarnation| recorded.is_none() || recorded == *incarnation);
-            if is_part && seen.insert(stored.request.id.clone()) {
-                level.push(stored);
-            }
-        })
-        .await?;
+        level = parts_of(journal, &wholes).await?;
+        level.retain(|stored| seen.insert(stored.request.id.clone()));
     }
     all.sort_by_key(|stored| stored.created_at);
     Ok(all)
+}
+
+/// Finds the direct parts of these coordinations, which are given with their incarnations.
+pub(super) async fn parts_of(
+    journal: &dyn Journal,
+    wholes: &HashMap<CoordinationId, Option<i64>>,
+) -> Result<Vec<StoredCoordination>, JournalError> {
+    let mut parts = Vec::new();
+    if wholes.is_empty() {
+        return Ok(parts);
+    }
+    let names: Vec<String> = wholes.keys().map(ToString::to_string).collect();
+    each_containing(journal, Texts::new(&names), |stored| {
+        // Earlier releases did not record which run with this id a part belongs to.
+        let recorded = stored.request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
+        let whole = whole_of(&stored.request).and_then(|whole| wholes.get(&whole));
+        if whole.is_some_and(|incarnation| recorded.is_none() || recorded == *incarnation) {
+            parts.push(stored);
+        }
+    })
+    .await?;
+    Ok(parts)
 }
 
 /// One removal. It must be given every part no later than the whole.

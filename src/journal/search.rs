@@ -2,12 +2,12 @@
 //!
 //! Invariant: a search fails if a record cannot be read. It never skips one.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
-use super::removal::{whole_of, with_parts};
+use super::removal::{parts_of, whole_of, with_parts};
 use super::runs::{RunFilter, RunQuery};
 use super::streams::Streams;
 use super::{HistoryFilter, Journal, JournalError, StoredCoordination, Texts};
@@ -20,7 +20,7 @@ use crate::model::run::RunLog;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::value::Value;
 use crate::protocol::footprint::{
-    Change, Footprint, Ids, Mention, Progress, Subject, Syntaxes, texts_in,
+    Change, EarlierGenerations, Footprint, Ids, Mention, Progress, Subject, Syntaxes, texts_in,
 };
 use crate::protocol::workflow::History;
 use crate::protocol::workflow::dispatch::Schedule;
@@ -28,6 +28,8 @@ use crate::protocol::workflow::dispatch::Schedule;
 const PAGE: usize = 200;
 const SNAPSHOTS_PER_PAGE: usize = 16;
 const EVENTS_PER_PAGE: usize = 1000;
+/// The stored name of the entry with which a later generation of a run begins.
+const CONTINUED: &str = "continued";
 
 /// A coordination, a queue or a schedule, as an erasure sees it.
 #[derive(Clone, Debug)]
@@ -49,6 +51,8 @@ pub struct Traced {
     pub joined: Option<CoordinationId>,
     /// Whether it is a schedule whose current definition may mention the subject.
     pub is_defined_by_subject: bool,
+    /// What remains of its earlier generations, if it is a run that has continued as new.
+    pub earlier: Option<EarlierGenerations>,
     /// The ids of the messages in its inbox.
     pub messages: Vec<String>,
     /// What its operations have written.
@@ -132,6 +136,33 @@ impl Search {
         for stored in runs {
             if seen.insert(stored.request.id.clone()) {
                 found.extend(self.read(journal, stored).await?.filter(is_wanted));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Finds the runs that have continued as new and have no label that says whose they are, and
+    /// the transactions and children of their earlier generations.
+    pub async fn find_continued(&self, journal: &dyn Journal) -> Result<Vec<Traced>, JournalError> {
+        let mut found = Vec::new();
+        let Some(port) = journal.runs() else { return Ok(found) };
+        let texts = Texts::new(&[CONTINUED.to_owned()]);
+        let filter = RunFilter { texts, limit: usize::MAX, ..RunFilter::default() };
+        for stored in answer_of(|reply| port.list_runs(filter, reply)).await? {
+            if !stored.request.labels().any(|(name, _)| self.subject.is_own_field(name)) {
+                found.extend(self.read(journal, stored).await?.filter(|it| it.earlier.is_some()));
+            }
+        }
+        let runs = found.iter().map(|it| (it.request.id.clone(), it.request.incarnation()));
+        let runs: HashMap<_, _> = runs.collect();
+        let earlier: HashMap<_, _> =
+            found.iter().filter_map(|it| Some((it.request.id.clone(), it.earlier?))).collect();
+        for part in parts_of(journal, &runs).await? {
+            let has_begun = |run: CoordinationId| {
+                earlier.get(&run).is_some_and(|it| it.have_begun(run.as_str(), &part.request))
+            };
+            if whole_of(&part.request).is_some_and(has_begun) {
+                found.extend(self.read(journal, part).await?);
             }
         }
         Ok(found)
@@ -261,6 +292,7 @@ impl Search {
             has_id |= self.ids.occur_in("", &request.id.as_str().into());
         }
         let messages = log.messages.iter().map(|message| message.id.to_string()).collect();
+        let earlier = EarlierGenerations::of(&request, log.batches.iter().flat_map(|it| it.iter()));
         let (is_sealed, joined) = (log.summary.is_sealed, stored.joined().cloned());
         for record in records_of(stored, log) {
             let found = self.findings(&record.footprint(&history));
@@ -276,6 +308,7 @@ impl Search {
             has_id,
             joined,
             is_defined_by_subject,
+            earlier,
             messages,
             changes,
         }

@@ -94,6 +94,8 @@ struct Trace {
     is_finished: bool,
     is_sealed: bool,
     is_defined_by_subject: bool,
+    has_continued: bool,
+    has_inherited_values: bool,
     has_id: bool,
     mention: u8,
 }
@@ -114,6 +116,8 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
         is_finished: traced.is_finished,
         is_sealed: traced.is_sealed,
         is_defined_by_subject: traced.is_defined_by_subject,
+        has_continued: traced.earlier.is_some(),
+        has_inherited_values: traced.earlier.is_some_and(|it| it.has_passed_values),
         has_id: traced.has_id,
         mention: traced.mention as u8,
     };
@@ -177,6 +181,13 @@ impl Search {
         let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
         let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
         engine.find_traces(Arc::clone(&self.0), names, reply);
+        Ok(())
+    }
+
+    fn find_continued(&self, service: &Bound<'_, Coordinator>, future: Py<PyAny>) -> PyResult<()> {
+        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
+        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
+        engine.find_continued(Arc::clone(&self.0), reply);
         Ok(())
     }
 

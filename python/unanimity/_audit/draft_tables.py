@@ -16,6 +16,8 @@ from ..stores import PostgresStore, SqliteStore, SqlStore
 
 DRAFT_NAMES = "unanimity_draft_names"
 """The metadata key of the strings by which `erase` finds a draft's content in the journal."""
+DRAFT_ORIGIN = "unanimity_draft_origin"
+"""The metadata key that links the creation of a draft to a run, whose history may be deleted."""
 
 Name = tuple[str, str]
 """A store and a string that may be an id or a key there, or `SUBJECT` and a possible subject."""
@@ -35,6 +37,11 @@ _PARTS_PER_PAGE = 100
 def topic_of(id: str) -> str:
     """Return the topic on which a run is notified of its draft's decision."""
     return f"draft {id}"
+
+
+def origin_of(run_id: str, incarnation: int | None) -> str:
+    """Return the value of `DRAFT_ORIGIN`. It is a digest, because a run's id may name a person."""
+    return sha256(f"{incarnation} {run_id}".encode()).hexdigest()[:24]
 
 
 def erasure_marks(id: str, names: Iterable[Name]) -> set[str]:

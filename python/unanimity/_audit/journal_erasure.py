@@ -24,7 +24,8 @@ from .._facts.marks import NOTED_IDS
 from .._facts.provenance import document_of
 from .._stores import own_method
 from .conversations import CHECKPOINT_NOTE
-from .draft_tables import DRAFT_NAMES, DRAFT_PREFIX
+from .draft_tables import DRAFT_NAMES, DRAFT_ORIGIN, DRAFT_PREFIX
+from .generations import EarlierGenerations
 from .keys import KeyValueKeys, StoreKeys, TableKeys
 from .leftovers import REVIEW, Location, listed
 from .note import Note
@@ -67,6 +68,7 @@ class JournalErasure:
         self._service, self._person, self._note = service, person, note
         self._stores, self._ids = stores, ids
         self._streams = StreamErasure(service, person, note, table)
+        self._generations = EarlierGenerations(person)
         self.found: list[Trace] = []
         """Everything that the search has returned, including queues and schedules."""
         self.traces: list[Trace] = []
@@ -128,9 +130,15 @@ class JournalErasure:
             known, derived = known | level, derived | level
         return derived
 
-    async def drafts_of(self, traces: Iterable[Trace]) -> set[str]:
+    async def drafts_of(self, traces: Collection[Trace]) -> set[str]:
         """Return the drafts that these runs have created, which need not name the person."""
-        ids = set()
+        creations = [it for it, _ in await self._generations.draft_creations(traces)]
+        ids = {
+            change.listed_as.removeprefix(DRAFT_PREFIX)
+            for trace in (*creations, *traces)
+            for change in trace.changes
+            if DRAFT_ORIGIN in trace.metadata and change.listed_as
+        }
         for trace in filter(attrgetter("is_run"), traces):
             records = await Internals(self._service).call_engine(partial(_read_run, trace.id))
             calls = RunHistory(records).calls() if records else ()
@@ -157,6 +165,7 @@ class JournalErasure:
                 self._uncertain.append(trace)
                 self._found_by_id.update([trace.id] * by_id)
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
+        ids |= await self._generations.find()
         self.traces, deadline = await person.read(ids), monotonic() + timeout_seconds
         # The caller of a run gets its result just before the journal has its end.
         while any(it.is_sealed and not it.is_finished for it in self.traces):
@@ -347,6 +356,7 @@ class JournalErasure:
                 + f". Review each with `{Internals(self._service).command('show')}`. {REVIEW}"
             )
             receipt.locations += locations
+        self._generations.report(receipt, {it.id for it in self.traces})
         self._streams.report(receipt)
 
 

@@ -100,6 +100,10 @@ class Person:
         """Find the coordinations that mention the person, or one of these ids, keys or tables."""
         return await self._rows(partial(self._search.find, list(names)))
 
+    async def find_continued(self) -> list[Trace]:
+        """Find the continued runs without a subject label, and their earlier generations' parts."""
+        return await self._rows(self._search.find_continued)
+
     async def read(self, ids: Iterable[str]) -> list[Trace]:
         """Read these coordinations, and the parts of the finished ones."""
         return await self._rows(partial(self._search.read, list(ids)))
@@ -136,6 +140,10 @@ class Person:
     def is_confirmed(self, *path: str) -> bool:
         """Whether the caller has found a record, an event or a draft to be the person's."""
         return self._depth(self._confirmed, path) > self._depth(self._checked, path)
+
+    def is_confirmed_by_name(self, *path: str) -> bool:
+        """Like `is_confirmed`, but a name that stands for several locations does not count."""
+        return self._depth(self._confirmed, path) == len(path)
 
     def _depth(self, names: set[str], path: tuple[str, ...]) -> int:
         """Return the length of the longest start of a path that is named, or 0."""

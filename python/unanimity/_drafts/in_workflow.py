@@ -14,7 +14,7 @@ from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from .._audit.draft_tables import topic_of
+from .._audit.draft_tables import origin_of, topic_of
 from .._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, UnanimityError
 from .._workflows.causes import is_interruption, is_temporary
 from .._workflows.closures import call_closure
@@ -84,7 +84,9 @@ async def _patiently(work: Awaitable[_Result]) -> _Result:
 
 
 async def _create(id: str, title: str) -> None:
-    await _patiently(StoredDraft.create(_service(), id, title))
+    task = CURRENT_TASK.get()[1]
+    origin = origin_of(task.run_id, task.incarnation)
+    await _patiently(StoredDraft.create(_service(), id, title, origin))
 
 
 async def _cancel(id: str) -> None:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._audit.draft_tables import (
     DRAFT_NAMES,
+    DRAFT_ORIGIN,
     DRAFT_PREFIX,
     DraftTables,
     draft_tables_of,
@@ -93,8 +94,10 @@ class StoredDraft:
         return None
 
     @classmethod
-    async def create(cls, service: ServiceCore, id: str, title: str) -> StoredDraft:
-        """Store an empty draft, unless it exists."""
+    async def create(
+        cls, service: ServiceCore, id: str, title: str, origin: str | None = None
+    ) -> StoredDraft:
+        """Store an empty draft, unless it exists. `origin` identifies the run that makes it."""
         await service.start()
         if not (candidates := tables_of(service)):
             raise ConfigError(
@@ -106,7 +109,7 @@ class StoredDraft:
             async with service.transaction() as tx:
                 await tx.lock(tables.store, "unanimity_drafts")
                 draft._add(tx, [] if await tables.exists() else tables.create())
-        async with service.transaction() as tx:
+        async with service.transaction(metadata={DRAFT_ORIGIN: origin} if origin else None) as tx:
             await draft._lock(tx)
             if not await tables.select("id = ?", id):
                 draft._add(tx, [tables.insert(id, title, sortable_time())])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 from itertools import count
@@ -13,7 +14,7 @@ from random import Random
 import pytest
 
 import canary
-from canary import MEMORY_WAYS, SHOP_WAYS, Person, World, new_person
+from canary import MARKER, MEMORY_WAYS, SHOP_WAYS, Person, World, drafts_in, markers_in, new_person
 from server_places import free_ports
 from suite import python_path, seed, sized
 
@@ -23,6 +24,7 @@ ERASED, BYSTANDERS = 20, 3
 POINTS = [
     *("before_record", "after_record", "store_prepare", "store_staged", "store_commit"),
     *("store_committed", "store_decide", "store_decided", "removal", "tables", "segment"),
+    *("after_take", "before_release", "store_rename", "store_forget", "raft_snapshot"),
 ]
 
 
@@ -49,27 +51,25 @@ def markers_of(people: list[Person], found: dict[str, set[str]]) -> dict[str, se
     return {name: markers for name, markers in own.items() if markers}
 
 
-def assert_listed(person: Person, receipt, found, stored) -> None:
-    left, about = markers_of([person], found), (person.subject, person.ways, receipt.left)
+def assert_listed(person: Person, receipt, texts, stored) -> None:
+    left = markers_of([person], markers_in(texts))
+    about = person.subject, person.ways, receipt.left
+    assert not (left and receipt.is_complete), (left, about)
     locations = [it.replace("{subject}", str(person.subject)) for it in receipt.locations]
-    # Whatever an unconfirmed record has written is listed with that record.
-    listed = [markers for name, markers in left.items() if name in locations]
-    ids = [it.removeprefix("journal/") for it in locations if it.startswith("journal/")]
-    is_record = ("journal/", "events/", "drafts/")
-    in_records = set().union(*(left.get(it, ()) for it in locations if it.startswith(is_record)))
+    # An unconfirmed record or a stale fact stands for its drafts, and for the copies of its data.
+    is_record = ("journal/", "events/", "drafts/", "store/facts/")
+    records = "".join(texts.get(it, "") for it in locations if it.startswith(is_record))
+    in_records = set(re.findall(MARKER, records + "".join(drafts_in(records, texts))))
     for name, markers in left.items():
-        is_stale = name.startswith(("store/facts/", "journal/")) and "stale" in str(receipt.left)
-        is_part = any(name.startswith(f"journal/{id}") for id in ids)
-        assert name in locations or markers <= in_records or is_stale or is_part, (
-            name,
-            about,
-        )
-    assert bool(listed or not left) or not receipt.is_complete, about
+        assert name in locations or markers <= in_records, (name, markers, about)
     readable = set().union(*left.values())
     for file, markers in markers_of([person], stored).items():
-        is_bus = "bus" in file
-        is_listed = is_bus and ("bus" in locations or ids)
+        is_listed = is_bus(file) and "bus" in locations
         assert markers <= readable or is_listed, (file, markers, about)
+
+
+def is_bus(file: str) -> bool:
+    return file.startswith(("./j.db-bus", "postgres public.bus_events"))
 
 
 async def assert_advice_completes(world: World, receipts: dict[int, object], people) -> None:
@@ -87,7 +87,7 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
         assert f"/h{person.number}n" not in keys
         files = set(markers_of([person], stored))
         # The operator has vouched for the bus.
-        files -= {it for it in files if "bus" in it and "bus" in person.checked}
+        files -= {it for it in files if is_bus(it) and "bus" in person.checked}
         assert not files, (person.number, person.subject, person.ways)
 
 
@@ -110,7 +110,7 @@ async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
         before = await world.markers()
         assert [it.ways for it in everyone if not markers_of([it], before)] == []
         receipts = {it.number: await world.erase(it) for it in people}
-        found, stored = await world.markers(), world.stored_markers()
+        found, stored = await world.texts(), world.stored_markers()
         for person in people:
             assert_listed(person, receipts[person.number], found, stored)
         again = await world.erase(people[0])
@@ -158,6 +158,6 @@ async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, 
         async with World(*arguments) as world:
             await world.until_quiet()
             receipt = await world.erase(person)
-            assert_listed(person, receipt, await world.markers(), world.stored_markers())
+            assert_listed(person, receipt, await world.texts(), world.stored_markers())
             await assert_advice_completes(world, {0: receipt}, [person])
             assert markers_of([other], await world.markers()) == markers_of([other], before)

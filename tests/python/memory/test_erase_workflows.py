@@ -12,7 +12,7 @@ import pytest
 
 from cluster_service import ClusterService
 from server_places import free_ports
-from unanimity import CoordinationService, SqliteStore, durable
+from unanimity import CoordinationService, FileStore, SqliteStore, durable
 from unanimity._audit.person import Person
 from unanimity._engine import schedule_id
 from unanimity._workflows.runtime import SETTINGS
@@ -44,6 +44,39 @@ async def supervise(child_id: str | None) -> None:
     await durable.receive("go")
 
 
+async def write_letter(tx, text: str) -> None:
+    tx.on("files").put("letter", text)
+
+
+@durable.workflow
+async def send_letter(text: str) -> None:
+    async with durable.transaction() as tx:
+        await write_letter(tx, text)
+
+
+@durable.workflow
+async def serve(way: str, served: int = 0, last: str = "") -> None:
+    """Only a message of the first generation says whose the text is."""
+    if served:
+        return
+    _, text = await durable.receive("order")
+    if way == "transaction":
+        async with durable.transaction() as tx:
+            await write_letter(tx, text)
+    elif "child" in way:
+        await (send_letter.options(id="chosen") if way == "named child" else send_letter)(text)
+    elif way == "draft":
+        draft = durable.Draft("A letter")
+        await draft.add(write_letter, text)
+        await draft.apply()
+    elif way == "stream":
+        await durable.publish("letters", text)
+    await durable.continue_as_new(serve, way, 1, text * (way == "arguments"))
+
+
+WORKFLOWS = (mention, supervise, chat, ingest, tidy, serve, send_letter)
+
+
 @pytest.fixture(params=["file", *OTHER_JOURNALS])
 def new_service(request, tmp_path: Path):
     with closing(sqlite3.connect(tmp_path / "rows.db")) as rows:
@@ -53,8 +86,8 @@ def new_service(request, tmp_path: Path):
         postgres = request.getfixturevalue("postgres")
         journal = postgres.dsn(postgres.create_database())
 
-    def new_service(workflows=(mention, supervise, chat, ingest, tidy)) -> CoordinationService:
-        stores = {"rows": SqliteStore(tmp_path / "rows.db")}
+    def new_service(workflows=WORKFLOWS) -> CoordinationService:
+        stores = {"rows": SqliteStore(tmp_path / "rows.db"), "files": FileStore(tmp_path / "f")}
         if request.param == "cluster":
             return ClusterService(stores, tmp_path, port, workflows=workflows)
         return CoordinationService(stores, journal=journal, workflows=workflows)
@@ -68,9 +101,9 @@ async def left_by_erase(service: CoordinationService, subject: str = PERSON) -> 
     return receipt.left
 
 
-def files_with_person(folder: Path) -> str:
+def files_with_person(folder: Path, text: str = PERSON) -> str:
     # Closing a journal's file in this process would release SQLite's locks on it.
-    command = ["grep", "-rlsD", "skip", "--exclude-dir=node", PERSON, str(folder)]
+    command = ["grep", "-rlsD", "skip", "--exclude-dir=node", text, str(folder)]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
@@ -103,11 +136,68 @@ async def test_a_run_is_reported_while_open_and_then_removed(new_service, tmp_pa
 
 async def test_an_earlier_generation_leaves_no_copy(new_service, tmp_path) -> None:
     async with new_service() as service:
-        run = await service.start_workflow(chat, id="run")
+        run = await service.start_workflow(chat.options(labels={"subject": "bob"}), id="run")
         for generation, text in enumerate((PERSON, "tea"), 1):
             await run.send("says", text)
             await until_receiving(service, "run", generation)
         await assert_erased(service, tmp_path)
+
+
+async def serve_person(service: CoordinationService, way: str, labels: dict[str, str]) -> None:
+    run = await service.start_workflow(serve.options(labels=labels), way, id="run")
+    await run.send("order", [PERSON, "a secret"])
+    await run.result(PATIENCE)
+
+    async def is_quiet() -> bool:
+        return all(it.completed_at for it in await service.history())
+
+    await until(is_quiet)
+
+
+@pytest.mark.parametrize(
+    ("way", "labels"),
+    [
+        *(
+            (it, {})
+            for it in ("transaction", "child", "named child", "draft", "stream", "arguments")
+        ),
+        *((it, {"subject": PERSON}) for it in ("child", "draft")),
+    ],
+)
+async def test_data_from_a_deleted_history_is_listed_until_it_is_gone(
+    new_service, tmp_path, way, labels
+) -> None:
+    async with new_service() as service:
+        await serve_person(service, way, labels)
+        keys, confirmed = {"rows": "facts.id"}, set()
+        for _ in range(5):
+            receipt = await service.erase(PERSON, keys, patience=PATIENCE, confirmed=confirmed)
+            if "store/files/letter" in receipt.locations:
+                async with service.transaction() as tx:
+                    tx.on("files").delete("letter")
+            confirmed |= {it for it in receipt.locations if not it.startswith("store/")}
+            if receipt.is_complete:
+                break
+        assert receipt.is_complete, receipt.left
+        assert files_with_person(tmp_path, "a secret") == ""
+        assert await Person(service, "a secret", [], (), ()).find() == []
+
+
+@pytest.mark.parametrize(("way", "labels"), [("child", {"subject": "bob"}), ("nothing", {})])
+async def test_a_continued_run_with_a_subject_or_without_data_is_not_listed(
+    new_service, way, labels
+) -> None:
+    async with new_service() as service:
+        await serve_person(service, way, labels)
+        assert await left_by_erase(service, "carl") == []
+
+
+async def test_confirming_the_journal_keeps_the_parts_of_continued_runs(new_service) -> None:
+    async with new_service() as service:
+        await serve_person(service, "child", {})
+        receipt = await service.erase("carl", {"rows": "facts.id"}, confirmed=["journal"])
+        assert receipt.journal == 0 and "has continued as new" in receipt.left[0]
+        assert (await service.erase("carl", {"rows": "facts.id"}, checked=["journal"])).is_complete
 
 
 @pytest.mark.parametrize("child_id", [None, "chosen"])

@@ -158,6 +158,12 @@ async def _write_letter(tx: Any, text: str) -> None:
     tx.on("files").put(f"letters/{text[6:-1]}", text)
 
 
+async def _draft_letter(text: str) -> None:
+    draft = durable.Draft("A letter")
+    await draft.add(_write_letter, text)
+    await draft.apply()
+
+
 @durable.workflow
 async def ask_agent(token: str, who: Any) -> None:
     await _UNRECORDED["agent"].run(_UNRECORDED[token])
@@ -193,15 +199,44 @@ async def visit(where: str, token: str, secret: str, who: Any = None, customer: 
     elif where == "traceback of a retried error":
         await fail_once(token)
     elif where == "draft":
-        draft = durable.Draft("A letter")
-        await draft.add(_write_letter, secret)
-        await draft.apply()
+        await _draft_letter(secret)
     elif where == "message":
         await durable.receive("go")
     elif where == "children":
         await child(secret, 1)
     elif where == "generation":
         await durable.continue_as_new(visit, "nowhere", token, secret, value)
+
+
+@durable.workflow
+async def serve(where: str, served: int = 0, last: str = "") -> None:
+    """Pass on the text of a message, and delete the history that has the message."""
+    if served:
+        return
+    _, text = await durable.receive("order")
+    if where == "transaction":
+        async with durable.transaction() as tx:
+            await _write_letter(tx, text)
+    elif where == "start":
+        async with durable.transaction() as tx:
+            tx.start_workflow(visit, "nowhere", "", text, id=f"after{text[6:-1]}")
+    elif where == "child":
+        await child(text, 1)
+    elif where == "named child":
+        await child.options(id=f"child{text[6:-1]}")(text, 0)
+    elif where == "draft":
+        await _draft_letter(text)
+    elif where == "stream":
+        await durable.publish("letters", text)
+    await durable.continue_as_new(serve, where, 1, text * (where == "arguments"))
+
+
+@durable.workflow(key="key", replace=True)
+async def refresh(key: str, text: str) -> None:
+    if text:
+        await child(text, 0)
+        await durable.receive("go")
+        await durable.receive("never")
 
 
 @durable.workflow
@@ -216,6 +251,15 @@ async def _look_up(request: Any) -> None:
 
 def _embed(texts: list[str]) -> list[list[float]]:
     return [[1.0, len(text)] for text in texts]
+
+
+def markers_in(texts: dict[str, str]) -> dict[str, set[str]]:
+    return {name: it for name, text in texts.items() if (it := set(re.findall(MARKER, text)))}
+
+
+def drafts_in(record: str, texts: dict[str, str]) -> list[str]:
+    """Return the content of the drafts that a record refers to."""
+    return [texts.get(f"drafts/{id}", "") for id in set(re.findall("[0-9a-f]{32}", record))]
 
 
 class World:
@@ -237,7 +281,7 @@ class World:
         stores = {"rows": self.rows, "facts": self.facts, "files": FileStore(folder / "files")}
         stores["ledger"], more = (
             self.ledger,
-            {"workflows": [visit, child, remind, digest, ask_agent]},
+            {"workflows": [visit, child, serve, refresh, remind, digest, ask_agent]},
         )
         stores["desk"] = desk = Participant("desk")
         desk.operation("look up")(_look_up)
@@ -294,13 +338,17 @@ class World:
                     location = f"store/{name}/{table['name']}"
                     if "draft" in table["name"]:
                         location = f"drafts/{row.get('draft') or row['id']}"
-                    elif str(row.get("id")).endswith("-node"):
+                    elif table["name"] == "memory":
                         location = f"store/{name}/{row['id']}"
                     texts[location] += repr(row)
         return texts
 
     async def markers(self) -> dict[str, set[str]]:
-        """Return the markers in each location, named as in a receipt."""
+        """Return the markers in each location."""
+        return markers_in(await self.texts())
+
+    async def texts(self) -> dict[str, str]:
+        """Return the content of each location, named as in a receipt."""
         texts = await self.rows_by_location()
         for path in (self.folder / "files").rglob("*"):
             key = path.relative_to(self.folder / "files").as_posix()
@@ -317,7 +365,7 @@ class World:
         for it in await self.service.schedules():
             id = schedule_id(it.id)
             texts[f"journal/{id}"] = await self.record(id)
-        return {name: it for name, text in texts.items() if (it := set(re.findall(MARKER, text)))}
+        return texts
 
     def stored_markers(self) -> dict[str, set[str]]:
         """Return the markers in the bytes of each file, and in a dump of the server."""
@@ -357,7 +405,9 @@ class World:
                     if schedule_id(it.id) == rest and it.id.startswith(f"h{person.number}n"):
                         await self.service.get_schedule(it.id).delete()
             elif kind == "journal":
-                is_own = person.owns(await self.record(rest))
+                texts = await self.rows_by_location()
+                texts[location] = await self.record(rest)
+                is_own = person.owns(texts[location] + "".join(drafts_in(texts[location], texts)))
             elif kind == "events":
                 is_own = rest.startswith(f"h{person.number}n")
             elif kind == "drafts":
@@ -534,6 +584,29 @@ async def debounced(world: World, person: Person) -> None:
     await first.send("news", person.marker())
 
 
+async def continued(world: World, person: Person) -> None:
+    """Only a deleted history names the person, unless the run has a label."""
+    places = ["transaction", "start", "child", "named child", "draft", "stream", "arguments"]
+    labels = {"subject": str(person.subject)} if person.random.random() < 0.5 else {}
+    workflow, where = serve.options(labels=labels), person.random.choice(places)
+    started = await world.service.start_workflow(workflow, where, id=person.new_id())
+    await started.send("order", [person.value(), person.marker()])
+    await started.result(PATIENCE)
+
+
+async def replaced(world: World, person: Person) -> None:
+    """A run that only a message links to the person is cancelled by one that has no data."""
+    start, key = world.service.start_workflow, person.new_id()
+    first = await start(refresh, key, person.marker(), id=person.new_id())
+    await first.send("go", [person.value(), person.marker()])
+
+    async def has_received() -> bool:
+        return "never" in str(await first.describe())
+
+    await until(has_received, "the run has received the message")
+    await (await start(refresh, key, "", id=person.new_id())).result(PATIENCE)
+
+
 async def schedule(world: World, person: Person) -> None:
     arguments = person.value(), person.marker()
     await world.service.schedule(remind, *arguments, id=person.new_id(), every_seconds=86_400)
@@ -703,7 +776,17 @@ async def pydantic_ai(world: World, person: Person) -> None:
 
 SHOP_WAYS = [
     *(customer, reference, coordination, saga, purchase, run, run, run, passed_on),
-    *(debounced, schedule, events, aggregate, draft, reverted_draft),
+    *(
+        continued,
+        continued,
+        debounced,
+        replaced,
+        schedule,
+        events,
+        aggregate,
+        draft,
+        reverted_draft,
+    ),
 ]
 MEMORY_WAYS = [fact, forgotten_fact, derived_fact, drafted_fact, document, run]
 AGENT_WAYS = [conversation, session, langchain, llama_index, pydantic_ai]

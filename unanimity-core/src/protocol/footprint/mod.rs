@@ -1,19 +1,21 @@
 //! The application's data in each record of a journal, so that an erasure overlooks none of it.
 //!
 //! `subject` decides whether a value mentions a person, `ids` whether it has one of their ids, and
-//! `changes` says where an operation has written.
+//! `changes` says where an operation has written. `generations` finds what outlives a history.
 //!
 //! Invariant: the patterns in this file have no `..` and no catch-all arm. A new record, entry,
 //! message or field therefore does not compile until it is added here. Bind it to `_` only if it
 //! cannot hold data that the application has chosen at run time.
 
 mod changes;
+mod generations;
 mod ids;
 mod subject;
 
 use std::borrow::Cow;
 
 pub use changes::{Change, Fate, Progress, Syntaxes, texts_in};
+pub use generations::EarlierGenerations;
 pub use ids::Ids;
 pub use subject::{Mention, Subject, is_short_number};
 
