@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 from ._base.forks import cached_property
 from ._base.log import logger
+from ._coordination.retries import retry
 from ._exceptions import ConfigError, InvalidRequest, InvalidUse, TransactionAborted
 from ._stores.upcasting import SCHEMA_VERSION, latest_version, tagged_data, upcast
 from ._types import CoordinationType
@@ -354,7 +355,8 @@ class Aggregates(Generic[_Aggregate]):
         state. It must therefore have no side effects other than changing the aggregate.
         """
         arguments = Arguments(args, named)
-        while True:
+
+        async def attempt() -> _Result:
             aggregate = await self.get(stream_id)
             positional, keywords = arguments.as_given()
             result = function(aggregate, *positional, **keywords)
@@ -363,13 +365,14 @@ class Aggregates(Generic[_Aggregate]):
                 raise InvalidUse(
                     "change() does not support async functions; use get() and save() instead"
                 )
-            try:
-                await self.save(aggregate)
-            except TransactionAborted as error:
-                if error.code != _VERSION_CONFLICT:
-                    raise
-                continue
+            await self.save(aggregate)
             return result
+
+        async def recover(error: Exception) -> None:
+            if not (isinstance(error, TransactionAborted) and error.code == _VERSION_CONFLICT):
+                raise error
+
+        return await retry(attempt, recover)
 
     def _apply_stored(self, aggregate: _Aggregate, changes: _Changes, found: Event) -> None:
         effect = self._effects.get(found.event_type)

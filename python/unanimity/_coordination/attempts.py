@@ -8,10 +8,9 @@ attempt.
 
 from __future__ import annotations
 
-import asyncio
-import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
@@ -26,6 +25,7 @@ from .._exceptions import (
 )
 from .._types import CoordinationResult, Outcome
 from .._values.capture import snapshot
+from .retries import Backoff, Recover, retry
 
 if TYPE_CHECKING:
     from .service import ServiceCore
@@ -39,6 +39,7 @@ ANSWER_KEY = RESULT_KEY
 COMMITTED_BEFORE = "transaction.aborted.committed_before"
 _BACKOFF_SECONDS = (0.01, 1.0)
 _LOCK_ATTEMPTS = 10
+_LOCK_SECONDS = (0.2, 0.5)
 _RETRIED_ERRORS = (TransactionAborted, TransactionInDoubt, LockError)
 
 
@@ -71,37 +72,49 @@ class Attempts:
         self._remaining = limit
         self._options = snapshot(options)
         self._number = 1
-        self._backoff = _BACKOFF_SECONDS[0]
+        self._backoff = Backoff(*_BACKOFF_SECONDS)
         self.answer: Any = None
         """The function's return value in the committed attempt, as recorded."""
-        self._is_recorded = False
+        self.is_committed = False
+        """Whether an attempt was found in the journal to have committed."""
 
     def _next_id(self) -> str:
         return attempt_id(self._id, self._number)
 
-    async def has_committed(self) -> bool:
-        """Whether an attempt has committed. Waits for attempts that are still running."""
-        while (result := await self._service._status_of(self._next_id())) is not None:
-            if await self._resolve_attempt(result):
-                return True
-        return False
+    async def read_earlier(self) -> None:
+        """Find out whether an attempt has committed. Waits for attempts that are still running."""
+        while not self.is_committed and (result := await self._status()) is not None:
+            await self._follow(result)
 
-    async def _resolve_attempt(self, result: CoordinationResult) -> bool:
-        """Whether this attempt has committed. If it was aborted, advance to the next id."""
+    async def run(
+        self, attempt: Callable[[], Awaitable[None]], recover: Recover | None = None
+    ) -> None:
+        """Call `attempt` until one has committed. `recover` may wrap the method of that name."""
+
+        async def unless_committed() -> None:
+            if not self.is_committed:
+                await attempt()
+
+        await retry(unless_committed, recover or self.recover)
+
+    async def _status(self) -> CoordinationResult | None:
+        return await self._service._status_of(self._next_id())
+
+    async def _follow(self, result: CoordinationResult) -> None:
+        """Read the answer of an attempt that has committed, or else advance to the next id."""
         if result.outcome is Outcome.UNKNOWN:
             result = await self._service._end_of(result.coordination_id)
         if result.outcome is Outcome.ABORTED and result.code != COMMITTED_BEFORE:
             self._number += 1
-            return False
+            return
         result.raise_for_state()
         record = await self._service.describe(result.coordination_id)
         self.answer = None if record is None else record.metadata.get(ANSWER_KEY)
-        self._is_recorded = True
-        return True
+        self.is_committed = True
 
     def answer_of(self, work: Callable[..., Any]) -> Any:
         """Return the result of the committed attempt, decoded by the annotation of `work`."""
-        if not self._is_recorded:
+        if not self.is_committed:
             return self.answer
         from .._values.calls import read_result
 
@@ -126,23 +139,20 @@ class Attempts:
             request = transaction._request
             request.metadata = {**request.metadata, ANSWER_KEY: answer}
 
-    async def has_committed_after(self, error: UnanimityError) -> bool:
-        """Whether an attempt committed despite `error`. Re-raises if no retry is allowed."""
-        is_conflict = error.code == "request.conflict"
+    async def recover(self, error: Exception) -> None:
+        """Find the attempt that has committed despite `error`, wait for the next, or re-raise."""
+        is_conflict = isinstance(error, UnanimityError) and error.code == "request.conflict"
         if is_misuse(error) or not (is_conflict or isinstance(error, _RETRIED_ERRORS)):
             raise error
-        result = await self._service._status_of(self._next_id())
-        if result is not None:
+        if (result := await self._status()) is not None:
             # The result belongs to this attempt, or to another process retrying the same id.
-            if await self._resolve_attempt(result):
-                return True
+            await self._follow(result)
         elif isinstance(error, TransactionAborted) and not error.retryable:
             raise error
-        if self._remaining <= 0:
-            raise error
-        await asyncio.sleep(self._backoff * random.uniform(0.5, 1))
-        self._backoff = min(2 * self._backoff, _BACKOFF_SECONDS[1])
-        return False
+        if not self.is_committed:
+            if self._remaining <= 0:
+                raise error
+            await self._backoff.sleep()
 
 
 class IdLock:
@@ -155,20 +165,21 @@ class IdLock:
         self._lock: ServiceLock | None = None
 
     async def __aenter__(self) -> IdLock:
-        left = _LOCK_ATTEMPTS
-        while True:
+        failures, backoff = count(1), Backoff(*_LOCK_SECONDS)
+
+        async def acquire() -> ServiceLock:
             lock = self._service.lock(self._name, timeout_seconds=None)
-            try:
-                await lock.__aenter__()
-            except LockError:
-                # The process that hosted the lock table may have died.
-                left -= 1
-                if not left:
-                    raise
-                await asyncio.sleep(_BACKOFF_SECONDS[1] * random.uniform(0.1, 0.5))
-            else:
-                self._lock = lock
-                return self
+            await lock.__aenter__()
+            return lock
+
+        async def recover(error: Exception) -> None:
+            # The process that hosted the lock table may have died.
+            if not isinstance(error, LockError) or next(failures) == _LOCK_ATTEMPTS:
+                raise error
+            await backoff.sleep()
+
+        self._lock = await retry(acquire, recover)
+        return self
 
     async def __aexit__(self, *error: object) -> None:
         assert self._lock is not None, "__aexit__ is only called after __aenter__"

@@ -31,7 +31,7 @@ from .._config import CoordinationConfig, as_config, settings_of
 from .._consensus import IConsensusService
 from .._engine import HELD_LOCKS_KEY
 from .._events import IEventBus
-from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed, UnanimityError
+from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed
 from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable
 from .._locks.lent import is_any_lent, lent_to
@@ -647,21 +647,19 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         """
         options = {"timeout_seconds": timeout_seconds, "metadata": metadata}
         tries = Attempts(self, coordination_id, attempts, options)
+
+        async def attempt() -> None:
+            async with tries.transaction() as tx:
+                if not isawaitable(begun := work(tx)):
+                    raise TypeError(
+                        f"retry() requires an async function, got {work!r}; define it with "
+                        "`async def`"
+                    )
+                tries.record_answer(tx, work, await begun)
+
         async with IdLock(self, coordination_id):
-            has_committed = await tries.has_committed()
-            while not has_committed:
-                try:
-                    async with tries.transaction() as tx:
-                        begun = work(tx)
-                        if not isawaitable(begun):
-                            raise TypeError(
-                                f"retry() requires an async function, got {work!r}; define it "
-                                "with `async def`"
-                            )
-                        tries.record_answer(tx, work, await begun)
-                    has_committed = True
-                except UnanimityError as error:
-                    has_committed = await tries.has_committed_after(error)
+            await tries.read_earlier()
+            await tries.run(attempt)
         answer: _Answer = tries.answer_of(work)
         return answer
 

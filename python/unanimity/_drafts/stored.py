@@ -10,13 +10,9 @@ transaction under the draft's lock, and can be repeated; the changes commit toge
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta, timezone
-from itertools import count
-from random import random
-from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._audit.draft_tables import (
@@ -30,8 +26,9 @@ from .._audit.draft_tables import (
 )
 from .._base.times import sortable_time
 from .._coordination.internals import Internals, TransactionInternals
+from .._coordination.retries import REJECTIONS, Conflicts, retry
 from .._engine import DRAFT_KEY, values_from_json, values_to_json
-from .._exceptions import ConfigError, InvalidRequest, TransactionAborted, UnanimityError
+from .._exceptions import ConfigError, InvalidRequest, TransactionAborted
 from .._facts.marks import ERASURE_KEY
 from .._tables import Operation
 from .._types import Outcome
@@ -51,11 +48,7 @@ Row = dict[str, Any]
 OPEN_STATES = ("collecting", "pending", "approved")
 STATES = (*OPEN_STATES, "applied", "rejected", "expired", "cancelled", "outdated", "erased")
 _BYTES_MAX = 32 << 20
-_DEADLOCKS = ("lock.deadlock", "transaction.aborted.deadlock")
-_REJECTIONS = ("transaction.aborted.vote", "transaction.aborted.last_resource")
-# A store also rejects a transaction that conflicts with a concurrent one.
 _REJECTIONS_MAX = 3
-_PAUSE_SECONDS = 0.02
 
 
 def state_of(row: Row) -> str:
@@ -143,17 +136,14 @@ class StoredDraft:
     ) -> _Result:
         """Call `work` with the locked row, and again after a conflict."""
         metadata = {DRAFT_KEY: True} if may_apply else None
-        deadline, rejections = monotonic() + Internals(self.service).default_timeout, count(1)
-        while True:
-            try:
-                async with self.service.transaction(metadata=metadata) as tx:
-                    await self._lock(tx)
-                    return await work(tx, await self.read())
-            except UnanimityError as error:
-                is_conflict = error.code in _REJECTIONS and next(rejections) < _REJECTIONS_MAX
-                if not (is_conflict or error.code in _DEADLOCKS) or monotonic() > deadline:
-                    raise
-            await asyncio.sleep(_PAUSE_SECONDS * (1 + random()))
+
+        async def attempt() -> _Result:
+            async with self.service.transaction(metadata=metadata) as tx:
+                await self._lock(tx)
+                return await work(tx, await self.read())
+
+        seconds = Internals(self.service).default_timeout
+        return await retry(attempt, Conflicts(seconds, _REJECTIONS_MAX, REJECTIONS).recover)
 
     async def add(
         self, position: int, function: Callable[[DraftTransaction], Awaitable[Any]]
@@ -283,7 +273,7 @@ class StoredDraft:
         except _Outdated as error:
             [keys] = error.args
         except TransactionAborted as error:
-            is_rejected = error.code in _REJECTIONS and not is_temporary(error)
+            is_rejected = error.code in REJECTIONS and not is_temporary(error)
             if not is_rejected or not (keys := (await self.content()).rejected_by(error)):
                 raise
         return await self._transition(lambda tx, row: work(tx, row, keys))

@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from random import random
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._exceptions import DeadlockDetected, InvalidRequest, TransactionAborted
+from .._coordination.retries import Conflicts, retry
+from .._exceptions import InvalidRequest, TransactionAborted
 from .._facts.links import FACT
 from .._facts.marks import NOTED_IDS
 from .._facts.provenance import document_of
@@ -43,8 +43,9 @@ Make = Callable[[Any], Awaitable[Edit | None]]
 
 _Answer = TypeVar("_Answer")
 _NO_LINKS = LinkArguments()
+_VOTE = "transaction.aborted.vote"
 # The abort codes that a conflicting change can cause, which are worth a retry.
-_TRANSIENT_CODES = ("transaction.aborted.vote", "transaction.aborted.deadlock")
+_TRANSIENT_CODES = (_VOTE, "transaction.aborted.deadlock")
 
 
 class Editor:
@@ -102,20 +103,13 @@ class Editor:
 
     async def atomically(self, work: Callable[[Transaction], Awaitable[_Answer]]) -> _Answer:
         """Change several facts atomically with `work(tx)`, which is retried after a conflict."""
-        tries, deadline = 0, monotonic() + self._stores.patience
-        while True:
-            try:
-                async with self._stores.service.transaction() as tx:
-                    answer = await work(tx)
-                return answer
-            except (TransactionAborted, DeadlockDetected) as error:
-                # A program that bypasses this journal may have changed a fact.
-                is_deadlock = error.code.endswith(".deadlock")
-                tries += not is_deadlock
-                is_passing = is_deadlock or error.code in _TRANSIENT_CODES
-                if not is_passing or tries == TRIES_MAX or monotonic() > deadline:
-                    raise
-            await asyncio.sleep(PAUSE_SECONDS * (tries + random()))
+
+        async def attempt() -> _Answer:
+            async with self._stores.service.transaction() as tx:
+                return await work(tx)
+
+        # A program that bypasses this journal may have changed a fact.
+        return await retry(attempt, Conflicts(self._stores.patience, TRIES_MAX, [_VOTE]).recover)
 
     async def within(
         self, tx: Transaction | None, work: Callable[[JoinedTransaction], Awaitable[_Answer]]

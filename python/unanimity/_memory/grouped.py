@@ -16,14 +16,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
+from .._coordination.retries import REJECTIONS
 from .._exceptions import InvalidRequest, TransactionAborted
 
 Operation = dict[str, Any]
 _CHANGES_MAX = 64
 # The next group starts after this delay, even if the previous one is still running.
 _WAIT_SECONDS = 0.5
-# Errors that a single change can cause, as opposed to timeouts and outages.
-_REJECTION_CODES = ("transaction.aborted.vote", "transaction.aborted.last_resource")
 
 
 @dataclass(eq=False)
@@ -129,6 +128,7 @@ class GroupedChanges:
 
 
 def _is_rejection(error: BaseException | None) -> bool:
+    """Whether a single change can have caused an error, unlike a timeout or an outage."""
     if isinstance(error, TransactionAborted):
-        return error.code in _REJECTION_CODES
+        return error.code in REJECTIONS
     return isinstance(error, InvalidRequest)

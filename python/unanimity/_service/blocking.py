@@ -417,10 +417,9 @@ class _IdLock(BlockingContext, async_class=IdLock):
 
 
 class _Attempts(Blocking, async_class=Attempts):
-    has_committed = blocking(Attempts.has_committed)
-    has_committed_after = blocking(Attempts.has_committed_after)
+    read_earlier = blocking(Attempts.read_earlier)
+    recover = blocking(Attempts.recover)
     transaction = plain(Attempts.transaction, Transaction)
-    answer = Attribute[Any]()
 
 
 class _Reading(Blocking, async_class=Reading):
@@ -582,8 +581,9 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
             Attempts(self._async, coordination_id, attempts, options), self._loop_source
         )
         with _IdLock.wrap(IdLock(self._async, coordination_id), self._loop_source):
-            has_committed = tries.has_committed()
-            while not has_committed:
+            tries.read_earlier()
+            # `Attempts.run` would call `work` in the thread of the service's event loop.
+            while not tries._async.is_committed:
                 try:
                     with tries.transaction() as tx:
                         answer = work(tx)
@@ -593,9 +593,9 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
                                 "it with `def`"
                             )
                         tries._async.record_answer(tx._async, work, answer)
-                    has_committed = True
+                    break
                 except UnanimityError as error:
-                    has_committed = tries.has_committed_after(error)
+                    tries.recover(error)
         found: _Answer = tries._async.answer_of(work)
         return found
 

@@ -7,7 +7,7 @@ run again after a crash; an abandoned attempt cannot begin afterwards.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -15,6 +15,7 @@ from threading import Event
 from typing import TYPE_CHECKING, Any
 
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
+from .._coordination.retries import Backoff
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._runtime.bridge import in_step_thread
 from .._runtime.cleanup import run_to_completion
@@ -121,8 +122,11 @@ async def _run(worker: Worker, task: Task) -> None:
         await _attempt(service, tries.transaction(), do, record)
 
     try:
-        if task.attempt == 1 or not await _was_committed(service, task, tries):
-            await _until_committed(service, task, tries, attempt)
+        if task.attempt != 1:
+            if await _is_foreign(service, task.id, task):
+                raise id_is_taken(task.id)
+            await tries.read_earlier()
+        await tries.run(attempt, partial(_recover, service, task, tries, Backoff(*_OUTAGE_SECONDS)))
     except _OtherStore as error:
         return worker.hold(task, str(error))
     except Exception as error:
@@ -151,12 +155,6 @@ def _without_code(worker: Worker, task: Task) -> None:
     task.completed({"stopped": ABANDONED}, worker.workflows.limits[1])
 
 
-async def _was_committed(service: ServiceCore, task: Task, tries: Attempts) -> bool:
-    if await _is_foreign(service, task.id, task):
-        raise id_is_taken(task.id)
-    return await tries.has_committed()
-
-
 def _recorded_result(work: Any, result: Any) -> Any:
     try:
         return work.record_result(result)
@@ -165,32 +163,19 @@ def _recorded_result(work: Any, result: Any) -> Any:
         raise InvalidUse(str(problem)) from problem
 
 
-async def _until_committed(
-    service: ServiceCore, task: Task, tries: Attempts, attempt: Callable[[], Awaitable[None]]
+async def _recover(
+    service: ServiceCore, task: Task, tries: Attempts, outage: Backoff, error: Exception
 ) -> None:
-    """Retry until an attempt commits. Raises any error that is not transient."""
-    pause = _OUTAGE_SECONDS[0]
-    while True:
-        try:
-            if await _has_committed(service, task, tries, attempt):
-                return
-        except Exception as error:
-            if requested_delay(error) is not None or not is_temporary(error):
-                raise
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _OUTAGE_SECONDS[1])
-
-
-async def _has_committed(
-    service: ServiceCore, task: Task, tries: Attempts, attempt: Callable[[], Awaitable[None]]
-) -> bool:
+    """Like `Attempts.recover`, but transient errors are retried without a limit."""
     try:
-        await attempt()
-    except UnanimityError as error:
-        if error.code == "request.conflict" and await _is_foreign(service, task.id, task):
+        is_conflict = isinstance(error, UnanimityError) and error.code == "request.conflict"
+        if is_conflict and await _is_foreign(service, task.id, task):
             raise id_is_taken(task.id) from error
-        return await tries.has_committed_after(error)
-    return True
+        await tries.recover(error)
+    except Exception as final:
+        if requested_delay(final) is not None or not is_temporary(final):
+            raise
+        await outage.sleep()
 
 
 async def _attempt(
