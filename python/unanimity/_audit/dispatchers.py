@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .._base.formatting import count_of
 from .._base.ids import mint
@@ -21,7 +20,7 @@ from .person import CERTAIN, Person
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
-    from .._engine import Coordinator, Trace
+    from .._engine import Trace
 
 __all__ = ["Dispatchers"]
 
@@ -45,7 +44,7 @@ class Dispatchers:
         traces = await self._person.find(run_ids) if run_ids else found
         traces = [it for it in traces if is_dispatcher(it.id)]
         for trace in traces:
-            await Internals(self._service).call_engine(partial(_compact, trace.id, request_id))
+            await Internals(self._service).notify(trace.id, COMPACT_TOPIC, request_id)
         ids = [it.id for it in traces if it.mention or it.has_id]
         if not ids:
             return []
@@ -69,7 +68,7 @@ class Dispatchers:
         internals = Internals(self._service)
         if internals.workflows is not None:
             return True
-        status: Any = await internals.call_engine(lambda it, future: it.journal_status(future))
+        status = await internals.journal_status()
         return len(status["instances_alive"]) > 1
 
     def _left(self, traces: list[Trace], request_id: str) -> list[str]:
@@ -98,7 +97,3 @@ class Dispatchers:
                 "them finish, then erase again"
             )
         return left
-
-
-def _compact(id: str, request_id: str, engine: Coordinator, future: asyncio.Future[bool]) -> None:
-    engine.runs().send(id, request_id, COMPACT_TOPIC, None, future)

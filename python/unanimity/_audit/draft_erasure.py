@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .._coordination.internals import Internals
 from .._engine import Change, is_short_number, values_from_json
@@ -15,10 +14,7 @@ from .keys import syntaxes_of
 from .person import CERTAIN, POSSIBLE, Person
 
 if TYPE_CHECKING:
-    from asyncio import Future
-
     from .._coordination.service import ServiceCore
-    from .._engine import Coordinator
     from .id_mentions import IdMentions
 
 __all__ = ["DraftErasure"]
@@ -141,11 +137,7 @@ class DraftErasure:
 
     async def _notify(self, run_id: str, topic: str) -> None:
         try:
-            await Internals(self._service).call_engine(partial(_send, run_id, topic))
+            await Internals(self._service).notify(run_id, topic, f"{topic} erased")
         except InvalidRequest as error:
             if error.code != "request.not_found":
                 raise
-
-
-def _send(run_id: str, topic: str, engine: Coordinator, future: Future[Any]) -> None:
-    engine.runs().send(run_id, f"{topic} erased", topic, None, future)

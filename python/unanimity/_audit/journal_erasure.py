@@ -140,7 +140,7 @@ class JournalErasure:
             if DRAFT_ORIGIN in trace.metadata and change.listed_as
         }
         for trace in filter(attrgetter("is_run"), traces):
-            records = await Internals(self._service).call_engine(partial(_read_run, trace.id))
+            records = await Internals(self._service).run_records(trace.id)
             calls = RunHistory(records).calls() if records else ()
             ids |= {it.arguments()["id"] for it in calls if it.name == _DRAFT_CREATION}
         return ids
@@ -371,10 +371,6 @@ def _has_own_statements(trace: Trace) -> bool:
     """Whether a coordination has written to tables, and is not one of a memory or an erasure."""
     is_ours = not trace.metadata.keys().isdisjoint((NOTED_IDS, CHECKPOINT_NOTE))
     return not is_ours and any(it.tables for it in trace.changes)
-
-
-def _read_run(id: str, engine: Coordinator, future: asyncio.Future[str | None]) -> None:
-    engine.runs().read(id, future)
 
 
 def _remove(

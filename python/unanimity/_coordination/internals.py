@@ -1,21 +1,23 @@
 """The internal interface of a service, for the add-ons of this package.
 
-Audits, the control endpoint, the console, `Memory`, the command line and the integrations use only
-this interface and the service's public methods, never its other private members.
+Workflows, audits, the control endpoint, the console, `Memory`, the command line and the
+integrations use only this interface and the service's public methods, never its private members.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from types import CoroutineType
 
     from .._engine import Coordinator
+    from .._history.records import CoordinationRecord
     from .._locks import IDistributedLockManager
-    from .._types import CoordinationRequest
+    from .._observe.tracing import Tracing
+    from .._types import CoordinationRequest, CoordinationResult
     from .protocols import ControlEndpoint, WorkflowHost
     from .service import ServiceCore
     from .transaction import Transaction
@@ -95,6 +97,11 @@ class Internals:
         return self._service._workflows
 
     @property
+    def tracing(self) -> Tracing | None:
+        """The tracer, if tracing is enabled and the service has started."""
+        return self._service._tracing
+
+    @property
     def draft_layers(self) -> dict[str, Any]:
         """The add-ons that record their own changes in drafts, by name."""
         return self._service._draft_layers
@@ -124,6 +131,46 @@ class Internals:
         """Call a method of the engine that completes a future, and wait for the result."""
         return await self._service._call_coordinator(call)
 
+    async def ready(self) -> Coordinator:
+        """Start the service if necessary, and return its engine."""
+        return self._service._coordinator_if_ready() or await self._service._ready()
+
+    def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:
+        """Submit a request to a started service, without listing it as active."""
+        service = self._service
+        assert service._coordinator is not None, "the service has started"
+        future, active_id = service._submit(service._coordinator, request, None)
+        service._forget(active_id)
+        return future
+
+    def note_rejection(self, result: CoordinationResult) -> None:
+        """Add a request to those that `rejections` reports."""
+        self._service._refusals.note(result)
+
+    def describe(self, id: str) -> Awaitable[CoordinationRecord | None]:
+        """Read a coordination's record, without what only its display needs."""
+        return self._service._describe(id)
+
+    def status_of(self, id: str) -> Awaitable[CoordinationResult | None]:
+        """Read the status of exactly this coordination, ignoring later attempts."""
+        return self._service._status_of(id)
+
+    def end_of(self, id: str) -> Awaitable[CoordinationResult]:
+        """Wait for exactly this coordination to finish, ignoring later attempts."""
+        return self._service._end_of(id)
+
+    async def journal_status(self) -> dict[str, Any]:
+        """Read the journal's counts and live processes, as the engine returns them."""
+        return await self.call_engine(lambda it, future: it.journal_status(future))
+
+    async def run_records(self, id: str) -> str | None:
+        """Read the records of a run, a queue or a schedule, as JSON."""
+        return await self.call_engine(lambda it, future: it.runs().read(id, future))
+
+    async def notify(self, run_id: str, topic: str, message_id: str) -> None:
+        """Send a message without a value, even if the service has no workflows."""
+        await self.call_engine(lambda it, to: it.runs().send(run_id, message_id, topic, None, to))
+
     async def history_rows(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
         """Read the coordinations that match a filter, as the engine returns them."""
         return await self._service._history_rows(filter, dict)
@@ -135,7 +182,7 @@ class Internals:
         return await self._service._dead_letter_rows(dict, limit, coordination_id)
 
     async def redrive_steps(
-        self, steps: Iterable[tuple[str, str | None]], reason: str | None
+        self, steps: Iterable[tuple[str, str | None]], reason: str | None = None
     ) -> int:
         """Retry parked steps, each identified by its operation id and coordination id."""
         return await self._service._redrive_steps(steps, reason)
@@ -168,6 +215,15 @@ class TransactionInternals:
     def request(self) -> CoordinationRequest:
         """The request that the transaction is building."""
         return self._tx._request
+
+    @property
+    def enlisted_store(self) -> str | None:
+        """The store whose connection has been enlisted, if any."""
+        return None if self._tx._enlisted is None else self._tx._enlisted.store
+
+    def abort_soon(self, reason: str) -> None:
+        """Request an abort without waiting, even if the transaction has no record yet."""
+        self._tx._service._abort_soon(self._tx.coordination_id, reason)
 
     def blocking(self) -> Any:
         """Return the transaction's synchronous wrapper, for use in another thread."""

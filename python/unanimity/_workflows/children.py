@@ -22,7 +22,7 @@ __all__ = ["work_on_child"]
 
 async def work_on_child(worker: Worker, task: Task) -> None:
     """Start, cancel or abort the child of a task, and respond."""
-    workflows, service = worker.workflows, worker.workflows.service
+    workflows, describe = worker.workflows, worker.workflows.internals.describe
     call = {CALL_KEY: task.call} if task.has_chosen_id else {}
     if task.purpose == "attempt":
         called = worker.target_of(task)
@@ -41,7 +41,7 @@ async def work_on_child(worker: Worker, task: Task) -> None:
         except InvalidRequest as error:
             if error.code != "request.conflict":
                 raise
-    child = await service._describe(task.id)
+    child = await describe(task.id)
     if (
         child is None
         or not is_part_of(child, task)
@@ -55,10 +55,10 @@ async def work_on_child(worker: Worker, task: Task) -> None:
             raise id_is_taken(task.id)
         return task.completed({"stopped": ABANDONED}, workflows.limits[1])
     if child.completed_at is not None:
-        return task.completed(await outcome_of(service._describe, child), workflows.limits[1])
+        return task.completed(await outcome_of(describe, child), workflows.limits[1])
     if task.purpose == "stop":
         reason = "the workflow that called it is no longer waiting for it"
         await workflows.send(task.id, CANCEL_TOPIC, reason, CANCEL_TOPIC)
     elif task.purpose == "abort":
-        await service.abort_coordination(task.id, "its run was aborted")
+        await workflows.service.abort_coordination(task.id, "its run was aborted")
     task.pending()

@@ -8,11 +8,12 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from .._base.times import utc_time, utc_time_or_none
 from .._base.workflow_names import NOBODY, is_asleep
+from .._coordination.internals import Internals
 from .._engine import KEYS_PREFIX, RunHistory, position_in_queue, queue_id
 from .._history.records import CoordinationRecord
 from .._values.credentials import secrets_in_value
@@ -49,33 +50,30 @@ def describe_with(reader: HistoryReader) -> Describe:
     return describe
 
 
-async def _records_in(service: ServiceCore, id: str) -> str | None:
-    records: Any = await service._call_coordinator(lambda it, future: it.runs().read(id, future))
-    return None if records is None else str(records)
-
-
 async def history_in(service: ServiceCore, run_id: str) -> RunHistory:
     """Read the history of a run through a service."""
-    return await history_of(service._describe, run_id, await _records_in(service, run_id))
+    return await history_of(
+        Internals(service).describe, run_id, await Internals(service).run_records(run_id)
+    )
 
 
 async def describe_in(service: ServiceCore, run: CoordinationRecord) -> WorkflowDescription:
     """Describe a run through a service."""
     history, roster = await history_in(service, run.coordination_id), None
-    name, host = run.operations[0]["type"], service._workflows
+    name, host = run.operations[0]["type"], Internals(service).workflows
     if run.completed_at is None and host is not None and name not in host.known:
-        is_served: bool = await service._call_coordinator(
+        is_served: bool = await Internals(service).call_engine(
             lambda it, future: it.runs().has_worker(name, False, future)
         )
         roster = None if is_served else Roster(frozenset())
     processes = _processes.get(service, {})
     if _is_owned(run) and run.owner not in processes:
-        status: Any = await service._call_coordinator(lambda it, future: it.journal_status(future))
+        status = await Internals(service).journal_status()
         processes = _processes[service] = {run.owner: run.owner, **status["processes"]}
     found = _description(run, history, {run.owner} - {NOBODY}, roster, processes)
     if found.queue is None:
         return found
-    queue = await _records_in(service, queue_id(found.queue))
+    queue = await Internals(service).run_records(queue_id(found.queue))
     return await asyncio.to_thread(_with_position, found, queue)
 
 

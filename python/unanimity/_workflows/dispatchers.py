@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
+from .._coordination.internals import Internals
 from .._engine import COMPACT_TOPIC, KEYS_PREFIX, QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, schedule_in
 from .._views.model import Facts, State, Table, View
 from .._views.viewed import Viewed
@@ -203,7 +204,7 @@ async def _rows(service: ServiceCore, kind: str) -> list[dict[str, Any]]:
 
 async def read_schedule(service: ServiceCore, stored_id: str) -> ScheduleSummary | None:
     """Read a schedule by its id in the journal."""
-    records: Any = await service._call_coordinator(lambda it, to: it.runs().read(stored_id, to))
+    records = await Internals(service).run_records(stored_id)
     return schedule_of(records)
 
 

@@ -122,7 +122,7 @@ class Driver:
     @property
     def tracing(self) -> Tracing | None:
         """The spans of the service."""
-        return self._workflows.service._tracing
+        return self._workflows.internals.tracing
 
     def activate(self, activation: Activation, jobs: list[tuple[Any, ...]]) -> None:
         """Schedule the delivery of the jobs."""
@@ -203,8 +203,8 @@ class Driver:
                 is_child = self.parent_id is not None
                 options = completed_options(self.workflow, options, arguments, is_child=is_child)
             run.options = options
-        if service._tracing is not None:
-            run.traced = service._tracing.context_of_run(self.run_id, activation.context)
+        if (tracing := self._workflows.internals.tracing) is not None:
+            run.traced = tracing.context_of_run(self.run_id, activation.context)
         if job[0] == "start":
             run.begin(arguments)
         else:

@@ -48,7 +48,7 @@ class CallFailure:
         )
         name = f"{task.name or 'transaction'}()"
         self.name = f"the compensation of {name}" if task.is_compensation else name
-        tracing = worker.workflows.service._tracing
+        tracing = worker.workflows.internals.tracing
         if tracing is not None and task.kind == "step":
             tracing.fail_current(self.report)
 

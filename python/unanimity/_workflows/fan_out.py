@@ -174,7 +174,7 @@ class ChildRun(Generic[_Result]):
         workflows, task = CURRENT_TASK.get()
         for poll in range(_START_POLLS):
             with _retrying_outages():
-                record = await workflows.service._describe(self.id)
+                record = await workflows.internals.describe(self.id)
             if record is not None:
                 return is_part_of(record, task)
             if self._task.done():

@@ -58,7 +58,7 @@ class WorkflowRun(Generic[_Result]):
         The error has the recorded traceback as its last cause. Raises `asyncio.TimeoutError` after
         `timeout` seconds; the run continues. The wait outlasts an outage of the journal.
         """
-        service = self._workflows.service
+        describe = self._workflows.internals.describe
         until = None if timeout is None else monotonic() + timeout
         left, run_id = timeout, self.id
         while True:
@@ -66,13 +66,13 @@ class WorkflowRun(Generic[_Result]):
                 ended, returned = await self._workflows.returned_by(run_id, left)
                 if returned:
                     return cast(_Result, returned[0])
-                record = await service._describe(run_id)
+                record = await describe(run_id)
                 if record is not None and record._run is not None and record._run["joined"]:
                     run_id = record._run["joined"]
                     left = None if until is None else max(0.0, until - monotonic())
                     continue
                 is_over = record is not None and record.completed_at is not None
-                outcome = await outcome_of(service._describe, record) if record and is_over else {}
+                outcome = await outcome_of(describe, record) if record and is_over else {}
             except asyncio.TimeoutError as error:
                 if timeout is None or error.args:
                     raise
@@ -114,7 +114,7 @@ class WorkflowRun(Generic[_Result]):
     async def describe(self) -> WorkflowDescription:
         """Return the state of the run, what it is waiting for, its steps and its messages."""
         service = self._workflows.service
-        record = await service._describe(self.id)
+        record = await self._workflows.internals.describe(self.id)
         if record is None or record._run is None:
             raise InvalidRequest(f"there is no run '{self.id}'", code="request.not_found")
         return await describe_in(service, record)

@@ -59,7 +59,7 @@ class Inbox(IStorageStore):
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Apply the recorded operations. This is idempotent: the record determines all ids."""
-        record = await self._workflows.service._describe(transaction_id)
+        record = await self._workflows.internals.describe(transaction_id)
         operations = [] if record is None else record.operations
         own = [it for it in operations if it["store"] == self.store_name]
         workflows, at = self._workflows, None

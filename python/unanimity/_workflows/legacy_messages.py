@@ -12,6 +12,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import INBOX_STORE, RUN_KEY
+from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest
 from .._types import CoordinationRequest, CoordinationType, Outcome
 
@@ -34,7 +35,7 @@ async def send_to_older_release(
 ) -> bool:
     """Store a message in the old format. Returns False if the run has finished."""
     service = workflows.service
-    state = await service._status_of(run_id)
+    state = await Internals(service).status_of(run_id)
     if state is None:
         raise InvalidRequest(f"there is no run '{run_id}'", code="request.not_found")
     if state.outcome is not Outcome.UNKNOWN:
@@ -43,7 +44,7 @@ async def send_to_older_release(
     operations = [{"store": INBOX_STORE, "type": "message", **fields}]
     for number in count():
         id, kind = f"{run_id}//inbox/{number}", CoordinationType.EVENTUAL_CONSISTENCY
-        if await service._status_of(id) is not None:
+        if await Internals(service).status_of(id) is not None:
             continue
         request = CoordinationRequest(
             id, kind, [INBOX_STORE], operations, _FOR_EVER, "eventual", {RUN_KEY: run_id}

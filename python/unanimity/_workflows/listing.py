@@ -16,6 +16,7 @@ from .._base.workflow_names import (
     is_dispatcher,
     store_name,
 )
+from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest
 from .._runtime.portions import taken
 from .._views.model import State, Table
@@ -174,7 +175,7 @@ async def list_runs(service: ServiceCore, chosen: dict[str, Any]) -> AsyncIterat
     """Like `find_runs`, through a service."""
     alive, wanted = None, chosen["wanted"]
     if "orphaned" in wanted:
-        status: Any = await service._call_coordinator(lambda it, future: it.journal_status(future))
+        status = await Internals(service).journal_status()
         alive = status["instances_alive"]
     async for row in list_rows(service, chosen):
         run = summary_of(row, alive)
@@ -198,7 +199,9 @@ def _visible(chosen: dict[str, Any], rows: list[dict[str, Any]]) -> list[dict[st
 
 
 async def _read_page(service: ServiceCore, page: dict[str, Any]) -> list[dict[str, Any]]:
-    rows: Any = await service._call_coordinator(lambda it, future: it.runs().list(page, future))
+    rows: Any = await Internals(service).call_engine(
+        lambda it, future: it.runs().list(page, future)
+    )
     return await taken(rows, dict)
 
 

@@ -17,6 +17,7 @@ from .._base.forks import cached_property
 from .._base.ids import mint
 from .._base.log import logger
 from .._base.workflow_names import WORKFLOW_KEY, store_name, workflows_in
+from .._coordination.internals import Internals
 from .._engine import (
     CANCEL_TOPIC,
     LABELS_KEY,
@@ -107,7 +108,8 @@ class Workflows:
         """The runs that the engine drives in this process."""
         # The runs that were awaited before they had a driver, each with its latest one.
         self._awaited: dict[str, list[Driver]] = {}
-        self.mistakes = Mistakes(lambda: service._journal_location() is None, self._parent_of)
+        self.internals = internals = Internals(service)
+        self.mistakes = Mistakes(lambda: internals.journal_location() is None, self._parent_of)
         self.settings = dict(SETTINGS)
         self.is_closing = self.has_skipped_time = self.was_cut_short = False
         self._background: set[asyncio.Task[None]] = set()
@@ -208,7 +210,7 @@ class Workflows:
         self, workflow: WorkflowFunction[..., Any], arguments: dict[str, Any], run_id: str
     ) -> bool:
         """Whether the id belongs to the same call, even if other code recorded it."""
-        record = await self.service._describe(run_id)
+        record = await self.internals.describe(run_id)
         first = record.operations[0] if record and WORKFLOW_KEY in record.metadata else {}
         if first.get("type") != workflow.name:
             return False
@@ -227,8 +229,7 @@ class Workflows:
         metadata: dict[str, Any],
     ) -> CoordinationResult:
         """Record a run with serialized arguments. The outcome is UNKNOWN unless it has finished."""
-        if self.service._coordinator_if_ready() is None:
-            await self.service._ready()
+        await self.internals.ready()
         if name not in self.known:
             # A service without workflows has not prepared the journal for runs.
             await is_older_release_running(self)
@@ -239,7 +240,7 @@ class Workflows:
             CoordinationRequest(run_id, kind, [store], [operation], _FOR_EVER, "session", metadata)
         )
         if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
-            self.service._refusals.note(result)
+            self.internals.note_rejection(result)
             result.raise_for_state()
         if name not in self.known and result.outcome is Outcome.UNKNOWN:
             await self.warn_unless_served(name)
@@ -258,13 +259,7 @@ class Workflows:
 
     def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:
         """Submit a request that needs no concurrency slot, to a service that has started."""
-        service = self.service
-        assert service._coordinator is not None, "the service has started"
-        future, active_id = self._context().run(
-            service._submit, service._coordinator, request, None
-        )
-        service._forget(active_id)
-        return future
+        return self._context().run(self.internals.submit, request)
 
     def run_of(self, run_id: str) -> WorkflowRun[Any]:
         """Return the handle of a run."""
@@ -276,7 +271,7 @@ class Workflows:
 
     def _can_start(self, name: str) -> bool:
         """Whether any process could execute a workflow. Only one can use a journal in memory."""
-        return name in self.known or self.service._journal != "memory:"
+        return name in self.known or self.internals.journal != "memory:"
 
     def checked(self, workflow: Any) -> WorkflowFunction[..., Any]:
         """Return a workflow that can be started, with its options, or raise `InvalidRequest`."""
@@ -320,8 +315,8 @@ class Workflows:
         run must not borrow the caller's locks.
         """
         context = _OF_RUNS.copy()
-        if self.service._tracing is not None:
-            self.service._tracing.carry_into(context)
+        if (tracing := self.internals.tracing) is not None:
+            tracing.carry_into(context)
         return context
 
     def in_background(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -346,11 +341,11 @@ class Workflows:
         The list is empty if the run finished in another process, or another caller took the result.
         """
         service = self.service
-        coordinator = service._coordinator_if_ready() or await service._ready()
+        coordinator = await self.internals.ready()
         driver = self.drivers.get(run_id)
         later = self._awaited.setdefault(run_id, []) if driver is None else []
         try:
-            if service._journal_location() is None:
+            if self.internals.journal_location() is None:
                 ended = await self.mistakes.unless_found(run_id, service.wait_for(run_id, timeout))
             elif timeout is None and driver is not None:
                 ended = await self.call(coordinator.wait_for, run_id)
@@ -377,8 +372,7 @@ class Workflows:
     async def deliver(self, run_id: str, topic: str, value: Any, message_id: str) -> bool:
         """Like `send`, for a message that was accepted before, possibly without today's limits."""
         value = plain(value, "the message")
-        if self.service._coordinator_if_ready() is None:
-            await self.service._ready()
+        await self.internals.ready()
         if topic in (CANCEL_TOPIC, RETRY_TOPIC):
             self.mistakes.forget(run_id)
         try:
@@ -394,7 +388,7 @@ class Workflows:
     async def cancel(self, run_id: str, reason: str) -> bool:
         """Cancel a run. Returns False if it has finished, or is parked after its pivot."""
         checked_text(reason, "reason")
-        record = await self.service._describe(checked_text(run_id, "run_id"))
+        record = await self.internals.describe(checked_text(run_id, "run_id"))
         if record is not None and record._run is not None and record._run["is_stuck"]:
             return False
         return await self.send(run_id, CANCEL_TOPIC, reason, CANCEL_TOPIC)
@@ -411,7 +405,7 @@ class Workflows:
         """Return why a transaction cannot send this message or start this run; None if it can."""
         if operation["type"] == "start":
             return await self._problem_of_start(operation)
-        record = await self.service._describe(operation["run"])
+        record = await self.internals.describe(operation["run"])
         is_run = record is not None and WORKFLOW_KEY in record.metadata
         return None if is_run else f"there is no run '{operation['run']}'"
 
@@ -419,7 +413,7 @@ class Workflows:
         name, run_id = operation["workflow"], operation["run"]
         if not self._can_start(name):
             return f"the workflow '{name}' is not registered with this service"
-        if await self.service._describe(run_id) is None:
+        if await self.internals.describe(run_id) is None:
             return None
         workflow = self.definition_of(name) or RemoteWorkflow(name)
         if await self._has_run(workflow, operation["arguments"], run_id):

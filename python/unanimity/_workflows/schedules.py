@@ -86,7 +86,7 @@ class Schedule:
                 raise
 
     async def _send(self, command: object) -> None:
-        await self._workflows.service._ready()
+        await self._workflows.internals.ready()
         # A service without workflows has not prepared the journal for runs.
         await is_older_release_running(self._workflows)
         await self._workflows.call(self._workflows.runs.command_schedule, self.id, command)

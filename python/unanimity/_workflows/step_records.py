@@ -10,6 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import RUN_KEY, call_in
+from .._coordination.internals import Internals
 from .._engine import RunHistory
 from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
@@ -47,12 +48,10 @@ async def step_in(service: ServiceCore, id: str) -> CoordinationRecord | None:
     """Return the record of the step with this id, if there is one."""
     if (call := call_in(id)) is None:
         return None
-    run: Any = await service._call_coordinator(lambda it, future: it.describe(call[0], future))
+    run: Any = await Internals(service).call_engine(lambda it, future: it.describe(call[0], future))
     if run is None or "run" not in run:
         return None
-    records: Any = await service._call_coordinator(
-        lambda it, future: it.runs().read(call[0], future)
-    )
+    records = await Internals(service).run_records(call[0])
     row = _row_of(id, run, records)
     return None if row is None else CoordinationRecord.from_engine(row)
 
@@ -88,7 +87,7 @@ async def resolve_step(
         return result_of_step(step)
     call = call_in(step.coordination_id)
     assert call is not None, "the record was found by this id"
-    await service._call_coordinator(
+    await Internals(service).call_engine(
         lambda it, future: it.runs().resolve_call(call, outcome, reason, future)
     )
     step = await _again(service, step)

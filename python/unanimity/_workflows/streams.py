@@ -96,7 +96,7 @@ class _Reader:
         self._hint = hint_of(Any if kind is None else kind)
 
     async def page(self, batch: int, after: int | None) -> dict[str, Any]:
-        await self.workflows.service._ready()
+        await self.workflows.internals.ready()
         read = self.workflows.runs.read_stream
         while True:
             page: dict[str, Any] | None
@@ -137,7 +137,7 @@ async def follow(
     if after is not None and (type(after) is not int or not 0 <= after <= _NO_BATCH):
         raise InvalidRequest(f"after must be the position of an item, or 0, got {after!r}")
     reader, batch, pause = _Reader(workflows, run_id, stream, kind), 0, _POLL_SECONDS_MIN
-    await workflows.service._ready()
+    await workflows.internals.ready()
     if not workflows.runs.is_enabled():
         # This makes a service without workflows listen to the journal.
         await workflows.call(workflows.runs.enable)
@@ -177,7 +177,7 @@ async def follow(
 
 async def _has_ended(reader: _Reader) -> bool:
     """Whether a coordination has finished without a history, as those of earlier releases did."""
-    record = await reader.workflows.service._describe(reader.run_id)
+    record = await reader.workflows.internals.describe(reader.run_id)
     if record is None or record._run is None:
         raise InvalidRequest(f"there is no run '{reader.run_id}'", code="request.not_found")
     return record.completed_at is not None and not record._run["is_recorded"]

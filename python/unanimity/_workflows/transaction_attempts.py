@@ -15,6 +15,7 @@ from threading import Event
 from typing import TYPE_CHECKING, Any
 
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
+from .._coordination.internals import Internals, TransactionInternals
 from .._coordination.retries import Backoff
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._runtime.bridge import in_step_thread
@@ -72,7 +73,7 @@ async def _committed(
     """Return the attempt that has committed. One that is still running is awaited or aborted."""
     for number in count(1):
         id = attempt_id(task.id, number)
-        state = await service._status_of(id)
+        state = await Internals(service).status_of(id)
         if state is None:
             break
         if state.outcome is Outcome.UNKNOWN:
@@ -80,16 +81,16 @@ async def _committed(
                 break
             if aborts:
                 await service.abort_coordination(id, ABANDONED)
-            state = await service._end_of(id)
+            state = await Internals(service).end_of(id)
         if state.outcome not in (Outcome.ABORTED, Outcome.REFUSED):
-            record = await service._describe(id)
+            record = await Internals(service).describe(id)
             if record is not None and is_part_of(record, task):
                 return record if record._known_decision == "COMMIT" else None
     return None
 
 
 async def _is_foreign(service: ServiceCore, id: str, task: Task) -> bool:
-    record = await service._describe(id)
+    record = await Internals(service).describe(id)
     return record is not None and not is_part_of(record, task)
 
 
@@ -104,12 +105,13 @@ async def _run(worker: Worker, task: Task) -> None:
     tries = Attempts(service, task.id, _ATTEMPTS, {"metadata": marks_of(task)})
 
     def record(tx: Transaction, result: Any) -> None:
+        own = TransactionInternals(tx)
         for store, reason in task.other_stores:
-            if store in (*tx._request.participating_stores, tx._enlisted and tx._enlisted.store):
+            if store in (*own.request.participating_stores, own.enlisted_store):
                 raise _OtherStore(reason)
-        if not tx._request.operations and tx._enlisted is None:
+        if not own.request.operations and own.enlisted_store is None:
             # A transaction that changes nothing still records its result.
-            add_to(tx._request, worker.workflow.store_name, "note", {})
+            add_to(own.request, worker.workflow.store_name, "note", {})
         tries.record(tx, {"value": None if is_compensation else _recorded_result(work, result)})
 
     async def attempt() -> None:
@@ -119,7 +121,7 @@ async def _run(worker: Worker, task: Task) -> None:
             do = work.to_undo(task.arguments(), task.result())
         else:
             do = work.to_do(task.arguments())
-        await _attempt(service, tries.transaction(), do, record)
+        await _attempt(tries.transaction(), do, record)
 
     try:
         if task.attempt != 1:
@@ -179,7 +181,6 @@ async def _recover(
 
 
 async def _attempt(
-    service: ServiceCore,
     tx: Transaction,
     function: Callable[[Any], Any],
     record: Callable[[Transaction, Any], None],
@@ -188,10 +189,10 @@ async def _attempt(
 
     def abort() -> None:
         # A transaction that is waiting for a lock has no record that the next task could find.
-        service._abort_soon(tx.coordination_id, ABANDONED)
+        TransactionInternals(tx).abort_soon(ABANDONED)
 
     if not is_async(function):
-        return await _attempt_in_thread(service, tx, function, record, abort)
+        return await _attempt_in_thread(tx, function, record, abort)
     try:
         async with tx:
             record(tx, await function(tx))
@@ -205,7 +206,6 @@ class _GivenUp(Exception):
 
 
 async def _attempt_in_thread(
-    service: ServiceCore,
     tx: Transaction,
     function: Callable[[Any], Any],
     record: Callable[[Transaction, Any], None],
@@ -215,7 +215,7 @@ async def _attempt_in_thread(
     is_given_up = Event()
 
     def in_thread() -> None:
-        with suppress(_GivenUp), service._blocking_transaction(tx) as blocking:
+        with suppress(_GivenUp), TransactionInternals(tx).blocking() as blocking:
             record(tx, function(blocking))
             if is_given_up.is_set():
                 raise _GivenUp

@@ -98,16 +98,16 @@ class Worker:
         )
 
     async def _convert(self, activation: Activation) -> None:
-        service = self.workflows.service
+        internals = self.workflows.internals
         try:
-            run = await convert(service._describe, activation.run_id, self.workflow.module)
+            run = await convert(internals.describe, activation.run_id, self.workflow.module)
             activation.converted(run.entries, run.next_call)
         finally:
             activation.interrupted()
         for step in run.parked:
             # The history has the parked step now, so its old record can finish.
             with suppress(InvalidRequest):
-                await service._redrive(step.steps[0].operation_id, step.coordination_id)
+                await internals.redrive_steps([(step.steps[0].operation_id, step.coordination_id)])
 
     def evict(self, token: int) -> None:
         """Drop the function of a run. Its calls continue."""
@@ -173,7 +173,7 @@ class Worker:
         CURRENT.set(step)
         CURRENT_KEY.set(key_of(task.run_id, task.path, task.generation))
         CURRENT_TASK.set((self.workflows, task))
-        tracing = self.workflows.service._tracing
+        tracing = self.workflows.internals.tracing
         work = await_like_request(handler(self, task)) if uses_django() else handler(self, task)
         try:
             if tracing is None:

@@ -13,7 +13,6 @@ PACKAGE = ROOT / "python" / "unanimity"
 SERVICE = (
     "_coordination/",
     "_service/",
-    "_workflows/",
     "_audit/service.py",
     "_runtime/",
     "_stores/",
