@@ -170,6 +170,7 @@ async fn execute_each(
     rows: &[&[Value]],
     rows_max: usize,
 ) -> Result<Executed, StatementError> {
+    session.note_statement(statement);
     let zones = Conversion::read(session, statement, rows).await?;
     let conn = &mut session.conn;
     let (kinds, mut unused) = if session.is_mariadb {

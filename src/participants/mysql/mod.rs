@@ -253,7 +253,7 @@ impl Dialect for MySql {
     }
 
     async fn reuse(store: &Store, lease: &mut Lease, statements: &[&str]) -> Result<(), String> {
-        store.pool.connector.forget_ids(lease.session(), statements).await
+        store.pool.connector.forget_sequences(lease.session(), statements).await
     }
 
     fn literal(text: &str) -> String {

@@ -40,6 +40,8 @@ pub(crate) struct Session {
     /// The cached session settings, or `None` if unknown.
     lock_wait_seconds: Option<u64>,
     reads_only: Option<bool>,
+    /// Whether `LAST_INSERT_ID()` may return the id of an earlier transaction.
+    may_have_id: bool,
     /// Whether the current one-phase transaction is an XA transaction.
     pub(super) is_in_xa: bool,
     pub(super) zone: Zone,
@@ -104,26 +106,23 @@ impl Connector for MySqlConnector {
 }
 
 impl MySqlConnector {
-    /// Makes a session forget the ids of earlier transactions, if these statements may read them.
-    pub(super) async fn forget_ids(
+    /// Replaces a session if these statements may read the last value of a sequence. MariaDB has no
+    /// statement that makes a session forget those values.
+    pub(super) async fn forget_sequences(
         &self,
         session: &mut Session,
         statements: &[&str],
     ) -> Result<(), String> {
-        let has = |words: &[&str]| {
-            statements.iter().any(|text| words.iter().any(|word| contains(text, word)))
-        };
-        let reads_previous = has(&["previous"])
-            && statements.iter().any(|text| {
+        let reads_sequence = |text: &&str| {
+            let is_previous = || {
                 let words: Vec<String> = Words(text).collect();
                 words.windows(3).any(|it| it == ["previous", "value", "for"])
-            });
-        // MariaDB has no statement that makes a session forget the values of sequences.
-        let needs_new = reads_previous
-            || has(&["lastval", "currval"])
-            || has(&["last_insert_id", "@@identity"])
-                && text::run(&mut session.conn, "DO LAST_INSERT_ID(0)").await.is_err();
-        if needs_new {
+            };
+            contains(text, "lastval")
+                || contains(text, "currval")
+                || contains(text, "previous") && is_previous()
+        };
+        if session.is_mariadb && statements.iter().any(reads_sequence) {
             *session = self.open().await?;
         }
         Ok(())
@@ -151,8 +150,16 @@ impl MySqlConnector {
         let value = |index| row.and_then(|row| text::column(row, index)).unwrap_or_default();
         let zone = Zone::read(&value(1), &value(2));
         let is_mariadb = value(3).to_lowercase().contains("mariadb");
-        let (lock_wait_seconds, reads_only) = (None, Some(false));
-        Ok(Session { conn, name, lock_wait_seconds, reads_only, is_in_xa: false, zone, is_mariadb })
+        Ok(Session {
+            conn,
+            name,
+            lock_wait_seconds: None,
+            reads_only: Some(false),
+            may_have_id: false,
+            is_in_xa: false,
+            zone,
+            is_mariadb,
+        })
     }
 }
 
@@ -172,7 +179,7 @@ impl Session {
 
     /// Invalidates the cached settings after a batch that should have changed them has failed.
     pub(super) fn invalidate_settings(&mut self) {
-        (self.lock_wait_seconds, self.reads_only) = (None, None);
+        (self.lock_wait_seconds, self.reads_only, self.may_have_id) = (None, None, true);
     }
 
     /// Returns SQL that applies any settings that differ, to be prepended to a batch.
@@ -189,7 +196,15 @@ impl Session {
             let mode = if reads_only { "ONLY" } else { "WRITE" };
             let _ = write!(text, "SET SESSION TRANSACTION READ {mode};");
         }
+        if std::mem::take(&mut self.may_have_id) {
+            text.push_str("DO LAST_INSERT_ID(0);");
+        }
         text
+    }
+
+    /// Notes that a user's statement runs. A read generates no id, but can set one explicitly.
+    pub(super) fn note_statement(&mut self, statement: &str) {
+        self.may_have_id |= self.reads_only != Some(true) || contains(statement, "last_insert_id");
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) struct QueryWrapper {
 
 /// Runs the query in a separate transaction.
 pub(super) const STANDALONE: QueryWrapper =
-    QueryWrapper { begin: "BEGIN READ ONLY", end: "ROLLBACK" };
+    QueryWrapper { begin: "BEGIN READ ONLY;DISCARD SEQUENCES", end: "ROLLBACK" };
 
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.
 pub(super) const IN_SAVEPOINT: QueryWrapper = QueryWrapper {
@@ -45,8 +45,8 @@ pub(super) const IN_SAVEPOINT: QueryWrapper = QueryWrapper {
 };
 
 /// PostgreSQL takes the snapshot at the first statement that reads.
-const BEGIN_SNAPSHOT: &str =
-    "ROLLBACK;BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;SELECT txid_current_snapshot()";
+const BEGIN_SNAPSHOT: &str = "ROLLBACK;BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;\
+                              DISCARD SEQUENCES;SELECT txid_current_snapshot()";
 
 /// Replaces the current transaction with one that reads from a snapshot taken now.
 pub(super) async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {

@@ -21,19 +21,23 @@ pub(super) const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 pub(super) const RESET_USER: &str = "SET SESSION AUTHORIZATION DEFAULT";
 pub(super) const RESET_ROLE: &str = "SET ROLE 'none'";
 pub(super) const RESET_SETTINGS: &str = "RESET ALL";
+/// Makes `currval` and `lastval` fail until the transaction itself has used a sequence. Every
+/// transaction needs this, because a trigger or a stored function may call them.
+pub(super) const FORGET_IDS: &str = "DISCARD SEQUENCES";
 pub(super) const BEGIN: &str = "BEGIN";
 pub(super) const BEGIN_READ_ONLY: &str = "BEGIN READ ONLY";
 pub(super) const ROLLBACK: &str = "ROLLBACK";
 pub(super) const COMMIT: &str = "COMMIT";
 
 /// The internal statements that every connection prepares.
-pub(super) const COMMON_STATEMENTS: [&str; 11] = [
+pub(super) const COMMON_STATEMENTS: [&str; 12] = [
     SET_TIMEOUTS,
     INSERT_MARKER,
     CHECK_CONSTRAINTS,
     RESET_USER,
     RESET_ROLE,
     RESET_SETTINGS,
+    FORGET_IDS,
     BEGIN,
     BEGIN_READ_ONLY,
     ROLLBACK,

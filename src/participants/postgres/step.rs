@@ -13,7 +13,6 @@ use crate::db::postgres::{confirm_visible_sql, describe};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
-use crate::participants::sql::generated_ids;
 use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::sql::step::{StepError, refused};
 
@@ -21,9 +20,10 @@ use super::decision_row::DURABLY;
 use super::declarations::Declarations;
 use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
 use super::executions::{Executions, value_rows};
+use super::prepared::FORGET_IDS;
 use super::returning::{self, ReadError};
 use super::statement::literal;
-use super::transaction::{FORGET_IDS, SHOW, SessionSnapshot, is_lost, roll_back};
+use super::transaction::{SHOW, SessionSnapshot, is_lost, roll_back};
 use super::{Lease, StepAttempt};
 
 /// The table that holds the barrier rows.
@@ -61,9 +61,8 @@ pub(super) async fn begin(
     lease: &mut Lease,
 ) -> Result<(BarrierState, SessionSnapshot), StepError> {
     let session = lease.session();
-    let forget = if step.statements().any(generated_ids::may_read) { FORGET_IDS } else { "" };
     let text = format!(
-        "BEGIN;{forget}{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
+        "BEGIN;{FORGET_IDS};{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
         session.timeouts(step.left),
         literal(&lock_name(step)),
         step.select_rows()

@@ -36,7 +36,6 @@ use crate::db::postgres::{describe, one_sync};
 use crate::model::lock::Fence;
 use crate::participants::PrepareCall;
 use crate::participants::sql::AttemptError;
-use crate::participants::sql::generated_ids;
 use crate::participants::sql::statement::{Statement, refused};
 
 use super::declarations::{self, Declarations};
@@ -44,7 +43,7 @@ use super::descriptions::{self, Description, all_or_root_error};
 use super::executions::{Executions, value_rows};
 use super::fencing::{self, Flush};
 use super::gid::Gid;
-use super::prepared::{COMMON_STATEMENTS, INSERT_MARKER, RESET_SETTINGS, SET_TIMEOUTS};
+use super::prepared::{COMMON_STATEMENTS, FORGET_IDS, INSERT_MARKER, RESET_SETTINGS, SET_TIMEOUTS};
 use super::returning::{self, ReadError};
 use super::session::{Request, Session, internal_batch, pipeline, rounded};
 use super::statement::{literal, may_affect_later_statements, may_choose_modes};
@@ -198,15 +197,10 @@ impl<'a> Transaction<'a> {
             && lease.session().is_direct
             && lease.session().has_login_role
             && !self.left().is_zero()
-            && !self.reads_ids()
             // The timeouts are set by a query, but transaction modes must be set before the first
             // query.
             && !self.statements.iter().any(|it| may_choose_modes(it.text) || self.is_described(it));
         fits.then(|| self.statements.iter().map(Executions::without_description).collect())?
-    }
-
-    fn reads_ids(&self) -> bool {
-        self.statements.iter().any(|statement| generated_ids::may_read(statement.text))
     }
 
     /// Whether the statement must be described before it is executed.
@@ -266,6 +260,7 @@ impl<'a> Transaction<'a> {
             internal_batch(client, one_sync::BEGIN),
             session.internal_statement(first, &[]),
             session.internal_statement(SET_TIMEOUTS, &limits),
+            session.internal_statement(FORGET_IDS, &[]),
         ];
         let opening = requests.len();
         for executions in bound {
@@ -452,9 +447,12 @@ impl<'a> Transaction<'a> {
         lease.mark_dirty();
         let left = self.left();
         let session = lease.session();
-        let forget = if self.reads_ids() { FORGET_IDS } else { "" };
+        // `FORGET_IDS` takes a snapshot, after which the isolation level cannot be set. Chaining
+        // begins a new transaction, and keeps a pooler's session.
+        let chooses_modes = self.statements.iter().any(|it| may_choose_modes(it.text));
+        let chain = if chooses_modes { "COMMIT AND CHAIN;" } else { "" };
         let (timeouts, short_waits) = (session.timeouts(left), session.short_waits(left));
-        let settings = format!("{forget}{timeouts};{short_waits}{SHOW}");
+        let settings = format!("{FORGET_IDS};{chain}{timeouts};{short_waits}{SHOW}");
         let is_fenced = !self.fences.is_empty();
         let raise =
             is_fenced.then(|| fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));
@@ -545,10 +543,6 @@ pub(crate) struct SessionSnapshot {
     path: String,
     role: String,
 }
-
-/// Makes `currval` and `lastval` fail until the transaction itself has used a sequence. Chaining
-/// keeps a pooler's session, and lets a later statement set the isolation level.
-pub(super) const FORGET_IDS: &str = "DISCARD SEQUENCES;COMMIT AND CHAIN;";
 
 const UNLOCK: &str = "SELECT pg_advisory_unlock_all()";
 

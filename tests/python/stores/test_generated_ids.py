@@ -64,6 +64,25 @@ async def test_a_transaction_sees_only_its_own_id(kind: str, request: pytest.Fix
         assert await served.fetch("SELECT 'lastval()' AS lastval") == [{"lastval": "lastval()"}]
 
 
+@pytest.mark.parametrize("kind", ["postgres", "mysql"])
+async def test_a_stored_function_sees_no_earlier_id(kind: str, request: pytest.FixtureRequest):
+    database = with_tables(kind, request)
+    body = {
+        "postgres": "LANGUAGE plpgsql AS 'BEGIN RETURN lastval(); EXCEPTION WHEN "
+        "object_not_in_prerequisite_state THEN RETURN 0; END'",
+        "mysql": "NO SQL RETURN LAST_INSERT_ID()",
+    }
+    database.sql(f"CREATE FUNCTION newest() RETURNS int {body[kind]}")
+    async with database.served() as served:
+        for route in ROUTES:
+            for _ in range(2):
+                await served.execute(route, ORDER)
+            await served.execute(route, "INSERT INTO items VALUES (newest())")
+            await served.execute(route, ORDER)
+            assert await served.fetch("SELECT newest() AS id") == [{"id": 0}]
+    assert database.sql("SELECT DISTINCT order_id FROM items") == [{"order_id": 0}]
+
+
 @pytest.mark.skipif(find_pgbouncer() is None, reason="pgbouncer is not installed")
 async def test_a_pooler_does_not_pass_on_ids(request: pytest.FixtureRequest, postgres):
     database = with_tables("postgres", request)

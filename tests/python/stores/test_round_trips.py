@@ -37,13 +37,14 @@ FEWEST = {
     "mysql": Counts(4, 6, 5),
 }
 OURS = {
-    # More: the time limits, and three statements that undo what the user's did to the session.
-    # Servers from before November 2024 get a fourth.
+    # More: the time limits, and four statements that undo what the user's did to the session.
+    # Servers from before November 2024 get a fifth.
     # The user's statement is parsed each time, because its table may have changed.
-    "postgres": Counts(2, 10, 3),
+    "postgres": Counts(2, 11, 3),
     "redis": FEWEST["redis"],
     # The user's statement is prepared each time, so that no earlier value decides its types.
-    "mysql": Counts(5, 6, 6),
+    # One more statement resets the last generated id.
+    "mysql": Counts(5, 7, 7),
 }
 
 
