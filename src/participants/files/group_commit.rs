@@ -381,7 +381,7 @@ impl GroupCommitter {
             TransactionState::Committed => return Ok(call.committed_before()),
         }
         let raised = self.fences.check(guard, &call.fences)?;
-        log.ledger().map_err(explain)?.check_free(&operations, &call.fences)?;
+        log.ledger().map_err(explain)?.check_free(&self.area.root, &operations, &call.fences)?;
         // The checks already passed once, but without the lock.
         let plan = plan::plan(&self.area.root, &operations, Some(call))?;
         self.fences.remember(guard, raised).map_err(explain)?;

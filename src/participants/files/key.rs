@@ -119,10 +119,16 @@ pub(super) fn find(root: &Path, key: &str) -> Result<KeyTarget, String> {
 /// A transaction that is already decided must not use this, because it may not fail.
 pub(super) fn find_exact(root: &Path, key: &str) -> Result<KeyTarget, String> {
     let found = find(root, key)?;
-    if system::IGNORES_CASE {
+    if ignores_case(root) {
         found.path().ancestors().take(key.split('/').count()).try_for_each(check_spelling)?;
     }
     Ok(found)
+}
+
+/// Whether names under this root that differ only in case refer to the same file. On Linux, that
+/// depends on the mount.
+pub(super) fn ignores_case(root: &Path) -> bool {
+    system::IGNORES_CASE || root.join(METADATA_FOLDER.to_uppercase()).exists()
 }
 
 /// Checks that operations spell each file and folder as the other operations and `held` keys do.
@@ -131,10 +137,11 @@ pub(super) fn check_case<'a>(
     held: impl Iterator<Item = &'a str>,
 ) -> Result<(), String> {
     let paths = |key: &'a str| key.match_indices('/').map(|(end, _)| &key[..end]).chain([key]);
-    let mut spellings: HashMap<_, _> = held.flat_map(paths).map(|it| (folded(it), it)).collect();
+    let mut spellings: HashMap<_, _> =
+        held.flat_map(paths).map(|it| (it.to_uppercase(), it)).collect();
     for operation in operations {
         for path in paths(operation.key) {
-            let first = *spellings.entry(folded(path)).or_insert(path);
+            let first = *spellings.entry(path.to_uppercase()).or_insert(path);
             if first != path {
                 return Err(operation.refuse(format_args!(
                     "this file system takes '{path}' for '{first}'; use one spelling"
@@ -146,7 +153,12 @@ pub(super) fn check_case<'a>(
 }
 
 fn check_spelling(path: &Path) -> Result<(), String> {
-    match fs::canonicalize(path) {
+    let real = if system::IGNORES_CASE {
+        fs::canonicalize(path)
+    } else {
+        fs::symlink_metadata(path).and_then(|_| listed_spelling(path))
+    };
+    match real {
         Ok(real) if real.file_name() != path.file_name() => Err(format!(
             "this file system takes {} for the existing {}; use that spelling, or a key that \
              differs in more than case",
@@ -158,6 +170,20 @@ fn check_spelling(path: &Path) -> Result<(), String> {
         }
         _ => Ok(()),
     }
+}
+
+/// Returns a path as its folder lists it, because `canonicalize` keeps the given case on Linux.
+fn listed_spelling(path: &Path) -> io::Result<PathBuf> {
+    let upper = |path: &Path| path.to_string_lossy().to_uppercase();
+    let (wanted, mut found) = (upper(path), path.to_owned());
+    for entry in fs::read_dir(path.parent().unwrap_or(path))? {
+        match entry?.path() {
+            listed if listed == path => return Ok(listed),
+            listed if upper(&listed) == wanted => found = listed,
+            _ => {}
+        }
+    }
+    Ok(found)
 }
 
 /// Returns a form that is equal for keys that may refer to the same file.
@@ -242,6 +268,16 @@ pub(super) fn hash(bytes: &[u8]) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_spelling_of_a_file_is_read_from_its_folder() {
+        let folder = tempfile::TempDir::new().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        fs::write(path("Report"), "").unwrap();
+        for (given, listed) in [("Report", "Report"), ("rEPORT", "Report"), ("new", "new")] {
+            assert_eq!(listed_spelling(&path(given)).unwrap(), path(listed));
+        }
+    }
 
     #[test]
     fn ids_become_names_that_differ_and_stay_short() {

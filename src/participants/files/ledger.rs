@@ -7,12 +7,12 @@
 //! entries produces the same state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use super::entry::{Entry, Manifest, TransactionName};
-use super::key::{check_case, folded};
+use super::key::{check_case, folded, ignores_case};
 use super::takeover;
-use crate::base::system;
 use crate::model::lock::Fence;
 use crate::participants::key_value::KeyOperation;
 use crate::protocol::fence;
@@ -114,6 +114,7 @@ impl Ledger {
     /// a conflicting lock.
     pub(super) fn check_free(
         &self,
+        root: &Path,
         operations: &[KeyOperation<'_>],
         fences: &[Fence],
     ) -> Result<(), String> {
@@ -133,7 +134,7 @@ impl Ledger {
                 )));
             }
         }
-        if system::IGNORES_CASE {
+        if ignores_case(root) {
             check_case(operations, self.open().flat_map(|it| &it.keys).map(String::as_str))?;
         }
         if fences.is_empty() {

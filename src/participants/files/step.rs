@@ -80,7 +80,9 @@ impl GroupCommitter {
             return barrier::failed(barrier::prefix_compensation(call, operation.refuse(what)));
         }
         let ledger = log.ledger().map_err(|error| error.to_string());
-        if let Err(what) = ledger.and_then(|ledger| ledger.check_free(&[operation], &[])) {
+        if let Err(what) =
+            ledger.and_then(|ledger| ledger.check_free(&self.area.root, &[operation], &[]))
+        {
             return barrier::conflicted(barrier::prefix_compensation(call, what));
         }
         let existed = matches!(key::find(&self.area.root, operation.key), Ok(KeyTarget::File(_)));

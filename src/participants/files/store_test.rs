@@ -52,6 +52,20 @@ fn get(store: &FileStore, key: &str) -> Option<Value> {
 }
 
 #[test]
+fn keys_that_differ_in_case_conflict_on_a_mount_that_ignores_case() {
+    let root = TestFolder::new();
+    let store = root.store();
+    // This is how such a mount looks to the store.
+    if !root.root().join(".UNANIMITY").exists() {
+        symlink(".unanimity", root.root().join(".UNANIMITY")).unwrap();
+    }
+    let vote = prepare(&store, "both", vec![put("a/one", "1"), put("A/two", "2")]);
+    assert!(matches!(vote, Vote::Abort { reason } if reason.contains("use one spelling")));
+    assert_eq!(prepare(&store, "first", vec![put("report", "1")]), Vote::Commit);
+    assert!(matches!(prepare(&store, "second", vec![put("Report", "2")]), Vote::Abort { .. }));
+}
+
+#[test]
 fn a_prepared_change_is_seen_by_nobody_until_it_commits() {
     let root = TestFolder::new();
     let store = root.store();
