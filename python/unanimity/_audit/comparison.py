@@ -173,7 +173,8 @@ class Comparer:
     async def _resolve(self, repairs: list[Repair], is_repair: bool) -> list[Difference]:
         """Describe the differences, and repair them if `is_repair`."""
         differences: list[Difference] = []
-        for some in batches(repairs, _REPAIR_CONCURRENCY):
+        is_serial = any(it.current is None and it.store.locks_gaps for it in repairs)
+        for some in batches(repairs, 1 if is_serial else _REPAIR_CONCURRENCY):
             differences += await asyncio.gather(*[one.run(is_repair) for one in some])
         return differences
 
@@ -237,12 +238,12 @@ class Repair:
             assert self.rebuild is not None
             try:
                 made = self.rebuild(self.id)
-                operations = [dict(made if isinstance(made, dict) else await made)]
+                write = dict(made if isinstance(made, dict) else await made)
             except Exception as error:
                 # The user's function failed for this id. The other ids are still repaired.
                 return f"it cannot be rebuilt: {type(error).__name__}: {error}"
             # Another caller may have written newer content since the read.
-            operations[:0] = self.store.lock(self.id, self.current)
+            operations = await self.store.guarded(self.id, self.current, write)
         truth, store = self.truth.name, self.store.name
         request = CoordinationRequest(
             mint(),

@@ -8,6 +8,7 @@ since it was read.
 from __future__ import annotations
 
 import asyncio
+import re
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
@@ -32,11 +33,12 @@ from .._facts.graph import LOCATION, is_graph_store
 from .._stores import own_method
 from .._stores.key_pattern import KeyPattern
 from .._tables import Table
-from ..stores import SqliteStore, SqlStore
+from ..stores import MySqlStore, SqliteStore, SqlStore
 
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.
 _KEYS_PER_BATCH = 200
+_UPSERT = re.compile(r"\bREPLACE\b(?!\s*\()|\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 
 Operation = dict[str, Any]
 
@@ -102,6 +104,17 @@ class StoreKeys(ABC):
     def lock(self, id: str, found: StoredContent | None) -> list[Operation]:
         """Like `check`, and keep others from changing the content until the coordination ends."""
         return [self.check(id, found)]
+
+    @property
+    def locks_gaps(self) -> bool:
+        """Whether locking a missing id also locks its neighbours, so that two repairs deadlock."""
+        return False
+
+    async def guarded(
+        self, id: str, found: StoredContent | None, write: Operation
+    ) -> list[Operation]:
+        """Return operations that make a user's write, unless the content has changed."""
+        return [*self.lock(id, found), write]
 
     @abstractmethod
     def delete(self, id: str, found: StoredContent) -> list[Operation]:
@@ -321,10 +334,25 @@ class TableKeys(StoreKeys):
             # A missing row cannot be locked. At this level, an upsert fails if it meets a new one.
             level = self._table.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             return [level, self.check(id, found)]
-        if isinstance(self._table.store, SqliteStore) or found is None or found.version is None:
+        if isinstance(self._table.store, SqliteStore) or (found and found.version is None):
             return [self.check(id, found)]
         select = "SELECT DISTINCT 1 FROM (SELECT 1 AS one FROM {} WHERE {} FOR UPDATE) AS locked"
         return [self._check(select, id, found)]
+
+    @property
+    def locks_gaps(self) -> bool:
+        """MySQL locks the gap in the index where a missing row would be."""
+        return isinstance(self._table.store, MySqlStore)
+
+    async def guarded(
+        self, id: str, found: StoredContent | None, write: Operation
+    ) -> list[Operation]:
+        """Below REPEATABLE READ, MySQL locks no gaps. An upsert that overwrites counts two rows."""
+        if found is None and self.locks_gaps and _UPSERT.search(str(write.get("statement"))):
+            levels = await self._table.fetch("SHOW VARIABLES LIKE 't%_isolation'")
+            if any(it["Value"].startswith("READ") for it in levels):
+                write = {"expect_rows": 1, **write}
+        return await super().guarded(id, found, write)
 
     def _check(self, select: str, id: str, found: StoredContent | None) -> Operation:
         condition, parameters = self._condition(id, found)

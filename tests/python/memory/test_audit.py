@@ -272,6 +272,31 @@ async def test_a_rebuild_does_not_overwrite_a_concurrent_insert(request):
     assert copy.sql("SELECT body FROM facts") == [{"body": "new"}]
 
 
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "READ COMMITTED"])
+async def test_a_rebuild_in_mysql_does_not_overwrite_a_concurrent_insert(request, level):
+    copy, truth = Database("mysql", request), MemoryStore("truth")
+    copy.sql("CREATE TABLE facts (id varchar(9) PRIMARY KEY, body text)")
+    copy.sql(f"SET GLOBAL TRANSACTION ISOLATION LEVEL {level}")
+    request.addfinalizer(lambda: copy.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+    upsert = "INSERT INTO facts VALUES (?, 'old') ON DUPLICATE KEY UPDATE body = 'old'"
+    rebuild = {"copy": lambda id: {"type": "execute", "statement": upsert, "parameters": [id]}}
+    stores = {"truth": truth, "copy": MySqlStore(copy.address, "copy")}
+    waits = "SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'"
+    async with CoordinationService(stores, journal="memory:") as service:
+        async with service.transaction() as tx:
+            for id in "abcdef":
+                tx.on(truth).put(id, "old")
+        copy.sql("BEGIN")
+        copy.sql("INSERT INTO facts VALUES ('a', 'new')")
+        keys = {"truth": "{}", "copy": "facts.id"}
+        repair = service.compare(keys, truth="truth", rebuild=rebuild, repair=True)
+        repairing = asyncio.ensure_future(repair)
+        await until(lambda: copy.sql(waits)[0]["Value"] != "0", "it waits")
+        copy.sql("COMMIT")
+        assert (await repairing).repaired == 5
+    assert copy.sql("SELECT id FROM facts WHERE body = 'new'") == [{"id": "a"}]
+
+
 def test_bad_places_are_named(tmp_path: Path):
     async def main() -> None:
         stores = {**stores_in(tmp_path), "own": object()}
