@@ -178,6 +178,28 @@ async def test_a_service_with_other_stores_does_not_continue_a_run(tmp_path, sha
     assert [(tmp_path / it / "order").exists() for it in ("right", "wrong")] == [True, True]
 
 
+async def test_a_run_continues_if_a_store_that_it_does_not_change_is_replaced(tmp_path):
+    @durable.step
+    async def nothing() -> None: ...
+
+    @durable.workflow
+    async def job() -> None:
+        await durable.receive("go")
+        await nothing()
+        async with durable.transaction() as tx:
+            tx.on("keys").put("order", "paid")
+
+    def service(folder):
+        stores = {"cache": FileStore(tmp_path / folder), "keys": MemoryStore()}
+        return CoordinationService(stores, journal=tmp_path / "journal.db", workflows=[job])
+
+    async with service("old") as old:
+        await shows(await old.start_workflow(job, id="job"), "'go'")
+    async with service("new") as new:
+        await new.send("job", "go")
+        await new.get_workflow("job").result(5)
+
+
 async def test_abort_past_the_pivot_says_that_nothing_is_compensated(tmp_path):
     @durable.step(pivot=True)
     async def ship() -> None: ...

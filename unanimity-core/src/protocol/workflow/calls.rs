@@ -243,10 +243,6 @@ impl Workflow {
     }
 
     fn attempt(&mut self, now: Timestamp, call: CallNumber, effects: &mut Effects) {
-        if let Some(message) = self.reason_of_stores() {
-            self.release_step_slot(call);
-            return self.open.set(call, Activity::Held { message, retry_at: None });
-        }
         if !self.prepare_attempt(now, call) {
             return;
         }

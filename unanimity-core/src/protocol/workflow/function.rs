@@ -163,9 +163,6 @@ impl Workflow {
             let message = "its history was written by a newer release of unanimity".to_owned();
             return self.park_function(now, message, false, effects);
         }
-        if let Some(message) = self.reason_of_stores() {
-            return self.park_function(now, message, false, effects);
-        }
         if let Some(message) = self.reason_of_size(&[]) {
             return self.park_function(now, message, true, effects);
         }

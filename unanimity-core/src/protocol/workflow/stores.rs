@@ -1,8 +1,8 @@
 //! Binds a run to the stores of the first service that executes it.
 //!
-//! Another service on the same journal can have other stores under the same names. Invariants: a
-//! service that has none of the run's stores, but others in their place, executes nothing of the
-//! run. No transaction changes a store that has replaced one of them, until an operator says so.
+//! Another service on the same journal can have other stores under the same names. Invariant: no
+//! transaction changes a store that has replaced one of them, until an operator says so. The rest
+//! of the run continues, because it may never use that store.
 
 use super::Workflow;
 use super::status::RETRY_HINT;
@@ -33,12 +33,6 @@ impl Workflow {
             );
             Some((store.clone(), message))
         })
-    }
-
-    /// Why the run belongs to another service, if it does.
-    pub(super) fn reason_of_stores(&self) -> Option<String> {
-        let is_shared = self.stores.iter().any(|it| self.history.stores.contains(it));
-        if is_shared { None } else { self.other_stores().next().map(|(_, message)| message) }
     }
 
     /// Records the stores that the history does not know yet. They need no record of their own.

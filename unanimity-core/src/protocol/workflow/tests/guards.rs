@@ -113,7 +113,7 @@ fn a_history_that_has_grown_without_a_limit_keeps_growing() {
 }
 
 #[test]
-fn a_service_with_other_stores_neither_replays_nor_compensates_until_an_operator_retries() {
+fn a_run_without_transactions_continues_in_a_service_with_other_stores() {
     let stores = |at| {
         move |it: Workflow| it.with_stores(vec![(StoreName::new("a").unwrap(), Timestamp(at))])
     };
@@ -124,13 +124,7 @@ fn a_service_with_other_stores_neither_replays_nor_compensates_until_an_operator
     run.answer(TaskAnswer::Completed(Completion::Returned(7.into()), None));
     run.tick(1);
     run.adopt(stores(2));
-    assert!(run.activation.is_none() && run.message().contains("a different store"));
-    run.send(MessageBody::Abort { reason: "stop".to_owned() });
-    assert!(run.task.is_none() && run.message().contains("a different store"));
-    run.retry();
-    assert!(run.task.is_some());
-    run.adopt(stores(1));
-    assert!(run.task.is_none());
+    assert!(run.activation.is_some());
 }
 
 #[test]
