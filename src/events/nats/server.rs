@@ -23,6 +23,8 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between passes over the server list while no server is reachable.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
 
+const CHECK_SERVER: &str = "check that a NATS server is running at that address";
+
 /// An open connection. The client reconnects automatically.
 pub(super) struct Server {
     pub(super) client: Client,
@@ -60,9 +62,9 @@ impl Server {
                 .connect(addresses);
         let client = tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
             .await
-            .map_err(|_| unavailable("timed out connecting", &"is a NATS server running there?"))?
+            .map_err(|_| unavailable("timed out connecting", &CHECK_SERVER))?
             .map_err(|error| {
-                unavailable("cannot connect; is a NATS server running there?", &error)
+                unavailable("cannot connect", &format_args!("{error}; {CHECK_SERVER}"))
             })?;
         let context = jetstream::context::ContextBuilder::new()
             .timeout(RESPONSE_TIMEOUT)
@@ -172,7 +174,12 @@ pub(super) fn addresses(url: &str) -> Result<Vec<ServerAddr>, EventBusError> {
     };
     let one = |part: &str| {
         let address = part.trim().split('?').next().unwrap_or_default();
+        let has_login = address.contains('@');
         let address: ServerAddr = address.parse().map_err(|_| refused())?;
+        // After a typo such as `nats:/user@host`, the scheme would be taken for the host.
+        if has_login && address.username().is_none() && address.password().is_none() {
+            return Err(refused());
+        }
         let is_nats = matches!(address.scheme(), "nats" | "tls") && !address.host().is_empty();
         if is_nats { Ok(address) } else { Err(refused()) }
     };
@@ -248,7 +255,10 @@ mod tests {
     fn urls_are_checked_and_their_passwords_never_shown() {
         let good = addresses("nats://user:secret@one:4222, tls://two").unwrap();
         assert_eq!(label(&good), "on NATS at one:4222,two:4222");
-        for bad in ["", "http://one", "nats://", "secret://one", "nats://one:port", "ws://one"] {
+        for bad in ["", "http://one", "nats://", "secret://one", "nats://one:port", "ws://one"]
+            .into_iter()
+            .chain(["nats:/ann:secret@one", "nats//ann:secret@one"])
+        {
             let error = addresses(bad).unwrap_err().to_string();
             assert!(error.contains("expected \"nats://host:port\""), "{bad}: {error}");
             assert!(!error.contains("secret"));

@@ -175,7 +175,7 @@ impl ConnectionString {
         };
         // A file name may contain an '@'.
         let before_files = bare.split('=').next().unwrap_or_default();
-        if scheme.is_some() && before_files.contains('@') {
+        if (scheme.is_some() || servers.contains("//")) && before_files.contains('@') {
             return Err(invalid(
                 "the connection string must not contain a user name before an '@'; pass the \
                  user and password as credentials",
