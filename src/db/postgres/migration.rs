@@ -183,7 +183,10 @@ pub enum Added {
 /// The lock tables.
 pub static LOCKS: Schema = Schema {
     version_table: "unanimity_schema",
-    steps: &[include_str!("../migrations/postgres/0001_locks.sql")],
+    steps: &[concat!(
+        include_str!("../migrations/postgres/0001_locks.sql"),
+        include_str!("../migrations/postgres/added_functions.sql")
+    )],
     accepted: 1,
     additions: &[LOCK_FUNCTIONS],
 };
@@ -203,7 +206,10 @@ pub const LOCK_FUNCTIONS: Addition = Addition {
 /// The event bus tables.
 pub static BUS: Schema = Schema {
     version_table: "unanimity_bus_schema",
-    steps: &[include_str!("../migrations/postgres_bus/0001_bus.sql")],
+    steps: &[concat!(
+        include_str!("../migrations/postgres_bus/0001_bus.sql"),
+        include_str!("../migrations/postgres_bus/added_late_groups.sql")
+    )],
     // Version 2 is version 1 plus the addition, under different names.
     accepted: 2,
     additions: &[LATE_GROUPS],

@@ -221,7 +221,7 @@ fn what_version_1_stored_opens_whole() {
          INSERT INTO bus_lines VALUES (1, 's', 1, 2, 'A', NULL, 0), (1, 't', 3, 4, 'A', 1, 0); \
          INSERT INTO bus_parked VALUES (1, 'a0', 0, 's', 'A', '{{\"type\":\"A\"}}', 5, 'no'); \
          UPDATE bus_meta SET last_position = 4",
-        include_str!("../../../src/db/migrations/postgres_bus/0001_bus.sql")
+        include_str!("../../python/support/samples/postgres-bus-1.sql")
     );
     PostgresCluster::shared().run(&database, &text);
     check_what_was_stored(&storage);

@@ -147,7 +147,7 @@ fn locks_postgres_functions_of_an_older_release_work_until_they_can_be_replaced(
     let run = |text: &str| database.cluster.run(&database.database, text);
     run("CREATE TABLE unanimity_schema (version integer NOT NULL); \
          INSERT INTO unanimity_schema VALUES (1)");
-    run(include_str!("../../../src/db/migrations/postgres/0001_locks.sql"));
+    run(include_str!("../../python/support/samples/locks-1.sql"));
     // Hold the table lock that a long backup would.
     run("BEGIN; LOCK TABLE distributed_locks IN ACCESS SHARE MODE; PREPARE TRANSACTION 'backup'");
     let (one, other) = (database.manager(), database.manager());

@@ -29,12 +29,11 @@ from unanimity import (
 )
 from unanimity.stores import PostgresStore
 
-MIGRATIONS = ROOT / "src" / "db" / "migrations"
 # The released statements, by the name of their version table.
 RELEASED = {
-    "unanimity_schema": "postgres/0001_locks.sql",
-    "unanimity_journal_schema": "postgres_journal/0001_journal.sql",
-    "unanimity_bus_schema": "postgres_bus/0001_bus.sql",
+    "unanimity_schema": "tests/python/support/samples/locks-1.sql",
+    "unanimity_journal_schema": "src/db/migrations/postgres_journal/0001_journal.sql",
+    "unanimity_bus_schema": "tests/python/support/samples/postgres-bus-1.sql",
 }
 CHANGED = {"distributed_locks", "coordination_transactions", "bus_lines"}
 
@@ -50,7 +49,7 @@ def database(postgres: PostgresCluster) -> str:
     name = postgres.create_database()
     for table, file in RELEASED.items():
         version = f"CREATE TABLE {table} (version integer); INSERT INTO {table} VALUES (1);"
-        postgres.query(name, version + (MIGRATIONS / file).read_text(encoding="utf-8"))
+        postgres.query(name, version + (ROOT / file).read_text(encoding="utf-8"))
     postgres.query(name, "CREATE TABLE work (id text)")
     return name
 

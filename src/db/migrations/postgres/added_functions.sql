@@ -1,5 +1,5 @@
 -- Lock functions whose cost does not grow with the length of a queue, and two for single commands.
--- The others replace the functions of `0001_locks.sql` under their names. The tables stay as they
+-- The others replace the functions of version 0.1.0 under their names. The tables stay as they
 -- are, so processes of an older release use these functions too. An upgrade has a negative position,
 -- so it stands ahead of all others.
 

@@ -71,7 +71,8 @@ BEGIN
     RETURN v_group;
 END $$;
 
--- As before, but for the order of redriven events.
+-- Frees a session's lines, or removes those with nothing left to handle. The caller has locked them
+-- in an earlier statement, so that this one sees what was published before.
 CREATE OR REPLACE FUNCTION unanimity_bus_give_back(
     p_session bigint, p_groups bigint[], p_streams text[]
 ) RETURNS void
@@ -103,7 +104,8 @@ LANGUAGE sql AS $$
     WHERE l.group_id = n.group_id AND l.stream = n.stream AND n.position IS NOT NULL
 $$;
 
--- As before, but for that order and the ways to free lines.
+-- Records the results of a session's lines, and then claims lines for its members. Reports about
+-- lines that it no longer owns are ignored. A line without a deliverable event has no position.
 CREATE OR REPLACE FUNCTION unanimity_bus_turn(
     p_session bigint,
     p_groups bigint[], p_streams text[], p_handled bigint[], p_last boolean[],
@@ -214,7 +216,8 @@ BEGIN
     END IF;
 END $$;
 
--- As before, but for the way to the lines of an event.
+-- Examines a batch of events after a position, and removes the old ones that every group has handled.
+-- Returns the next position: 0 to start over, or null if another session is doing this.
 CREATE OR REPLACE FUNCTION unanimity_bus_retain(
     p_after bigint, p_kept_us bigint, p_kept_max bigint, p_portion integer
 ) RETURNS bigint
