@@ -17,7 +17,7 @@ _SAMPLES = 15
 
 @durable.workflow
 async def nothing() -> None:
-    """Finish at once."""
+    """Finish immediately."""
 
 
 @durable.workflow(queue=durable.Queue("only", max_running=1))

@@ -284,7 +284,8 @@ impl EngineState {
         if now < deadline {
             return self.table.set_timer(key, Some(deadline));
         }
-        let message = "timed out while waiting in the queue; no store was called";
+        let message = "timed out while waiting in the queue; no store was called; try again, or \
+            raise max_concurrent_coordinations";
         self.abort_queued(core, key, "transaction.aborted.queue", message.to_owned());
     }
 

@@ -29,7 +29,10 @@ impl Pauses {
             return None;
         }
         let reason = lock(&self.reasons).get(store).cloned()?;
-        Some(format!("an operator has paused the store '{store}': {reason}"))
+        Some(format!(
+            "an operator has paused the store '{store}': {reason}; try again after \
+             `unanimity resume`"
+        ))
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<StoreName, String>) -> T) -> T {

@@ -101,7 +101,7 @@ impl Permits {
     /// Explains to a caller why there is no capacity for another request.
     pub(super) fn overload_message(&self) -> String {
         format!(
-            "{} coordinations are running, {} are queued, and {} are waiting for locks; try \
+            "the service is at its limit, with {} running, {} queued and {} waiting for locks; try \
              again later, or raise max_concurrent_coordinations",
             self.busy(),
             self.queued,

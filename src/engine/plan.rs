@@ -179,7 +179,8 @@ impl Core {
             };
             if let Some(method) = found.missing_for(request.kind) {
                 let message = format!(
-                    "store '{store}' has no method {method}(), which {} requires",
+                    "store '{store}' has no method {method}(), which {} requires; implement it, or \
+                     use another coordination type",
                     request.kind.as_str()
                 );
                 return Err(Refusal { code: "request.missing_method", message });

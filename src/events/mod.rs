@@ -153,7 +153,7 @@ pub enum EventBusError {
         reason: String,
     },
     /// The bus is closed.
-    #[error("the event bus is closed")]
+    #[error("the event bus is closed; create a new one")]
     Closed,
 }
 

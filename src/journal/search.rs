@@ -334,7 +334,7 @@ async fn load_snapshots(
     Ok(found.into_iter().flatten().collect())
 }
 
-/// Overwrites the snapshots of these streams. Returns the streams that got a newer one meanwhile.
+/// Overwrites the snapshots of these streams. Returns the streams that have since got a newer one.
 pub async fn erase_snapshots(
     journal: &dyn Journal,
     streams: &[StreamId],

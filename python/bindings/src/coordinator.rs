@@ -715,9 +715,7 @@ impl Coordinator {
     }
 
     fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
-        self.engine.get().ok_or_else(|| {
-            errors::exception(py, "ServiceClosed", "the service is not started", &[])
-        })
+        self.engine.get().ok_or_else(|| errors::not_started(py))
     }
 
     pub(crate) fn engine_and_bridge(

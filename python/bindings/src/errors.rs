@@ -137,3 +137,9 @@ pub(crate) fn not_built(py: Python<'_>, server: &str) -> PyErr {
     );
     exception(py, "ConfigError", &message, &[])
 }
+
+/// The error for a call that needs a running engine.
+pub(crate) fn not_started(py: Python<'_>) -> PyErr {
+    let message = "the service is not started; use it in `async with`, or await its start()";
+    exception(py, "ServiceClosed", message, &[])
+}

@@ -76,9 +76,7 @@ impl Streams {
     }
 
     fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
-        self.engine.get().ok_or_else(|| {
-            errors::exception(py, "ServiceClosed", "the service is not started", &[])
-        })
+        self.engine.get().ok_or_else(|| errors::not_started(py))
     }
 }
 

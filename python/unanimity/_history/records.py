@@ -143,7 +143,7 @@ class CoordinationRecord(Drawn):
 
     @property
     def _traceback(self) -> str | None:
-        """The traceback of the error that has ended a run or a saga, or has parked a saga."""
+        """The traceback of the error that failed a run or a saga, or that parked a saga."""
         if self._run is not None:
             result = self.steps[0].result if self.steps else None
             return result.get("error", {}).get("traceback") if isinstance(result, dict) else None

@@ -300,7 +300,7 @@ def _parked(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     if parked.count == 0 or (not is_firing and evidence.parked_seconds < threshold):
         return None
     return Finding(
-        f"{_coordinations(parked.count)} parked, and the list has not been empty for "
+        f"{_coordinations(parked.count)} parked, and there has been parked work for "
         f"{evidence.parked_seconds:.0f} s (threshold {threshold:g} s); "
         f"manual action required: run {evidence.settings.command('stuck')} for the causes and "
         "next steps",
@@ -319,7 +319,7 @@ def _journal(evidence: _RuleInput, is_firing: bool) -> Finding | None:
         return None
     return Finding(
         "the journal cannot be written: new requests are rejected, and decisions that are being "
-        f"written are in doubt; {why}",
+        f"written are in doubt; {why}; run {evidence.settings.command('doctor')} to check it",
         {"error": why},
     )
 

@@ -58,7 +58,7 @@ def _copy(value: Any, keeps_collections: bool) -> Any:
     if encoded is None or isinstance(encoded, str):
         raise Problem(
             encoded
-            or f"is a {shown(kind)}, which is not a supported type; convert it, or call "
+            or f"has the unsupported type {shown(kind)}; convert it, or call "
             "unanimity.register_type() for it"
         )
     return _copy(encoded[1], keeps_collections) if encoded[0] is None else value

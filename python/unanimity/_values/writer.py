@@ -137,7 +137,7 @@ class Writer:
             return self._mapping(value)
         fix = "dict(), or call" if hasattr(kind, "keys") else "a dataclass, or call"
         raise Problem(
-            f"is a {shown(kind)}, which is not a supported type; convert it to {fix} "
+            f"has the unsupported type {shown(kind)}; convert it to {fix} "
             "unanimity.register_type() for it"
         )
 

@@ -384,7 +384,9 @@ class Driver:
         self._activation = None
         self.evict()
         self._workflows.mistakes.found(
-            self.run_id, cause or TransactionFailed(str(mismatch)), is_final=is_past_pivot
+            self.run_id,
+            cause or TransactionFailed(str(mismatch), code="transaction.failed"),
+            is_final=is_past_pivot,
         )
         activation.parked(str(mismatch), cause is not None, traceback)
 

@@ -108,15 +108,19 @@ class WorkflowRun(Generic[_Result]):
         """Return the current state. `outcome` is UNKNOWN until the run has finished."""
         found = await self._workflows.service.get_coordination_status(self.id)
         if found is None:
-            raise InvalidRequest(f"there is no run '{self.id}'", code="request.not_found")
+            raise self._not_found()
         return found
+
+    def _not_found(self) -> InvalidRequest:
+        message = f"there is no run '{self.id}'; check the id, and whether retention has removed it"
+        return InvalidRequest(message, code="request.not_found")
 
     async def describe(self) -> WorkflowDescription:
         """Return the state of the run, what it is waiting for, its steps and its messages."""
         service = self._workflows.service
         record = await self._workflows.internals.describe(self.id)
         if record is None or record._run is None:
-            raise InvalidRequest(f"there is no run '{self.id}'", code="request.not_found")
+            raise self._not_found()
         return await describe_in(service, record)
 
     @overload

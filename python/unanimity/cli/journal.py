@@ -21,6 +21,7 @@ from .._base.shell import command
 from .._base.workflow_names import call_in
 from .._control.client import ServiceClient
 from .._control.store_states import StoreState, one_per_store, states_of
+from .._engine import without_secrets
 from .._exceptions import InvalidRequest, JournalError
 from .._history.disk_space import full_disk
 from .._history.records import ALL, CoordinationRecord, History, history_filter
@@ -96,7 +97,8 @@ def existing_journal(path: str) -> str:
             "enter its folder and to read and write the file"
         ) from error
     if not is_found:
-        raise JournalError(f"there is no journal at {path}; specify the file with --journal PATH")
+        shown = without_secrets(str(path))
+        raise JournalError(f"there is no journal at {shown}; specify the file with --journal PATH")
     if size == 0:
         raise JournalError(
             f"the file {path} is empty, so no service has used it yet; check --journal PATH"

@@ -273,7 +273,7 @@ impl Projector {
         let store = &self.store;
         let message = format!(
             "the projection of store '{store}' is parked at event {} (version {} of stream \
-             '{}') after {attempts} tries: {error}; fix the cause, then redrive \
+             '{}') after try {attempts}: {error}; fix the cause, then redrive \
              '{PREFIX}{store}'",
             event.position, event.version, event.stream,
         );

@@ -120,7 +120,7 @@ struct Batch<'a> {
     has_only_runs: bool,
     runs: RunColumns<'a>,
     tails: TailColumns<'a>,
-    /// The coordinations that were open before the batch, and have ended.
+    /// The coordinations that were open before the batch, and are now finished.
     ended: Vec<&'a str>,
     /// Whether a row changes in more than its version, its time and its summary of steps.
     has_new_state: bool,

@@ -5,7 +5,7 @@
 //! of a queue that has an owner are therefore only inserted, under the lock of its row and a check
 //! of its epoch (`added_queue_tails.sql`). Those beyond the counts in the row are its *tail*.
 //!
-//! Invariants: whoever loads the row of a queue counts its tail; the row of a queue that may have a
+//! Invariants: every read of the row of a queue counts its tail; the row of a queue that may have a
 //! tail is updated only under its lock, except by an adoption, which leaves the counts unchanged; a
 //! suspended queue has no tail. A message whose write commits after its retry is in the tail twice,
 //! which a queue tolerates.

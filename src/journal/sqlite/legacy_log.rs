@@ -67,7 +67,7 @@ impl Opening<'_> {
                     code, %path, ids,
                     "two processes with separate logs appended events at the same stream \
                      versions; the first process's events were kept, and these coordinations \
-                     were skipped"
+                     were skipped; append their events again if you still need them"
                 );
             }
             legacy.remove_all().map_err(LogError::Io)?;

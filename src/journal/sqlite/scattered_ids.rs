@@ -1,6 +1,6 @@
 //! Keeps the tables fast when ids do not arrive in order, as with `uuid4()`.
 //!
-//! Such an id changes a page of its own in each B-tree that is ordered by id. Once that makes
+//! Such an id changes a separate page in each B-tree that is ordered by id. Once that makes
 //! callers wait, the journal is upgraded to a schema with one such tree, and large batches share
 //! its pages. Invariant: the schema is upgraded only while no process of an older release has the
 //! journal open.

@@ -135,7 +135,7 @@ def test_random_commands_end_as_in_the_model(snapshot_every: int | None) -> None
                 await shops.save(other)
         else:
             shop.sold["without an event"] += 1
-            with pytest.raises(InvalidRequest, match=r"items\[0\] is a object"):
+            with pytest.raises(InvalidRequest, match=r"items\[0\] has the unsupported type object"):
                 shop.replace([object()])
             apply(shop, name)
             await shops.save(shop)

@@ -278,7 +278,11 @@ def test_registered_types_are_checked_too() -> None:
 @pytest.mark.parametrize(
     ("value", "annotation", "message"),
     [
-        ({"a": [Page([object()])]}, Any, r"value\['a'\]\[0\]\.items\[0\] is a object.*register"),
+        (
+            {"a": [Page([object()])]},
+            Any,
+            r"value\['a'\]\[0\]\.items\[0\] has the unsupported type object.*register",
+        ),
         ([Declined("p")], list[Approved], r"value\[0\] is a .*Declined.* allows only Approved"),
         ([Declined("p")], Approved, "allows only plain data"),
         (pydantic.SecretStr("swordfish"), Any, "would store unencrypted"),

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// Whether a part of a text is a whole word. A word starts after any character other than a letter
+/// Whether a substring is a whole word. A word starts after any character other than a letter
 /// or digit, or after an escape such as `\n`, `\u00a0` or `%2F`.
 pub fn is_word(text: &str, part: Range<usize>) -> bool {
     let (bytes, is_letter) = (text.as_bytes(), u8::is_ascii_alphanumeric);

@@ -41,7 +41,7 @@ impl Runs {
     }
 
     fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
-        let closed = || errors::exception(py, "ServiceClosed", "the service is not started", &[]);
+        let closed = || errors::not_started(py);
         self.engine.get().ok_or_else(closed)
     }
 
