@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from server_places import closed_address, free_port
 from unanimity import (
     CoordinationConfig,
     CoordinationService,
@@ -31,24 +32,27 @@ from unanimity.http_store import HttpStore
 from unanimity.stores import MemoryStore, MySqlStore, PostgresStore, RedisStore
 
 SECRET = "s3cret"
-# Nothing listens on port 1.
 SHAPES = (
-    "KIND://ann:PW@127.0.0.1:1/db",
-    "KIND:/ann:PW@127.0.0.1:1/db",
-    "KIND//ann:PW@127.0.0.1:1",
-    "ann:PW@127.0.0.1:1",
-    "host=127.0.0.1 port=1 user=ann password=PW",
-    "host=127.0.0.1 port=1 user=ann password = 'PW' colour=blue",
+    "KIND://ann:PW@127.0.0.1:PORT/db",
+    "KIND:/ann:PW@127.0.0.1:PORT/db",
+    "KIND//ann:PW@127.0.0.1:PORT",
+    "ann:PW@127.0.0.1:PORT",
+    "host=127.0.0.1 port=PORT user=ann password=PW",
+    "host=127.0.0.1 port=PORT user=ann password = 'PW' colour=blue",
     "KIND://ann:PW@127.0.0.1:port/db",
-    "KIND://ann:PW@127.0.0.1:1/db?colour=blue",
-    "KIND://ann:PW\n@127.0.0.1:1",
-    "KIND://ann:PW@127.0.0.1:1,KIND://bob:PW@127.0.0.1:1",
-    " KIND://ann:PW@127.0.0.1:1/ ",
-    "KIND://127.0.0.1:1/db?password=PW&colour=blue",
-    "other://ann:PW@127.0.0.1:1",
-    "KIND://ann:PW#@127.0.0.1:1/db",
-    "KIND://ann:1/PW@127.0.0.1:1/db",
+    "KIND://ann:PW@127.0.0.1:PORT/db?colour=blue",
+    "KIND://ann:PW\n@127.0.0.1:PORT",
+    "KIND://ann:PW@127.0.0.1:PORT,KIND://bob:PW@127.0.0.1:PORT",
+    " KIND://ann:PW@127.0.0.1:PORT/ ",
+    "KIND://127.0.0.1:PORT/db?password=PW&colour=blue",
+    "other://ann:PW@127.0.0.1:PORT",
+    "KIND://ann:PW#@127.0.0.1:PORT/db",
+    "KIND://localhost:PORT/PW@127.0.0.1:PORT/db",
 )
+
+
+def address_of(shape: str, kind: str) -> str:
+    return shape.replace("KIND", kind).replace("PW", SECRET).replace("PORT", str(free_port()))
 
 
 def config_of(address: str) -> CoordinationConfig:
@@ -108,7 +112,7 @@ def test_no_address_shows_its_password(
     shown = []
 
     async def attempt(shape: str) -> None:
-        address = shape.replace("KIND", kind).replace("PW", SECRET)
+        address = address_of(shape, kind)
         try:
             made = make(address)
             shown.append(repr(made))
@@ -137,7 +141,7 @@ def test_the_command_line_shows_none(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    address = shape.replace("KIND", "postgresql").replace("PW", SECRET)
+    address = address_of(shape, "postgresql")
     if verb == "doctor":
         words = ["doctor", "--store", address]
     elif verb.endswith(":"):
@@ -155,13 +159,14 @@ def test_an_address_comes_from_a_file_or_the_environment(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    address = f"postgresql://ann:{SECRET}@127.0.0.1:1/db"
+    server = closed_address()
+    address = f"postgresql://ann:{SECRET}@{server}/db"
     # As editors save it: with a byte-order mark, an empty line and Windows line endings.
     (tmp_path / "address").write_bytes(b"\xef\xbb\xbf\r\n" + address.encode() + b"\r\n")
     monkeypatch.setenv("ADDRESS", address + "\n")
     for where in ("@address", "env:ADDRESS"):
         assert main(["status", "--journal", where]) == 1
-        assert "127.0.0.1:1, database 'db'" in capsys.readouterr().err
+        assert f"{server}, database 'db'" in capsys.readouterr().err
     for where, words in (
         ("@nowhere", "cannot read nowhere: No such file"),
         ("env:NOTHING", "the environment variable NOTHING is not set"),

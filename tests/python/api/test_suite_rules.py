@@ -1,14 +1,15 @@
-"""A run cannot pass if a test was skipped, was expected to fail, or escaped its timeout."""
+"""No test may be skipped, be expected to fail, escape its timeout, or use an unreserved port."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 
-from suite import python_path
+from suite import ROOT, python_path
 
 HANGS = """
 import contextlib, signal
@@ -64,3 +65,27 @@ def test_the_argument_of_a_mark_is_never_ignored(tmp_path, mark, part, output):
     source = f"@pytest.mark.{mark}\n@pytest.mark.parametrize('n', range(4))\ndef test_it(n): pass"
     done = run_pytest(tmp_path, source, *([f"--part={part}"] if part else []))
     assert output in done.stdout + done.stderr, done.stdout
+
+
+_HOST = r"(?:\b(?:\d{1,3}\.){3}\d{1,3}|\blocalhost(?=:)|\[[\da-f:]+\])"
+_FIXED_PORT = re.compile(rf"""{_HOST}(?::| port=|"(?:\.to_owned\(\))?, (?:port=)?"?)[1-9]""")
+_OTHER_NETWORK = re.compile(r"(?<![\d.])(?!127\.|0\.0\.0\.0)(?:\d{1,3}\.){3}\d{1,3}:\{")
+# These files only parse or print their addresses, or replace them in a page before it runs.
+_NEVER_CONNECTED = {
+    *("test_config.py", "test_config_cli.py", "test_config_sources.py", "test_metrics_server.py"),
+    *("test_containers_page.py", "test_operations_page.py", "test_service_pages.py"),
+    *("test_event_bus_rabbitmq.py",),
+}
+
+
+def test_no_test_names_a_fixed_port_or_another_network():
+    files = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tests/**/*.rs")]
+    files += [*ROOT.glob("src/**/*_test.rs"), *ROOT.glob("src/**/tests.rs")]
+    found = [
+        f"{file.relative_to(ROOT)}: {match[0]}"
+        for file in files
+        if file.name not in _NEVER_CONNECTED
+        for pattern in (_FIXED_PORT, _OTHER_NETWORK)
+        for match in pattern.finditer(file.read_text())
+    ]
+    assert found == [], "take an address from server_places, or from port::reserve in Rust"

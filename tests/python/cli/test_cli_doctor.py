@@ -21,6 +21,7 @@ from boundary.programs import start
 from cli_journals import write_story
 from ledger import Ledger, request
 from postgres_cluster import PostgresCluster
+from server_places import closed_address
 from unanimity import CoordinationService
 from unanimity._control import client
 from unanimity.cli import doctor_file, main
@@ -345,12 +346,12 @@ def test_stores_of_a_module_say_themselves_what_is_prepared(
 
 @pytest.mark.parametrize(
     "store",
-    ["a=sqlite:/nowhere/a.db", "a=files:/nowhere/a", "a=postgres:postgresql://127.0.0.1:1/x"],
+    ["a=sqlite:/nowhere/a.db", "a=files:/nowhere/a", "a=postgres:postgresql://{}/x"],
 )
 def test_a_missing_store_is_reported_and_the_other_checks_run(
     store: str, healthy: Path, told: Any
 ) -> None:
-    code, findings = told("--journal", str(healthy), "--store", store)
+    code, findings = told("--journal", str(healthy), "--store", store.format(closed_address()))
     assert code == 1
     assert worst(findings, "store a") == "bad" and worst(findings, "schema") == "ok"
 
@@ -395,7 +396,7 @@ def test_a_cluster_without_a_node_in_reach_is_bad(tmp_path: Path, told: Any) -> 
     config.write_text(
         f"coordination_service:\n  node_id: a\n  secret_file: {tmp_path / 'secret'}\n"
         f"  data_dir: {tmp_path / 'data'}\n"
-        "  consensus:\n    cluster_nodes: ['a=127.0.0.1:1', 'b=127.0.0.1:2', 'c=127.0.0.1:3']\n"
+        f"  consensus:\n    cluster_nodes: {[f'{it}={closed_address()}' for it in 'abc']}\n"
     )
     code, findings = told("--config", str(config))
     assert code == 1 and worst(findings, "quorum") == "bad"

@@ -20,6 +20,7 @@ import pytest
 
 from cli_journals import JOURNAL_VERBS, run, start, write_story
 from postgres_cluster import PostgresCluster
+from server_places import closed_address
 from unanimity.cli import main
 from unanimity.cli.completion import verbs
 
@@ -190,8 +191,8 @@ def _damaged(place: Path, story: Path) -> str:
 
 
 def _unreachable(place: Path, story: Path) -> str:
-    # Nothing listens on this port. The password must not appear in any message.
-    return "postgresql://somebody:s3cret@127.0.0.1:1/shop"
+    # The password must not appear in any message.
+    return f"postgresql://somebody:s3cret@{closed_address()}/shop"
 
 
 def _no_place(place: Path, story: Path) -> str:

@@ -13,14 +13,13 @@ import pytest
 
 from ledger import Ledger, request
 from postgres_cluster import PostgresCluster
-from server_places import free_ports
+from server_places import closed_address, free_ports
 from unanimity import ConfigError, CoordinationConfig, CoordinationService, RaftConsensusService
 from unanimity._coordination.builders import consensus_of, journal_of
 from unanimity.cli import main
 
 TIMES = {"election_timeout_ms": 1000, "heartbeat_interval_ms": 100}
-# Never connected to.
-DATABASE = {"connection_string": "postgresql://127.0.0.1:1/unused"}
+DATABASE = {"connection_string": f"postgresql://{closed_address()}/unused"}
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +76,7 @@ def test_other_members_get_another_directory_and_a_warning(
 def test_the_directory_depends_on_cluster_id_and_members_but_not_on_their_order(
     tmp_path: Path,
 ) -> None:
-    nodes = ["a=127.0.0.1:1", "A=127.0.0.1:2", "c=127.0.0.1:3"]
+    nodes = [f"{it}={closed_address()}" for it in "aAc"]
     made = [RaftConsensusService(node.partition("=")[0], nodes) for node in nodes[:2]]
     made.append(RaftConsensusService("a", nodes, cluster="other"))
     assert len({str(node.data_dir).lower() for node in made}) == 3
@@ -123,16 +122,17 @@ def test_a_chosen_directory_keeps_the_journal_and_a_moved_default_does_not(tmp_p
 
 def test_the_node_id_is_derived_from_the_host_name_or_asked_for() -> None:
     # The nodes are never started.
-    nodes = [f"here={socket.gethostname()}:7000", "there=127.0.0.2:7000"]
+    here, there = free_ports(2)
+    nodes = [f"here={socket.gethostname()}:{here}", f"there=127.0.0.2:{there}"]
     node = consensus_of(config_with(nodes, secret="0123456789abcdef"))
     assert node is not None and node.node_id == "here"
     with pytest.raises(ConfigError, match='`node_id: "a"`'):
-        consensus_of(config_with(["a=127.0.0.1:1", "b=127.0.0.1:2"]))
+        consensus_of(config_with([f"{it}={closed_address()}" for it in "ab"]))
 
 
 def test_a_missing_secret_shows_the_line_to_add() -> None:
     with pytest.raises(ConfigError, match="`secret: ") as caught:
-        consensus_of(config_with(["a=node.invalid:7000"]))
+        consensus_of(config_with([f"a=node.invalid:{free_ports(1)[0]}"]))
     assert caught.value.code == "config.insecure"
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from cli_journals import run_forked
 from raft_cluster import CALM, SECRET, RaftCluster
-from server_places import free_ports
+from server_places import closed_address, free_ports, wildcard_address
 from waiting import eventually
 
 UNANIMITY = [sys.executable, "-m", "unanimity"]
@@ -134,19 +134,20 @@ def test_a_client_without_the_secret_is_rejected(cluster: RaftCluster, tmp_path:
     ("arguments", "code", "words"),
     [
         (["status"], 2, "--node HOST:PORT"),
-        (["status", "a", "--node", "127.0.0.1:1"], 2, "does not take a NODE"),
-        (["remove-node", "--node", "127.0.0.1:1"], 2, "requires a NODE"),
+        (["status", "a", "--node", "{closed}"], 2, "does not take a NODE"),
+        (["remove-node", "--node", "{closed}"], 2, "requires a NODE"),
         (["status", "--node", "127.0.0.1"], 1, "the port is missing"),
-        (["status", "--node", "127.0.0.1:1"], 1, "unreachable"),
-        (["status", "--node", "10.0.0.1:7800"], 1, "configure tls or a secret"),
-        (["status", "--node", "127.0.0.1:1", "--tls-key", "k"], 1, "--tls-certificate"),
-        (["status", "--node", "127.0.0.1:1", "--secret-file", "/nowhere"], 1, "/nowhere"),
+        (["status", "--node", "{closed}"], 1, "unreachable"),
+        (["status", "--node", "{wildcard}"], 1, "configure tls or a secret"),
+        (["status", "--node", "{closed}", "--tls-key", "k"], 1, "--tls-certificate"),
+        (["status", "--node", "{closed}", "--secret-file", "/nowhere"], 1, "/nowhere"),
     ],
 )
 def test_invalid_arguments_are_reported_with_a_fix(
     arguments: list[str], code: int, words: str
 ) -> None:
-    refused = _run("raft", *arguments)
+    addresses = {"closed": closed_address(), "wildcard": wildcard_address()}
+    refused = _run("raft", *(it.format(**addresses) for it in arguments))
     assert refused.returncode == code and words in refused.stderr, refused.stderr
     assert "Traceback" not in refused.stderr
 

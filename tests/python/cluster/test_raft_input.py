@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 from raft_cluster import SECRET
-from server_places import free_ports
+from server_places import UNASSIGNED_HOST, closed_address, free_port, free_ports, wildcard_address
 from unanimity import ConfigError, InvalidRequest, RaftConsensusService, ServiceClosed
 
-NODES = ["a=127.0.0.1:7001", "b=127.0.0.1:7002", "c=127.0.0.1:7003"]
+NODES = [f"{it}={closed_address()}" for it in "abc"]
+FIRST = NODES[0].removeprefix("a=")
 
 
 def _single(**more: Any) -> RaftConsensusService:
@@ -29,15 +30,17 @@ def _single(**more: Any) -> RaftConsensusService:
     ("node_id", "nodes", "more", "words"),
     [
         ("d", NODES, {}, "not in cluster_nodes (a, b, c)"),
-        ("a", [*NODES, "a=127.0.0.1:7004"], {}, "the id a more than once"),
-        ("a", [*NODES, "d=127.0.0.1:7001"], {}, "the address 127.0.0.1:7001 more than once"),
+        ("a", [*NODES, f"a={closed_address()}"], {}, "the id a more than once"),
+        pytest.param(
+            "a", [*NODES, f"d={FIRST}"], {}, f"the address {FIRST} more than once", id="twice"
+        ),
         ("a", [], {}, "cluster_nodes is empty"),
-        ("a", "a=127.0.0.1:7001", {}, "cluster_nodes must be a list, got str"),
+        pytest.param("a", NODES[0], {}, "cluster_nodes must be a list, got str", id="string"),
         ("a", [7001], {}, "cluster_nodes must contain only strings, got int"),
         ("a", ["a=127.0.0.1"], {}, "the port is missing"),
         ("a", ["a=127.0.0.1:seven"], {}, "the port must be a number"),
         ("a", ["a=:7001"], {}, "the host is missing or invalid"),
-        ("a", ["=127.0.0.1:7001"], {}, "id is empty"),
+        ("a", [f"={FIRST}"], {}, "id is empty"),
         (
             "a",
             NODES,
@@ -114,11 +117,21 @@ def test_a_taken_port_is_named_and_the_start_can_be_tried_again(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("nodes", "more", "code", "words"),
     [
-        (["a=192.0.2.1:7001"], {}, "config.insecure", "configure tls or a secret"),
-        (["a=127.0.0.1:7001"], {"listen": "0.0.0.0:0"}, "config.invalid", "the port must not be 0"),
-        (["a=192.0.2.1:7001"], {"secret": SECRET}, "config.address", "no such address"),
         (
-            ["a=127.0.0.1:7001"],
+            [f"a={wildcard_address()}"],
+            {"listen": FIRST},
+            "config.insecure",
+            "configure tls or a secret",
+        ),
+        (NODES[:1], {"listen": "0.0.0.0:0"}, "config.invalid", "the port must not be 0"),
+        (
+            NODES[:1],
+            {"secret": SECRET, "listen": f"{UNASSIGNED_HOST}:{free_port()}"},
+            "config.address",
+            "no such address",
+        ),
+        (
+            NODES[:1],
             {"tls": {"certificate": "/no/c", "key": "/no/k", "authority": "/no/a"}},
             "config.tls",
             "/no/c",

@@ -12,6 +12,7 @@ import pytest
 
 from cli_journals import run_forked
 from cli_process import journal as journal  # a fixture
+from server_places import closed_address
 from test_config import DESIGN
 
 
@@ -108,7 +109,8 @@ def test_the_other_verbs_find_the_journal_by_the_configuration(
     nowhere = run("list", "--config", str(path), "--journal", str(tmp_path / "nowhere.db"))
     assert nowhere.returncode == 1 and "nowhere.db" in nowhere.stderr
     node = tmp_path / "node.yaml"
-    node.write_text("coordination_service:\n  consensus:\n    cluster_nodes: ['a=127.0.0.1:1']\n")
+    nodes = [f"a={closed_address()}"]
+    node.write_text(f"coordination_service:\n  consensus:\n    cluster_nodes: {nodes}\n")
     in_cluster = run("list", "--config", str(node))
     assert in_cluster.returncode == 1 and "cluster" in in_cluster.stderr
     shown = run("show", "good", "--config", str(path))

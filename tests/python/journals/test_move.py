@@ -20,6 +20,7 @@ from cli_journals import run
 from move_places import InCluster, InPostgres, Place
 from move_worker import MOVED, service_on, words_in
 from postgres_cluster import PostgresCluster
+from server_places import closed_address
 from suite import SUPPORT, sized
 from unanimity import (
     CoordinationRequest,
@@ -229,7 +230,7 @@ def test_what_cannot_go_to_a_cluster_is_refused_and_the_old_journal_goes_on(
 
     asyncio.run(use(journal, place.journal_of("a")))
     assert "specify either NEW" in refusal()
-    assert "or --config FILE" in refusal("127.0.0.1:7800")
+    assert "or --config FILE" in refusal(closed_address())
     assert "Use --leave-bus to keep it in its file" in refusal("--config", str(place.config))
     assert "a service has already used this cluster as its journal" in refusal(*place.arguments)
     place.nodes.close()

@@ -17,6 +17,7 @@ import pytest
 from cli_journals import run_forked
 from ledger import Ledger, request
 from postgres_cluster import PostgresCluster
+from server_places import closed_address
 from suite import sized
 from unanimity import (
     CommitResult,
@@ -254,16 +255,16 @@ def test_a_role_that_may_not_create_tables_uses_those_of_the_owner(
 
 @pytest.mark.long
 def test_an_unreachable_server_is_named_without_its_password() -> None:
+    server = closed_address()
+
     async def scenario() -> str:
-        dsn = "postgresql://ann:hunter2@127.0.0.1:1/bank"
+        dsn = f"postgresql://ann:hunter2@{server}/bank"
         with pytest.raises(JournalError) as caught:
             await CoordinationService(ledgers(), journal=dsn).start()
         return str(caught.value)
 
     words = asyncio.run(scenario())
-    assert (
-        "127.0.0.1:1" in words and "'bank'" in words and "check that the server is running" in words
-    )
+    assert server in words and "'bank'" in words and "check that the server is running" in words
     assert "hunter2" not in words
 
 

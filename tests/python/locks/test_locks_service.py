@@ -16,6 +16,7 @@ from cli_process import run, run_json
 from ledger import Ledger, request
 from lock_backends import fresh, lock_database, lock_ensemble, until
 from own_listeners import Bus, Metrics
+from server_places import closed_address
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -339,12 +340,13 @@ def test_usage_errors_and_failures_have_their_exit_codes(tmp_path: Path) -> None
 def test_a_server_that_is_not_there_is_named_within_the_timeout(kind: str) -> None:
     async def scenario() -> None:
         manager: PostgresLockManager | ZooKeeperLockManager
+        server = closed_address()
         if kind == "postgres":
-            manager = PostgresLockManager("postgresql://postgres:secret@127.0.0.1:9/x")
+            manager = PostgresLockManager(f"postgresql://postgres:secret@{server}/x")
         else:
-            manager = ZooKeeperLockManager("127.0.0.1:9", credentials=("ann", "secret"))
+            manager = ZooKeeperLockManager(server, credentials=("ann", "secret"))
         asked = manager.acquire_lock("r", X, "ann", 0.5)
-        with pytest.raises(LockError, match=r"127\.0\.0\.1:9") as caught:
+        with pytest.raises(LockError, match=server) as caught:
             await asyncio.wait_for(asked, 30)
         assert caught.value.code == "lock.unavailable" and "secret" not in str(caught.value)
         await manager.close()

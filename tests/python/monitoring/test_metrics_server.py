@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from metric_readings import Reading
+from server_places import UNASSIGNED_HOST
 from unanimity import ConfigError, MetricsServer, PrometheusMetrics
 
 
@@ -130,7 +131,7 @@ def test_a_port_in_use_is_reported_and_is_free_after_close(metrics: PrometheusMe
         ("127.0.0.1", True, TypeError),
         (None, 0, TypeError),
         ("no host of that name", 0, ConfigError),
-        ("203.0.113.1", 0, ConfigError),
+        (UNASSIGNED_HOST, 0, ConfigError),
     ],
 )
 def test_an_unusable_address_is_rejected(

@@ -25,7 +25,6 @@ from client_stores import (
     VECTORS,
     FalkorServer,
     chroma_at,
-    free_port,
     make_chroma,
     make_falkor,
     make_lance,
@@ -39,6 +38,7 @@ from client_stores import (
 from memory_filters import check_filters
 from page_programs import programs_of, run_program
 from postgres_cluster import PostgresCluster
+from server_places import closed_address, free_port
 from suite import ROOT, sized
 from suite_rules import with_client
 from unanimity import (
@@ -146,7 +146,7 @@ def test_without_its_client_a_store_says_which_extra_has_it(
 ) -> None:
     monkeypatch.setitem(sys.modules, "qdrant_client", None)
     with pytest.raises(ImportError, match=r"QdrantStore requires .* 'unanimity\[qdrant\]'"):
-        QdrantStore("http://localhost:6333", "texts", staging="staging.db")
+        QdrantStore(f"http://{closed_address()}", "texts", staging="staging.db")
 
 
 @pytest.mark.long

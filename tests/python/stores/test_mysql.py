@@ -11,6 +11,7 @@ import pytest
 
 from ledger import Ledger, request
 from mariadb_server import MariaDbServer
+from server_places import closed_address
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -167,8 +168,9 @@ def test_bad_arguments_are_refused_at_once_and_quote_no_password() -> None:
 
 def test_an_unreachable_server_is_named() -> None:
     async def scenario() -> None:
-        with pytest.raises(StoreError, match=r"127\.0\.0\.1:1") as caught:
-            await MySqlStore("mysql://root:secret@127.0.0.1:1/people", "people").fetch("SELECT 1")
+        server = closed_address()
+        with pytest.raises(StoreError, match=server) as caught:
+            await MySqlStore(f"mysql://root:secret@{server}/people", "people").fetch("SELECT 1")
         assert caught.value.store == "people"
         assert "secret" not in str(caught.value)
 

@@ -16,7 +16,7 @@ import pytest
 import suite
 from ledger import Ledger, request
 from redis_server import RedisServer
-from server_places import free_port
+from server_places import closed_address, free_port
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -124,7 +124,7 @@ def test_a_misconfigured_server_is_rejected(make_service: Make) -> None:
     for settings, part in [
         (("--cluster-enabled", "yes", "--cluster-port", str(free_port())), "Redis Cluster"),
         (("--maxmemory-policy", "allkeys-lru"), "noeviction"),
-        (("--replicaof", "127.0.0.1", "1"), "the primary"),
+        (("--replicaof", "127.0.0.1", str(free_port())), "the primary"),
     ]:
         with RedisServer(*settings) as server:
             with pytest.raises(UnanimityError, match=part) as caught:
@@ -164,8 +164,9 @@ async def test_options_of_the_address_are_checked(redis: RedisServer) -> None:
 
 def test_an_unreachable_server_is_named(redis: RedisServer) -> None:
     async def scenario() -> None:
-        with pytest.raises(StoreError, match=r"127\.0\.0\.1:1/0") as caught:
-            await RedisStore("redis://127.0.0.1:1", "cache").get("a")
+        closed = closed_address()
+        with pytest.raises(StoreError, match=f"{closed}/0") as caught:
+            await RedisStore(f"redis://{closed}", "cache").get("a")
         assert caught.value.store == "cache"
         url = redis.fresh_url()
         redis.ask("RPUSH", "list", "x", url=url)

@@ -55,13 +55,6 @@ def make_lance(folder: str, staging: str) -> LanceStore:
 VECTOR_STORES = {"qdrant_client": make_qdrant, "chromadb": make_chroma, "lancedb": make_lance}
 
 
-def free_port() -> int:
-    """Return an unused local port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 @contextmanager
 def chroma_at(folder: Path, port: int) -> Iterator[str]:
     """The URL of `chroma run` over a folder, which the next server can use."""

@@ -23,6 +23,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ledger import Ledger, request
+from server_places import closed_address, free_ports, wildcard_address
 from unanimity import (
     ConfigError,
     CoordinationConfig,
@@ -471,8 +472,6 @@ async def _(world: World) -> None:
 
 def alone(world: World, **more: Any) -> dict[str, Any]:
     """A cluster of one node, on a free port of loopback."""
-    from server_places import free_ports
-
     (port,) = free_ports(1)
     consensus = {
         "cluster_nodes": [f"a=127.0.0.1:{port}"],
@@ -495,7 +494,7 @@ async def _(world: World) -> None:
     # The service created it, and so has closed it.
     assert raft.state == "shutdown"
     with pytest.raises(ConfigError, match="node_id"):
-        two = {"cluster_nodes": ["a=127.0.0.1:1", "b=127.0.0.1:2"]}
+        two = {"cluster_nodes": [f"{it}={closed_address()}" for it in "ab"]}
         world.service({**settings, "consensus": two, "node_id": None})
     local = {**settings, "consensus": {**settings["consensus"], "algorithm": "local"}}
     assert world.service(local).consensus is None
@@ -537,8 +536,6 @@ async def _(world: World) -> None:
 
 @row("listen")
 async def _(world: World) -> None:
-    from server_places import free_ports
-
     (port,) = free_ports(1)
     async with world.service(alone(world, listen=f"127.0.0.1:{port}")):
         _, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -549,12 +546,10 @@ async def _(world: World) -> None:
 
 @row("secret", "insecure")
 async def _(world: World) -> None:
-    from server_places import free_ports
-
     (port,) = free_ports(1)
     beyond = {
         "node_id": "a",
-        "consensus": {"cluster_nodes": ["a=192.0.2.1:7000"]},
+        "consensus": {"cluster_nodes": [f"a={wildcard_address()}"]},
         "listen": f"127.0.0.1:{port}",
         "data_dir": "memory:",
         "journal": None,

@@ -12,6 +12,7 @@ import trustme
 from config_rows import PATIENCE, World, row
 from ledger import Ledger, request
 from postgres_cluster import PostgresCluster
+from server_places import closed_address
 from unanimity import (
     IDistributedLockManager,
     LocalLockManager,
@@ -199,7 +200,10 @@ async def _(world: World) -> None:
 async def _(world: World) -> None:
     hosts = world.server("zookeeper").hosts
     for settings in (
-        {"backend": "postgres", "postgres": {"connection_string": "postgresql://127.0.0.1:1/x"}},
+        {
+            "backend": "postgres",
+            "postgres": {"connection_string": f"postgresql://{closed_address()}/x"},
+        },
         {"zookeeper": {"connection_string": hosts}},
     ):
         detection = {"deadlock_detection": {"detection_interval_seconds": 3}}
@@ -288,7 +292,7 @@ async def _(world: World) -> None:
     issued.private_key_and_cert_chain_pem.write_to_path(world.folder / "app.pem")
     files = dict.fromkeys(("tls_ca", "tls_cert", "tls_key"), str(world.folder / "app.pem"))
     for key in files:
-        zookeeper = {"connection_string": "localhost:1", **files, key: "nowhere.pem"}
+        zookeeper = {"connection_string": closed_address(), **files, key: "nowhere.pem"}
         with pytest.raises(UnanimityError, match=f"{key}=nowhere.pem cannot be used"):
             await world.service({"lock_manager": {"zookeeper": zookeeper}}).start()
 

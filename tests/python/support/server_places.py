@@ -29,6 +29,9 @@ from suite import ROOT
 
 _FIRST, _LAST, _PER_PROCESS = 10_000, 32_000, 500
 
+UNASSIGNED_HOST = "192.0.2.1"
+"""An address that no machine has. Tests only try to listen on it, which opens no connection."""
+
 _IN_MEMORY = "UNANIMITY_TEST_SERVERS_IN"
 _MEMORY = Path("/dev/shm")
 _ROOM = 8 * 2**30
@@ -44,6 +47,16 @@ def free_port() -> int:
 def free_ports(count: int) -> list[int]:
     """Return several ports, like `free_port`."""
     return [free_port() for _ in range(count)]
+
+
+def closed_address() -> str:
+    """Return the host and a reserved port on which nothing listens."""
+    return f"127.0.0.1:{free_port()}"
+
+
+def wildcard_address() -> str:
+    """Return an address that is not a loopback address, but leads only to a reserved port here."""
+    return f"0.0.0.0:{free_port()}"
 
 
 def keep_folders_in_memory() -> None:

@@ -99,7 +99,8 @@ async fn a_client_reports_an_unreachable_node() {
     let nobody: PeerAddress = format!("127.0.0.1:{port}").parse().unwrap();
     let error = client(open()).call(&nobody, b"".to_vec(), PATIENCE).await.unwrap_err();
     assert!(matches!(error, TransportError::Unreachable(_)), "{error}");
-    let elsewhere: PeerAddress = "10.0.0.1:7800".parse().unwrap();
+    // This is not a loopback address, but could lead only to the reserved port.
+    let elsewhere: PeerAddress = format!("0.0.0.0:{port}").parse().unwrap();
     let reason = refused(&client(open()), &elsewhere).await;
     assert!(reason.contains("secret"), "{reason}");
 }

@@ -178,9 +178,14 @@ async fn a_taken_port_is_named_with_what_to_do() {
     assert!(error.contains("node b"), "{error}");
     let mut elsewhere = options("b", open());
     elsewhere.security = secret(SECRET);
-    elsewhere.listen = Some(("192.0.2.1".to_owned(), 7_000));
+    // No machine has this address, and listening opens no connection.
+    let (host, port) = ("192.0.2.1", crate::base::port::reserve());
+    elsewhere.listen = Some((host.to_owned(), port));
     let error = Network::bind(elsewhere).await.err().unwrap().to_string();
-    assert!(error.contains("192.0.2.1:7000") && error.contains("no such address"), "{error}");
+    assert!(
+        error.contains(&format!("{host}:{port}")) && error.contains("no such address"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
