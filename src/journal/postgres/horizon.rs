@@ -21,7 +21,8 @@ const OLDEST: &str = "SELECT held::text, age(held), \
          extract(epoch FROM clock_timestamp() - since)::bigint, holder, remedy FROM (\
      SELECT transaction, 0, prepared, \
          format('the prepared transaction %L in the database %I', gid, database), \
-         CASE WHEN gid LIKE 'unanimity%' THEN 'start a service with its journal and its store, \
+         CASE WHEN gid ~ '^unanimity([:%].*:.*:|#.*#)' \
+         THEN 'start a service with its journal and its store, \
              and do not end it by hand, because its other stores may have committed' \
          ELSE 'have the program that has prepared it commit it or roll it back' END \
      FROM pg_prepared_xacts UNION ALL \
@@ -79,14 +80,19 @@ impl Watch {
         Self { check_at: Instant::now() + CHECK_INTERVAL, seen: None }
     }
 
-    /// Checks the server if that is due. An error is ignored, because the heartbeat reports it.
+    /// Checks the server if that is due.
     pub(super) async fn poll(&mut self, connection: &Connection, server: &str) {
         let now = Instant::now();
         if now < self.check_at {
             return;
         }
         self.check_at = now + CHECK_INTERVAL;
-        let Ok(Some(holder)) = Holder::find(connection).await else { return };
+        let found = Holder::find(connection).await.unwrap_or_else(|error| {
+            self.check_at = now + WARNING_INTERVAL;
+            tracing::warn!(error = %error.at(server), "cannot check for long transactions");
+            None
+        });
+        let Some(holder) = found else { return };
         self.seen.take_if(|(held, _)| *held != holder.held);
         let (_, since) = self.seen.get_or_insert_with(|| (holder.held.clone(), now));
         let age = holder.age.unwrap_or_default().max(now - *since);

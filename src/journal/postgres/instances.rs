@@ -61,11 +61,15 @@ const LEAVE: &str = "DELETE FROM journal_instances WHERE instance_id = $1";
 
 /// Deletes rows of dead instances that own nothing. A live instance re-inserts its row at the next
 /// heartbeat. That of an earlier release goes in any case, because it rules out `tails`.
-const DELETE_DEAD: &str = "DELETE FROM journal_instances i WHERE i.instance_id = ANY($1::text[]) \
-     AND i.heartbeat_at < clock_timestamp() - interval '1 minute' \
-     AND (substr(i.instance_id, 21, 4) <> '7772' OR NOT EXISTS \
-     (SELECT FROM coordination_transactions t WHERE t.owner = i.instance_id \
-      AND t.completed_at IS NULL))";
+static DELETE_DEAD: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "DELETE FROM journal_instances i WHERE i.instance_id = ANY($1::text[]) \
+         AND i.heartbeat_at < clock_timestamp() - interval '1 minute' \
+         AND (substr(i.instance_id, 21, 4) <> '{REGISTERS:04x}' OR NOT EXISTS \
+         (SELECT FROM coordination_transactions t WHERE t.owner = i.instance_id \
+          AND t.completed_at IS NULL))"
+    )
+});
 
 /// The instances that have a row.
 pub(super) struct Instances {
@@ -111,8 +115,13 @@ pub(super) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
                 if kept.is_ok() {
                     // If the connection has failed, the next heartbeat detects it.
                     let has_bytes = bytes.poll(&connection.client, inner.label()).await;
-                    inner.has_bytes.store(has_bytes.unwrap_or(false), Ordering::Relaxed);
-                    let _ = tails.poll(&connection.client, inner.label()).await;
+                    inner.has_bytes.store(matches!(has_bytes, Ok(true)), Ordering::Relaxed);
+                    let has_tails = tails.poll(&connection.client, inner.label()).await;
+                    for error in
+                        [has_bytes, has_tails].into_iter().filter_map(std::result::Result::err)
+                    {
+                        tracing::warn!(%error, "cannot update the journal's tables yet");
+                    }
                     watch.poll(connection, inner.label()).await;
                 }
                 kept
@@ -137,10 +146,12 @@ pub(super) async fn run(inner: &Inner, joined: Session, additions: [PendingAddit
         }
     }
     if let Some(connection) = connection {
-        // Errors are ignored: even if the row remains, the lock is released with the connection, so
-        // other instances see this one as dead.
+        // Other errors are ignored: even if the row remains, the lock is released with the
+        // connection, so other instances see this one as dead.
         let leave = async {
-            let _ = inner.outbox.send(&connection, &channel).await;
+            if let Err(error) = inner.outbox.send(&connection, &channel).await {
+                tracing::debug!(error = %error.at(inner.label()), "cannot notify other processes");
+            }
             connection.query(LEAVE, &[&inner.own.as_str()]).await
         };
         let _ = timeout(LEAVE_TIMEOUT, leave).await;
@@ -166,7 +177,7 @@ pub(super) async fn delete_dead(connection: &Connection, dead: &[InstanceId]) ->
         return Ok(());
     }
     let ids: Vec<&str> = dead.iter().map(InstanceId::as_str).collect();
-    connection.query(DELETE_DEAD, &[&ids]).await.map(drop)
+    connection.query(DELETE_DEAD.as_str(), &[&ids]).await.map(drop)
 }
 
 /// Classifies the named instances, or all instances, as live or dead.
@@ -207,4 +218,15 @@ pub(super) async fn list(
         list.push(id);
     }
     Ok(instances)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_migration_recognizes_the_instances_that_register() {
+        let migration = include_str!("../../db/migrations/postgres_journal/added_queue_tails.sql");
+        let expected = format!(" <> '{:04x}'", super::REGISTERS);
+        let comparisons: Vec<_> = migration.split("instance_id, 21, 4)").skip(1).collect();
+        assert!(!comparisons.is_empty() && comparisons.iter().all(|it| it.starts_with(&expected)));
+    }
 }

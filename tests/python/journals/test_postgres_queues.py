@@ -262,7 +262,7 @@ async def test_processes_share_a_queue_across_its_snapshots(postgres, database):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("holder", ["snapshot", "prepared"])
+@pytest.mark.parametrize("holder", ["snapshot", "unanimity:a:b:c", "unanimity_of_mine"])
 async def test_a_transaction_that_holds_back_vacuum_is_reported(holder, caplog):
     with PostgresCluster() as server, psycopg.connect(server.dsn(), autocommit=True) as other:
         database = "postgres" if holder == "snapshot" else server.create_database()
@@ -271,12 +271,12 @@ async def test_a_transaction_that_holds_back_vacuum_is_reported(holder, caplog):
                 other.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
                 expected = f"pg_terminate_backend({other.info.backend_pid})"
             else:
-                other.execute("BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'unanimity:a'")
-                expected = "the prepared transaction 'unanimity:a' in the database postgres"
+                other.execute(f"BEGIN; SELECT txid_current(); PREPARE TRANSACTION '{holder}'")
+                expected = f"the prepared transaction '{holder}' in the database postgres"
             await repeat(service, plain, 260)
             await until(lambda: "vacuum" in caplog.text)
             assert expected in caplog.text
-            assert ("do not end it by hand" in caplog.text) == (holder == "prepared")
+            assert ("do not end it by hand" in caplog.text) == (holder == "unanimity:a:b:c")
             doctor = await asyncio.to_thread(
                 command, "doctor", "--json", "--journal", server.dsn(database)
             )
