@@ -252,7 +252,7 @@ impl Core {
     pub(super) fn new(ports: Ports, late_stores: LateStores) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             inbox: Mutex::new(Vec::new()),
-            state: Mutex::new(EngineState::new(ports.locks.is_none())),
+            state: Mutex::new(EngineState::default()),
             broken: OnceLock::new(),
             timer_at: AtomicI64::new(i64::MAX),
             timer: Notify::new(),

@@ -95,10 +95,6 @@ impl BeginTimes {
 }
 
 impl EngineState {
-    pub(super) fn new(admits: bool) -> Self {
-        Self { permits: Permits::new(admits), ..Self::default() }
-    }
-
     pub(super) fn handle(&mut self, core: &Core, message: Message) {
         match message {
             Message::Submit(submission) => self.submit(core, submission),

@@ -496,14 +496,12 @@ impl Core {
     /// ones were left open.
     pub(super) fn open_admission_later(&self) {
         let (this, wait) = (self.this.clone(), self.ports.options.recovery_wait);
-        if self.ports.locks.is_some() {
-            self.ports.runtime.spawn_boxed(async move {
-                tokio::time::sleep(wait).await;
-                if let Some(core) = this.upgrade() {
-                    core.post(Message::OpenAdmission);
-                }
-            });
-        }
+        self.ports.runtime.spawn_boxed(async move {
+            tokio::time::sleep(wait).await;
+            if let Some(core) = this.upgrade() {
+                core.post(Message::OpenAdmission);
+            }
+        });
     }
 
     /// Responds to the callers of a request that finished without a record.

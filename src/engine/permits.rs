@@ -63,7 +63,7 @@ struct Load {
 #[derive(Debug, Default)]
 pub(super) struct Permits {
     /// Whether coordinations may start. They wait until the recovered ones have queued for their
-    /// locks.
+    /// locks and keys.
     admits: bool,
     /// The number of permits held.
     running: usize,
@@ -79,10 +79,6 @@ pub(super) struct Permits {
 }
 
 impl Permits {
-    pub(super) fn new(admits: bool) -> Self {
-        Self { admits, ..Self::default() }
-    }
-
     /// Whether coordinations may start.
     pub(super) fn admits(&self) -> bool {
         self.admits

@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
-use unanimity::base::reply::Reply;
+use unanimity::base::reply::{Reply, answer_of};
 use unanimity::engine::{Coordinator, EngineError, Options, Ports, RecoveryReport};
 use unanimity::journal::{Append, Durability, Journal, JournalOptions, SqliteJournal};
 use unanimity::model::ids::StoreName;
@@ -15,8 +15,8 @@ use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::participants::{MemoryStore, Participant};
 
-fn request(id: &str) -> Arc<CoordinationRequest> {
-    let parts = RequestParts {
+fn parts(id: &str) -> RequestParts {
+    RequestParts {
         id: id.into(),
         kind: "two_phase_commit".into(),
         stores: vec!["left".into()],
@@ -24,8 +24,11 @@ fn request(id: &str) -> Arc<CoordinationRequest> {
         timeout_seconds: 30.0,
         consistency: "session".into(),
         metadata: Value::Map(Vec::new()),
-    };
-    Arc::new(CoordinationRequest::check(parts).unwrap())
+    }
+}
+
+fn request(id: &str) -> Arc<CoordinationRequest> {
+    Arc::new(CoordinationRequest::check(parts(id)).unwrap())
 }
 
 fn left() -> StoreName {
@@ -113,6 +116,43 @@ fn a_coordination_that_is_done_within_its_first_step_does_not_end_the_report_on_
     let engine = Coordinator::start(ports, reply).unwrap();
     let report = reports.recv().unwrap().unwrap();
     assert_eq!((report.in_doubt, report.aborted), (vec!["parked".into()], vec!["undone".into()]));
+    engine.shut_down();
+}
+
+#[test]
+fn a_request_before_the_first_recovery_does_not_overtake_a_recovered_operation() {
+    let put = |id: &str| {
+        let fields = [("store", "left"), ("type", "put"), ("key", "k"), ("value", id)];
+        let operation = Value::Map(fields.map(|(key, word)| (key.into(), word.into())).into());
+        let (kind, operations) = ("eventual_consistency".into(), vec![operation]);
+        RequestParts { kind, operations, ..parts(id) }
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("journal.db").display().to_string();
+    let journal = SqliteJournal::open(&path, JournalOptions::default()).unwrap();
+    let request = Arc::new(CoordinationRequest::check(put("old")).unwrap());
+    let (id, owner) = (request.id.clone(), journal.instance().clone());
+    let record = Record::Begin { request, owner, epoch: 1, locks: Vec::new(), stores: Vec::new() };
+    let (at, durability) = (Timestamp(1), Durability::Forced);
+    journal.append(&mut vec![Append {
+        token: 0,
+        id: id.clone(),
+        epoch: 1,
+        at,
+        record,
+        durability,
+    }]);
+    journal.close();
+
+    let (runtime, store) = (Runtime::new().unwrap(), Arc::new(MemoryStore::new("left")));
+    let engine =
+        Coordinator::start(ports(&path, store.clone(), &runtime), Reply::new(drop)).unwrap();
+    let value = runtime.block_on(async {
+        answer_of(|reply| engine.coordinate(put("new"), None, reply)).await.unwrap();
+        answer_of(|reply| engine.wait_for(id, reply)).await.unwrap();
+        answer_of(|reply| store.get("k".to_owned(), reply)).await.unwrap()
+    });
+    assert_eq!(value, Some("new".into()));
     engine.shut_down();
 }
 
