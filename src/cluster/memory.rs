@@ -30,6 +30,7 @@ struct ClusterState {
     holds_next_answer: bool,
     held_reply: Option<Reply<Result<Vec<Answer>, ClusterError>>>,
     has_old_member: bool,
+    is_behind: bool,
     birth: Option<u64>,
     /// The time that elapses between the previous entry and the next.
     elapsed: Duration,
@@ -62,6 +63,11 @@ impl MemoryCluster {
         let lease = LEASE;
         node.propose(vec![Command::KeepAlive { lease }], Reply::new(|_| ()));
         node
+    }
+
+    /// Makes all nodes report that they are catching up, or ends that.
+    pub(crate) fn set_behind(&self, is_behind: bool) {
+        lock(&self.0.state).is_behind = is_behind;
     }
 
     /// Disconnects or reconnects a node, and notifies its listeners.
@@ -173,7 +179,11 @@ pub(crate) struct MemoryNode {
 
 impl MemoryNode {
     fn error(&self) -> Option<ClusterError> {
-        let is_cut_off = lock(&self.cluster.0.state).cut_off.contains(&self.instance);
+        let state = lock(&self.cluster.0.state);
+        if state.is_behind {
+            return Some(ClusterError::Behind { message: "it is catching up".to_owned() });
+        }
+        let is_cut_off = state.cut_off.contains(&self.instance);
         is_cut_off.then(|| ClusterError::NoQuorum { message: "it was cut off".to_owned() })
     }
 }

@@ -97,7 +97,11 @@ impl Shared {
         engines.retain(|known| known.strong_count() > 0);
         engines.push(engine);
         drop(engines);
-        !self.queue().closed
+        !self.is_closed()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.queue().closed
     }
 
     /// Registers a subscription to be ended with the loop. Returns false if the loop is already
@@ -107,7 +111,7 @@ impl Shared {
         known.retain(|known| !known.is_over());
         known.push(Arc::clone(subscribed));
         drop(known);
-        !self.queue().closed
+        !self.is_closed()
     }
 
     fn end_subscriptions(&self) {

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -66,6 +67,7 @@ pub(crate) struct Coordinator {
     bridge: Arc<Shared>,
     start_arguments: Mutex<Option<StartArguments>>,
     engine: Arc<OnceLock<Arc<Engine>>>,
+    is_start_cancelled: Arc<AtomicBool>,
     /// The result of recovery at startup, which the first call to `recover` reports.
     recovered_at_start: Arc<Mutex<RecoveryReport>>,
     workers: Option<usize>,
@@ -191,6 +193,7 @@ impl Coordinator {
         Ok(Self {
             bridge: shared,
             start_arguments: Mutex::new(Some(arguments)),
+            is_start_cancelled: Arc::default(),
             recovered_at_start: Arc::default(),
             engine: Arc::new(OnceLock::new()),
             workers: workers.map(|workers| workers.min(2)),
@@ -210,13 +213,16 @@ impl Coordinator {
         let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
         let bridge = Arc::clone(&self.bridge);
         let recovered = Arc::clone(&self.recovered_at_start);
+        let cancelled = Arc::clone(&self.is_start_cancelled);
         thread::Builder::new()
             .name("unanimity-start".to_owned())
             .spawn(move || {
                 let start = || {
-                    start::start_engine(arguments, runtime, &bridge, &engine).map(|report| {
-                        *recovered.lock().unwrap_or_else(PoisonError::into_inner) = report;
-                    })
+                    start::start_engine(arguments, runtime, &bridge, (&engine, &cancelled)).map(
+                        |report| {
+                            *recovered.lock().unwrap_or_else(PoisonError::into_inner) = report;
+                        },
+                    )
                 };
                 reply.send(catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
                     let message = errors::panic_message(panic.as_ref()).to_owned();
@@ -225,6 +231,11 @@ impl Coordinator {
             })
             .map(drop)
             .map_err(Into::into)
+    }
+
+    /// Makes `start` fail instead of waiting any longer for a cluster.
+    fn cancel_start(&self) {
+        self.is_start_cancelled.store(true, Ordering::Relaxed);
     }
 
     /// Coordinates a request. `context` is the context in which the stores' coroutines run. `trace`

@@ -4,6 +4,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
@@ -54,14 +55,16 @@ pub(crate) fn start_engine(
     arguments: StartArguments,
     runtime: tokio::runtime::Handle,
     bridge: &Shared,
-    slot: &OnceLock<Arc<Engine>>,
+    (slot, is_cancelled): (&OnceLock<Arc<Engine>>, &AtomicBool),
 ) -> Result<RecoveryReport, EngineError> {
     let (location, settings) = (arguments.journal, arguments.journal_options);
     let open = || journal::open(&location, settings, false);
     let is_kept_by_cluster = matches!(arguments.decider, Decider::Cluster(_));
     let (journal, consensus, cluster) = match arguments.decider {
         Decider::Cluster(log) => {
-            let journal = ReplicatedJournal::open(Arc::clone(&log))?;
+            let is_cancelled = || is_cancelled.load(Ordering::Relaxed) || bridge.is_closed();
+            let journal = ReplicatedJournal::open_unless(Arc::clone(&log), &is_cancelled)
+                .map_err(|error| if is_cancelled() { EngineError::Closed } else { error.into() })?;
             (Arc::new(journal) as Arc<dyn Journal>, None, Some(log))
         }
         Decider::Service(mut consensus, cluster) => {

@@ -6,6 +6,7 @@ the argument and says which values are valid.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any
@@ -125,6 +126,12 @@ async def start_consensus(service: object) -> None:
     if isinstance(service, IConsensusService) and hasattr(service, "for_service"):
         await service.start()  # type: ignore[attr-defined]
         await service._admitted()  # type: ignore[attr-defined]
+
+
+def keep_node_open(service: object, until: asyncio.Future[None]) -> None:
+    """Make a built-in node put off closing until this future is done."""
+    if isinstance(service, IConsensusService) and hasattr(service, "_needed_until"):
+        service._needed_until.append(until)
 
 
 def event_bus_for_engine(bus: IEventBus | None) -> _engine.EventBus | None:

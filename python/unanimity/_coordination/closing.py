@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
 from .._base.timeouts import with_timeout
 from .._runtime import bridge
+from .._runtime.cleanup import run_later
 from .._runtime.threads import NoThread
 from .._stores import PythonStore
 from .._stores.in_use import live_services, unregister
@@ -28,8 +28,6 @@ __all__ = ["close_parts", "close_stores", "finish_later", "warn_of_unclosed"]
 _LOG = logger("unanimity")
 # The timeout for closing one store.
 _CLOSE_TIMEOUT_SECONDS = 30.0
-# The event loop keeps only weak references to its tasks.
-_UNFINISHED: set[asyncio.Future[None]] = set()
 
 
 def warn_of_unclosed(service: ServiceCore) -> None:
@@ -95,9 +93,4 @@ def finish_later(rest: Coroutine[Any, Any, None]) -> None:
         "the service has a step that is still running and cannot be cancelled; no other process "
         "takes over its run until it ends or this process exits"
     )
-    task = asyncio.ensure_future(rest)
-    _UNFINISHED.add(task)
-    task.add_done_callback(_UNFINISHED.discard)
-    # The task is still pending if the loop is discarded, which is not an error.
-    with suppress(AttributeError):
-        task._log_destroy_pending = False  # type: ignore[attr-defined]
+    run_later(rest)

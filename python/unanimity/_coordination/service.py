@@ -63,6 +63,7 @@ from .adapters import (
     consensus_for_engine,
     converted_request,
     event_bus_for_engine,
+    keep_node_open,
     lock_manager_for_engine,
     start_consensus,
     start_node_of,
@@ -250,6 +251,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             self._endpoint.close()
         # This waits for running coordinations in a background thread, and the next service resumes
         # any that remain. There is no engine to close if startup failed or never got that far.
+        coordinator.cancel_start()
         with suppress(ServiceClosed):
             coordinator.close(_unobserved_future(loop), self._drain_seconds)
 
@@ -262,11 +264,13 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         closed, workflows = None, self._workflows
         try:
             if started is not None and coordinator is not None:
+                coordinator.cancel_start()
                 await asyncio.wait([started])
                 if started.exception() is None:
                     closed = await self._drain(coordinator, timeout)
         finally:
             if closed is not None and workflows is not None and workflows.has_running_steps:
+                keep_node_open(self.consensus, closed)
                 finish_later(self._close_parts(closed))
             else:
                 await self._close_parts(closed)

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
 from .._base.log import logger
 
-__all__ = ["run_to_completion"]
+__all__ = ["run_later", "run_to_completion"]
 
 _LOG = logger("unanimity")
 _Answer = TypeVar("_Answer")
@@ -71,3 +71,13 @@ def _anyio_shield() -> AbstractContextManager[Any]:
         sys.modules.get("anyio"), "CancelScope", None
     )
     return nullcontext() if scope is None else scope(shield=True)
+
+
+def run_later(rest: Coroutine[Any, Any, None]) -> None:
+    """Finish a cleanup in the background."""
+    task = asyncio.ensure_future(rest)
+    _in_flight.add(task)
+    task.add_done_callback(_in_flight.discard)
+    # The task is still pending if the loop is discarded, which is not an error.
+    with suppress(AttributeError):
+        task._log_destroy_pending = False  # type: ignore[attr-defined]

@@ -68,10 +68,11 @@ pub(super) fn of(log: &dyn ReplicatedLog) -> Result<Option<ClusterId>, ClusterEr
 }
 
 /// Blocks while the node is catching up with its cluster. The next request reports other errors.
-pub(super) fn wait_while_behind(log: &dyn ReplicatedLog) {
+pub(super) fn wait_while_behind(log: &dyn ReplicatedLog, is_cancelled: &dyn Fn() -> bool) {
     let began = Instant::now();
     let mut next_report = Duration::ZERO;
     while began.elapsed() < CATCH_UP_WAIT
+        && !is_cancelled()
         && let Err(error @ ClusterError::Behind { .. }) =
             wait_for(|reply| log.read(Box::new(move |it| reply(it.map(drop)))))
     {
@@ -127,6 +128,21 @@ mod tests {
         assert_eq!(of_born(None), "memory");
         assert_eq!(of_born(Some(7)), "memory@0000000000000007");
         assert_ne!(of_born(Some(7)), of_born(Some(8)));
+    }
+
+    #[test]
+    fn opening_waits_for_a_node_that_is_catching_up_unless_it_is_cancelled() {
+        for cancels in [false, true] {
+            let (cluster, checks) = (MemoryCluster::new(), std::cell::Cell::new(0));
+            let node = cluster.node("late");
+            cluster.set_behind(true);
+            let opened = super::super::ReplicatedJournal::open_unless(node, &|| {
+                checks.set(checks.get() + 1);
+                cluster.set_behind(cancels || checks.get() < 3);
+                cancels && checks.get() >= 3
+            });
+            assert_eq!((opened.is_err(), checks.get() >= 3), (cancels, true));
+        }
     }
 
     #[test]

@@ -67,6 +67,14 @@ pub struct ReplicatedJournal {
 impl ReplicatedJournal {
     /// Opens a cluster's journal. Blocks until the cluster reports its identity.
     pub fn open(log: Arc<dyn ReplicatedLog>) -> Result<Self, JournalError> {
+        Self::open_unless(log, &|| false)
+    }
+
+    /// Like [`Self::open`], but stops waiting for the node or for a move once `is_cancelled`.
+    pub fn open_unless(
+        log: Arc<dyn ReplicatedLog>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Self, JournalError> {
         let inner = Inner::new(log);
         let returned = Arc::default();
         #[cfg(test)]
@@ -75,8 +83,8 @@ impl ReplicatedJournal {
             let cluster = inner.log.cluster().clone();
             return Ok(Self { inner, cluster, returned, thread: Mutex::default() });
         }
-        identity::wait_while_behind(&*inner.log);
-        let cluster = wait_for_identity(&inner)?;
+        identity::wait_while_behind(&*inner.log, is_cancelled);
+        let cluster = wait_for_identity(&inner, is_cancelled)?;
         let thread = Mutex::new(Some(inner.start()?));
         Ok(Self { inner, cluster, returned, thread })
     }
@@ -121,15 +129,21 @@ impl ReplicatedJournal {
 
 /// Returns the cluster's identity. If a journal is being moved here, waits for it, since it brings
 /// its own identity.
-fn wait_for_identity(inner: &Inner) -> Result<ClusterId, JournalError> {
+fn wait_for_identity(
+    inner: &Inner,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<ClusterId, JournalError> {
     let mut until = Instant::now() + moving::PATIENCE;
     let (mut is_arriving, mut was_behind) = (false, false);
     while Instant::now() < until {
+        if is_cancelled() {
+            return Err(inner.journal_error(ClusterError::Closed));
+        }
         match identity::of(&*inner.log) {
             Ok(Some(identity)) => return Ok(identity),
             Ok(None) => is_arriving = true,
             Err(ClusterError::Behind { .. }) if !was_behind => {
-                identity::wait_while_behind(&*inner.log);
+                identity::wait_while_behind(&*inner.log, is_cancelled);
                 (until, was_behind) = (Instant::now() + moving::PATIENCE, true);
             }
             // A move survives a leader election, so keep waiting.

@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from cluster_service import ClusterService
 from server_places import free_ports
 from unanimity import (
     ConfigError,
@@ -379,6 +380,29 @@ async def test_closing_cancels_async_steps_and_keeps_the_run_of_a_thread(process
     gate.set()
     await new.get_workflow("thread").result()
     assert log.count("export") == 1
+
+
+async def test_a_node_stays_open_until_the_last_step_of_its_service_has_ended(tmp_path):
+    gate, port = threading.Event(), free_ports(1)[0]
+
+    @durable.step
+    def export():
+        log.append("export")
+        gate.wait(PATIENCE)
+
+    @durable.workflow
+    async def job():
+        await export()
+
+    old = ClusterService({}, tmp_path, port, workflows=[job])
+    await old.start_workflow(job, id="job")
+    await until(lambda: log)
+    await old.close(0)
+    is_running = old._node.for_service().is_running
+    was_running = is_running()
+    gate.set()
+    await until(lambda: not is_running())
+    assert was_running
 
 
 async def test_closing_keeps_the_run_of_an_async_step_that_awaits_a_thread(tmp_path):
