@@ -82,8 +82,6 @@ __all__ = [
     "INCARNATION_KEY",
     "COMPACT_TOPIC",
     "KEYS_PREFIX",
-    "NEVER_BEGAN",
-    "CANCELLED",
     "OPTIONS_KEY",
     "QUEUE_WORKFLOW",
     "SCHEDULE_WORKFLOW",
@@ -107,7 +105,6 @@ __all__ = [
     "LABELS_KEY",
     "Policy",
     "RETRY_TOPIC",
-    "DEADLOCK",
     "DRAFT_KEY",
     "RecordedCall",
     "RunHistory",
@@ -471,14 +468,13 @@ def is_small(value: Any, items: int, text_bytes: int) -> bool: ...
 def plain_copy(value: Any) -> Any: ...
 
 # Workflows. Times are in microseconds since the Unix epoch. An outcome is a dict with the key
-# "value", "error" (plus "refused" if the call had no effect) or "stopped". A method that takes
-# `bytes_max` raises InvalidRequest, without responding, if a value cannot be recorded.
+# "value", "error" (plus "refused" if the call had no effect, or "expected" if the run has not
+# failed) or "stopped" (plus "cause", unless an operator or the caller ended it). A method that
+# takes `bytes_max` raises InvalidRequest, without responding, if a value cannot be recorded.
 CALL_KEY: str
 INCARNATION_KEY: str
 COMPACT_TOPIC: str
 KEYS_PREFIX: str
-NEVER_BEGAN: str
-CANCELLED: str
 OPTIONS_KEY: str
 OTHER_WORKFLOWS: str
 REGISTRY_ID: str
@@ -487,7 +483,6 @@ QUEUE_WORKFLOW: str
 SCHEDULE_WORKFLOW: str
 CANCEL_TOPIC: str
 RETRY_TOPIC: str
-DEADLOCK: str
 DRAFT_KEY: str
 
 @final
@@ -633,6 +628,7 @@ class RunHistory:
     def is_recorded(self) -> bool: ...
     @property
     def is_aborted(self) -> bool: ...
+    def aborted(self) -> dict[str, Any] | None: ...
     @property
     def generation(self) -> int: ...
     @property
@@ -764,6 +760,7 @@ class Coordinator:
         tracer: Tracer | None,
     ) -> Coordinator: ...
     def start(self, future: Future[None]) -> None: ...
+    def cancel_start(self) -> None: ...
     def close(self, future: Future[None], timeout: float | None) -> None: ...
     def coordinate(
         self,

@@ -1,10 +1,11 @@
 //! Periodically looks for deadlocks in the queues of this process's workflows, and breaks them.
+//! It logs the cycles that it must not break.
 //!
 //! The examination decides; this task only reads and sends. Several processes may break the same
 //! deadlock, because they choose the same victim. Invariant: a queue's history is read only while
 //! tickets are waiting in it, less and less often, and for a small share of the time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 
@@ -17,7 +18,8 @@ use crate::model::dispatcher::queue_id;
 use crate::model::ids::CoordinationId;
 use crate::model::run::RunLog;
 use crate::model::value::Text;
-use crate::protocol::workflow::{Examination, Need, SlotDeadlock};
+use crate::protocol::workflow::dispatch::Roster;
+use crate::protocol::workflow::{Examination, Findings, Need, SlotDeadlock, Stall};
 
 use super::core::Core;
 use super::error::EngineError;
@@ -29,9 +31,12 @@ const PAUSE_FACTOR: u32 = 20;
 /// The number of runs in one query, and the number of runs that a warning names.
 const BATCH_SIZE: usize = 500;
 const RUNS_NAMED: usize = 10;
+/// The number of stalls that are remembered while the queues stay busy.
+const STALLS_MAX: usize = 1_000;
 
 pub(super) async fn run(this: Weak<Core>) {
     let (mut suspected, mut intervals) = (Vec::new(), INTERVALS.0);
+    let mut sightings = BTreeMap::<Stall, u64>::new();
     while let Some(core) = Core::running(&this) {
         let (began, interval) = (Instant::now(), core.ports.options.recovery_interval);
         let is_active = core.are_runs_enabled() && !core.is_closing.load(Ordering::SeqCst);
@@ -42,12 +47,24 @@ pub(super) async fn run(this: Weak<Core>) {
         });
         intervals = match &found {
             None => INTERVALS.0,
-            Some(found) if found.is_empty() => (2 * intervals).min(INTERVALS.1),
+            Some(found) if found.deadlocks.is_empty() => (2 * intervals).min(INTERVALS.1),
             Some(_) => 1,
         };
         let pause = (interval * intervals).max(began.elapsed().min(interval * 30) * PAUSE_FACTOR);
+        if found.is_none() || sightings.len() > STALLS_MAX {
+            sightings.clear();
+        }
+        let Findings { deadlocks, stalls } = found.unwrap_or_default();
+        for stall in stalls {
+            // A run with a periodic timer is not waiting in every pass.
+            if *sightings.entry(stall.clone()).and_modify(|it| *it += 1).or_insert(1) == 2 {
+                let ends = "and only a timer or a message of one of them, or another worker \
+                    process, can end that; cancel one of them if none is coming";
+                warn(&stall, ends);
+            }
+        }
         let (confirmed, new): (Vec<_>, _) =
-            found.into_iter().flatten().partition(|it| suspected.contains(it));
+            deadlocks.into_iter().partition(|it| suspected.contains(it));
         suspected = new;
         for deadlock in confirmed {
             core.break_slot_deadlock(deadlock).await;
@@ -57,9 +74,21 @@ pub(super) async fn run(this: Weak<Core>) {
     }
 }
 
+fn warn(Stall { runs, queues }: &Stall, consequence: &str) {
+    let named: Vec<_> = runs.iter().take(RUNS_NAMED).map(CoordinationId::as_str).collect();
+    tracing::warn!(
+        target: "unanimity::workflows",
+        "{} runs wait for each other's slots in the queue {} ({}), {consequence}; give children \
+         and steps a queue or a key that their callers do not use",
+        runs.len(),
+        queues.iter().map(Text::as_str).collect::<Vec<_>>().join(" and "),
+        named.join(", ")
+    );
+}
+
 impl Core {
     /// Returns `None` if no ticket is waiting.
-    async fn find_slot_deadlocks(&self) -> Result<Option<Vec<SlotDeadlock>>, EngineError> {
+    async fn find_slot_deadlocks(&self) -> Result<Option<Findings>, EngineError> {
         let names: BTreeSet<_> = self.declared_queues().map(|it| it.name.clone()).collect();
         let mut busy = self.find_open(names.iter().map(|name| queue_id(name)).collect()).await?;
         busy.retain(|it| {
@@ -74,21 +103,27 @@ impl Core {
             return Ok(None);
         }
         let mut examination = Examination::default();
+        let roster = answer_of(|reply| self.read_roster(reply)).await?;
         loop {
-            self.supply(&mut examination, needs).await?;
+            self.supply(&mut examination, needs, &roster).await?;
             match examination.result() {
-                Ok(deadlocks) => return Ok(Some(deadlocks)),
+                Ok(findings) => return Ok(Some(findings)),
                 Err(more) => needs = more,
             }
         }
     }
 
-    async fn supply(&self, to: &mut Examination, needs: BTreeSet<Need>) -> Result<(), EngineError> {
+    async fn supply(
+        &self,
+        to: &mut Examination,
+        needs: BTreeSet<Need>,
+        roster: &Roster,
+    ) -> Result<(), EngineError> {
         let mut summaries = Vec::new();
         for need in needs {
             match need {
                 Need::Queue(name) => {
-                    to.add_queue(name.clone(), &self.log_of(queue_id(&name)).await?);
+                    to.add_queue(name.clone(), &self.log_of(queue_id(&name)).await?, roster);
                 }
                 Need::Log(id) => to.add_log(&id, self.log_of(id.clone()).await?),
                 Need::Summary(id) => {
@@ -121,17 +156,10 @@ impl Core {
     }
 
     async fn break_slot_deadlock(&self, deadlock: SlotDeadlock) {
-        let SlotDeadlock { runs, queues, victim, remedy } = deadlock;
-        let named: Vec<_> = runs.iter().take(RUNS_NAMED).map(|(id, ..)| id.as_str()).collect();
-        tracing::warn!(
-            target: "unanimity::workflows",
-            "{} runs wait for each other's slots in the queue {} ({}), so the calls that the run \
-             {victim} is waiting for fail with DeadlockDetected; give children and steps a queue \
-             or a key that their callers do not use",
-            runs.len(),
-            queues.iter().map(Text::as_str).collect::<Vec<_>>().join(" and "),
-            named.join(", ")
-        );
+        let SlotDeadlock { stall, victim, remedy, .. } = deadlock;
+        let fails =
+            format!("so the calls that the run {victim} is waiting for fail with DeadlockDetected");
+        warn(&stall, &fails);
         for (run, body) in remedy {
             // After an error, a later pass finds the deadlock again.
             drop(answer_of(|reply| self.send(run, Text::default(), body, reply)).await);

@@ -245,7 +245,7 @@ impl JournalReader {
     ) -> PyResult<bool> {
         let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
         let decision = coordinator::decision(py, outcome)?;
-        let body = MessageBody::Resolve { call, decision, reason };
+        let body = MessageBody::Resolve { call, decision, reason, is_deadlock: false };
         py.detach(|| operator::send(journal, &run, "".into(), body))
             .map_err(|error| errors::of_engine(py, &error))
     }

@@ -40,7 +40,7 @@ def _action_in(message: dict[str, Any], run_id: str) -> tuple[str, str | None] |
     step = "" if body.get("call") is None else f": {run_id}//{body['call']}"
     if kind == "retry":
         return f"retried{step}", reason
-    if kind == "resolve":
+    if kind == "resolve" and not body.get("is_deadlock"):
         did = "done manually" if body["decision"].lower() == "commit" else "abandoned"
         return f"{did}{step}", reason
     # Programs also cancel and abort runs, but do not sign their reasons.

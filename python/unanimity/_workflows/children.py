@@ -9,6 +9,7 @@ from .._exceptions import InvalidRequest
 from .._types import Outcome
 from .causes import ABANDONED, id_is_taken
 from .definitions import WorkflowFunction
+from .describing import history_in
 from .identity import is_part_of, marks_of
 from .legacy import outcome_of
 from .values import record_of_error
@@ -55,7 +56,11 @@ async def work_on_child(worker: Worker, task: Task) -> None:
             raise id_is_taken(task.id)
         return task.completed({"stopped": ABANDONED}, workflows.limits[1])
     if child.completed_at is not None:
-        return task.completed(await outcome_of(describe, child), workflows.limits[1])
+        outcome = await outcome_of(describe, child)
+        if "stopped" in outcome:
+            # Only the child's history has the cause.
+            outcome = (await history_in(workflows.service, task.id)).aborted() or outcome
+        return task.completed(outcome, workflows.limits[1])
     if task.purpose == "stop":
         reason = "the workflow that called it is no longer waiting for it"
         await workflows.send(task.id, CANCEL_TOPIC, reason, CANCEL_TOPIC)

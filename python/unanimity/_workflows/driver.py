@@ -18,7 +18,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._engine import CANCEL_TOPIC
-from .._exceptions import InvalidUse, TransactionFailed, UnanimityError
+from .._exceptions import DraftOutdated, InvalidUse, TransactionFailed, UnanimityError
 from .._values.tracebacks import report_of
 from .causes import is_mistake, uses_foreign_loop
 from .errors import WorkflowCancelled
@@ -330,7 +330,12 @@ class Driver:
         if not has_raised(task):
             _check_awaited(forgotten)
         if error is not None:
-            outcome = {"error": record_of_failed_run(self, activation, run, error)}
+            outcome: dict[str, Any] = {"error": record_of_failed_run(self, activation, run, error)}
+            is_cancelled = run.cancelled_because is not None and isinstance(
+                error, WorkflowCancelled
+            )
+            if is_cancelled or isinstance(error, DraftOutdated):
+                outcome["expected"] = True
         else:
             try:
                 outcome = {"value": self.workflow.shape.record_result(task.result(), name)}

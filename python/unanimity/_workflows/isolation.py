@@ -32,7 +32,8 @@ class Isolation:
         """Let the next suspect start."""
         self._timer.cancel()
         if self._lock is not None:
-            self._lock.release()
-            self._lock = None
+            lock, self._lock = self._lock, None
+            # The runs that were held back get their turns before the next suspect wakes up.
             if self.on_end is not None:
                 self.on_end()
+            lock.release()

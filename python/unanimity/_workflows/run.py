@@ -24,7 +24,7 @@ from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._engine import CANCEL_TOPIC, CANCELLED, DEADLOCK, NEVER_BEGAN, Policy
+from .._engine import CANCEL_TOPIC, Policy
 from .._exceptions import DeadlockDetected, InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
@@ -57,6 +57,12 @@ SHARED_PRIMITIVE = (
 _TASKS_KEPT = 64
 _SETTLING_ROUNDS = 3
 _REFUSED_WITHOUT_YIELD = 10_000
+# The errors of calls that were ended from outside.
+_ERROR_OF_CAUSE: dict[str | None, type[Exception]] = {
+    "cancelled": WorkflowCancelled,
+    "withdrawn": WorkflowCancelled,
+    "deadlock": DeadlockDetected,
+}
 
 _RUN: ContextVar[Run | None] = ContextVar("unanimity_run", default=None)
 keep_from_steps(_RUN, BLOCKS, TURNS)
@@ -283,10 +289,11 @@ class Run:
         Raises `ReplayMismatch`, and changes nothing, if the result does not have the expected type.
         """
         if "stopped" in recorded:
-            is_withdrawn = call.options.is_pivot and recorded["stopped"].startswith(NEVER_BEGAN)
-            if is_withdrawn and self.awaits_pivot:
+            cause = recorded.get("cause")
+            if cause == "withdrawn" and self.awaits_pivot:
                 return self._drop_pivot(call, at)
-            recorded = {"error": record_of_error(_error_of_stopped(recorded["stopped"]))}
+            error = _ERROR_OF_CAUSE.get(cause, StepFailed)(recorded["stopped"])
+            recorded = {"error": record_of_error(error)}
         options, has_failed = call.options, "error" in recorded
         try:
             result = None if has_failed else call.work.result(recorded["value"])
@@ -660,14 +667,6 @@ class Run:
         is_harmless = error is None or isinstance(error, (Exception, asyncio.CancelledError))
         if not is_harmless and self.trouble is None:
             self.trouble = f"{type(error).__name__}: {error}"
-
-
-def _error_of_stopped(reason: str) -> Exception:
-    """Return the error for a call that was ended from outside."""
-    if reason.startswith(DEADLOCK):
-        return DeadlockDetected(reason)
-    kind = WorkflowCancelled if reason.startswith((NEVER_BEGAN, CANCELLED)) else StepFailed
-    return kind(reason.removeprefix(CANCELLED))
 
 
 def _ignore() -> None:

@@ -44,6 +44,16 @@ def quick_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
 
 
+async def shows(run: Any, text: str) -> None:
+    """Wait until the state of a run, its message or what it is waiting for contains this text."""
+
+    async def is_shown() -> bool:
+        description = await run.describe()
+        return text in f"{description.state} {description.message} {description.waits_for}"
+
+    await until(is_shown, text)
+
+
 async def until_suspended(service: CoordinationService, *ids: str) -> None:
     """Wait until no process has these runs, queues or schedules."""
 

@@ -1,91 +1,23 @@
-"""Runs that would otherwise hang, crash forever, grow without bound or change the wrong stores."""
+"""Runs that would otherwise crash forever, grow without bound or change the wrong stores."""
 
 import asyncio
 import subprocess
 import sys
 from contextlib import nullcontext
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 import cli_process
 from alert_recorder import Heard
 from small_disk import small_disk
-from unanimity import CoordinationService, DeadlockDetected, UnanimityError, durable
+from unanimity import CoordinationService, UnanimityError, durable
+from unanimity._workflows.driver import Scheduler
+from unanimity._workflows.isolation import Isolation
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
-from waiting import until
-from workflow_journals import on_journal as on_journal
-
-QUICK = {"recovery": {"recovery_interval_seconds": 0.05}}
-
-
-async def shows(run, text):
-    async def is_shown():
-        description = await run.describe()
-        return text in f"{description.state} {description.message} {description.waits_for}"
-
-    await until(is_shown, text)
-
-
-async def test_parents_that_together_hold_all_slots_of_a_key_get_an_error(on_journal, caplog):
-    queue = durable.Queue("tenants", max_per_key=2)
-
-    @durable.workflow(queue=queue, key="tenant")
-    async def child(tenant: str) -> str:
-        return "done"
-
-    @durable.workflow(queue=queue, key="tenant")
-    async def parent(tenant: str) -> str:
-        await durable.receive("go")
-        try:
-            return await child(tenant)
-        except DeadlockDetected as error:
-            return str(error)
-
-    async with on_journal(workflows=[parent, child], config=QUICK) as service:
-        runs = [await service.start_workflow(parent, "ann", id=id) for id in ("older", "younger")]
-        for run in runs:
-            await shows(run, "'go'")
-        for run in runs:
-            await run.send("go")
-        older, younger = [await run.result(30) for run in runs]
-    assert older == "done" and "child() can never get a slot" in younger
-    assert "the calls that the run younger is waiting for fail" in caplog.text
-
-
-async def test_runs_whose_steps_wait_for_each_others_queues_get_an_error():
-    left, right = durable.Queue("left", max_running=1), durable.Queue("right", max_running=1)
-    both, arrived = asyncio.Event(), []
-
-    @durable.step
-    async def meet() -> None:
-        arrived.append(1)
-        both.set() if len(arrived) == 2 else await both.wait()
-
-    @durable.step(queue=left)
-    async def use_left() -> None: ...
-
-    @durable.step(queue=right)
-    async def use_right() -> None: ...
-
-    @durable.workflow(queue=left)
-    async def one() -> None:
-        await meet()
-        await use_right()
-
-    @durable.workflow(queue=right)
-    async def other() -> None:
-        await meet()
-        await use_left()
-
-    async with CoordinationService(
-        {}, journal="memory:", workflows=[one, other], config=QUICK
-    ) as service:
-        older, younger = [await service.start_workflow(it) for it in (one, other)]
-        with pytest.raises(DeadlockDetected, match="queue 'left' and 'right'"):
-            await younger.result(30)
-        await older.result(30)
-
+from workflow_journals import shows
 
 CRASHING = """
 import asyncio, os
@@ -125,6 +57,23 @@ def test_only_the_function_that_crashes_its_process_is_parked(tmp_path):
             break
     assert done.stdout.split() == [*["completed"] * 3, "parked", *["completed"] * 2], done.stderr
     assert "kept dying while the workflow function was running" in done.stderr
+
+
+async def test_healthy_runs_get_a_turn_between_two_isolated_suspects():
+    scheduler, lock, order = Scheduler(asyncio.get_running_loop()), asyncio.Lock(), []
+    healthy = SimpleNamespace(_token=0, turn=partial(order.append, "healthy"))
+
+    async def suspect(token):
+        isolation = await Isolation.begin(lock, crashes=1)
+        scheduler.isolate(token)
+        isolation.on_end = partial(scheduler.isolate, None)
+        scheduler.add(healthy)
+        await asyncio.sleep(0)
+        order.append(token)
+        isolation.end()
+
+    await asyncio.gather(suspect(1), suspect(2))
+    assert order[:3] == [1, "healthy", 2]
 
 
 async def test_a_long_history_is_reported_and_then_parks_the_run(tmp_path, monkeypatch, caplog):
@@ -214,6 +163,10 @@ async def test_abort_past_the_pivot_says_that_nothing_is_compensated(tmp_path):
         await shows(await service.start_workflow(job, id="job"), "'go'")
     said = cli_process.run("abort", "job", "--reason", "test", "--journal", journal).stdout
     assert "none: the run is past its pivot" in said and "undoing" not in said
+    async with CoordinationService({}, journal=journal, workflows=[job]) as service:
+        with pytest.raises(durable.WorkflowCancelled):
+            await service.get_workflow("job").result(30)
+        assert (await service.describe("job")).steps[0].state == "failed"
 
 
 async def test_replaced_runs_and_outdated_drafts_are_not_failures(tmp_path):
@@ -222,11 +175,16 @@ async def test_replaced_runs_and_outdated_drafts_are_not_failures(tmp_path):
         if await durable.receive("go"):
             raise LookupError
 
+    @durable.workflow
+    async def outdated() -> None:
+        raise durable.DraftOutdated
+
+    workflows = [index, outdated]
     stores = {"keys": MemoryStore(), "drafts": SqliteStore(tmp_path / "drafts.db")}
     rules = {"evaluation_interval_seconds": 0.02, "minimum_samples": 1}
     heard, config = Heard(), {"monitoring": {"alerts": rules}}
     async with CoordinationService(
-        stores, journal="memory:", workflows=[index], alerting_service=heard, config=config
+        stores, journal="memory:", workflows=workflows, alerting_service=heard, config=config
     ) as service:
         first = await service.start_workflow(index, "a")
         await shows(first, "'go'")
@@ -239,10 +197,31 @@ async def test_replaced_runs_and_outdated_drafts_are_not_failures(tmp_path):
             tx.on("keys").put("key", 2)
         with pytest.raises(durable.DraftOutdated):
             await draft.apply()
+        with pytest.raises(durable.DraftOutdated):
+            await (await service.start_workflow(outdated)).result(30)
         await second.send("go", True)
         examples = (await heard.hear("high_failure_rate", "firing"))["details"]["examples"]
         assert [it["coordination_id"] for it in examples] == ["fails"]
         assert "coordination_transactions_expected_aborts_total 0" not in service.metrics.render()
+
+
+async def test_an_error_that_quotes_the_reason_for_a_cancellation_is_a_failure():
+    @durable.workflow
+    async def job() -> None:
+        try:
+            await durable.receive("go")
+        except asyncio.CancelledError:
+            raise LookupError("no such order") from None
+
+    rules = {"evaluation_interval_seconds": 0.02, "minimum_samples": 1}
+    heard, config = Heard(), {"monitoring": {"alerts": rules}}
+    async with CoordinationService(
+        {}, journal="memory:", workflows=[job], alerting_service=heard, config=config
+    ) as service:
+        run = await service.start_workflow(job)
+        await shows(run, "'go'")
+        await run.cancel("order")
+        await asyncio.wait_for(heard.hear("high_failure_rate", "firing"), 30)
 
 
 def test_a_full_disk_is_named_when_a_service_starts():

@@ -159,6 +159,24 @@ pub struct Scheduled {
     pub is_after_pivot: bool,
 }
 
+/// Why a call or a run was ended from outside, unless an operator or its caller has ended it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The run was cancelled, and its function did not receive that.
+    Cancelled,
+    /// The run was cancelled while it was parked. Its parent sees this as an abort.
+    CancelledWhileParked,
+    /// The call is a pivot that has had no effect, and is no longer wanted.
+    Withdrawn,
+    /// It could never have got its slot.
+    Deadlock,
+}
+
+/// How the message of a run begins if it was cancelled while queued, or between generations.
+/// Release 216b51ef recorded no [`Cause`], and recognizes such a run by this prefix.
+pub const CANCELLED: &str = "cancelled: ";
+
 /// How a call or a run has ended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -178,6 +196,9 @@ pub enum Completion<V = Value> {
     Stopped {
         /// Why it was ended.
         message: String,
+        /// Read it with [`Completion::cause`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
 }
 
@@ -191,8 +212,16 @@ impl<V> Completion<V> {
                 message: message.clone(),
                 had_no_effect: *had_no_effect,
             },
-            Self::Stopped { message } => Completion::Stopped { message: message.clone() },
+            Self::Stopped { message, cause } => {
+                Completion::Stopped { message: message.clone(), cause: *cause }
+            }
         })
+    }
+
+    /// Why it was ended from outside. Without a cause, no message begins with a caller's text.
+    pub fn cause(&self) -> Option<Cause> {
+        let Self::Stopped { message, cause } = self else { return None };
+        cause.or_else(|| message.starts_with(CANCELLED).then_some(Cause::Cancelled))
     }
 
     /// The traceback, if the function raised an error.
@@ -207,7 +236,7 @@ impl<V> Completion<V> {
     pub fn error_message(&self) -> Option<&str> {
         match self {
             Self::Returned(_) => None,
-            Self::Raised { message, .. } | Self::Stopped { message } => Some(message),
+            Self::Raised { message, .. } | Self::Stopped { message, .. } => Some(message),
         }
     }
 }
@@ -385,6 +414,9 @@ pub enum Entry {
     Aborted {
         /// The message for the run's outcome.
         reason: String,
+        /// The cause for the run's outcome.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
     /// Creates a ticket, or carries it over from the previous generation.
     Ticket(Box<Ticket>),

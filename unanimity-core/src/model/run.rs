@@ -261,6 +261,10 @@ pub enum MessageBody {
         decision: Decision,
         /// The operator's reason.
         reason: String,
+        /// Whether it comes from the search for deadlocks instead, and applies only while the call
+        /// waits for a slot. The call [`super::history::FUNCTION`] stands for a queued run.
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_deadlock: bool,
     },
     /// A child workflow has finished.
     ChildEnded {

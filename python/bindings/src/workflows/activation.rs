@@ -207,7 +207,9 @@ impl Activation {
     ) -> PyResult<()> {
         let (commands, unread) = (commands_of(commands, bytes_max)?, counts(unread));
         let completion = completion_of(outcome, bytes_max)?;
-        self.reply.respond(outcome.py(), ActivationReply::Finished { commands, completion, unread })
+        let is_expected = completion.error_message().is_some() && outcome.contains("expected")?;
+        let reply = ActivationReply::Finished { commands, completion, is_expected, unread };
+        self.reply.respond(outcome.py(), reply)
     }
 
     fn continued(

@@ -10,7 +10,6 @@ use unanimity::model::queue::QueueSpec;
 use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
 use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
-use unanimity::protocol::workflow::{CANCELLED, NEVER_BEGAN};
 
 use super::activation::unknown;
 use super::history::records_of;
@@ -111,8 +110,6 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
     module.add("KEYS_PREFIX", KEYS_PREFIX)?;
-    module.add("CANCELLED", CANCELLED)?;
-    module.add("NEVER_BEGAN", NEVER_BEGAN)?;
     module.add("OPTIONS_KEY", OPTIONS_KEY)?;
     module.add("OTHER_WORKFLOWS", OTHER_WORKFLOWS)?;
     module.add("REGISTRY_ID", dispatcher::queue_id(REGISTRY).as_str())?;

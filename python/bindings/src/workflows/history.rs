@@ -75,6 +75,11 @@ impl RunHistory {
         self.0.abort_reason.is_some()
     }
 
+    /// The outcome of the run, if it was aborted.
+    fn aborted<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyDict>>> {
+        self.0.aborted().map(|it| outcome_of(py, &it)).transpose()
+    }
+
     /// The number of earlier generations.
     #[getter]
     fn generation(&self) -> u64 {

@@ -31,7 +31,6 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<task::Task>()?;
     dispatch::register(module)?;
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
-    module.add("DEADLOCK", unanimity::protocol::workflow::DEADLOCK)?;
     module.add("DRAFT_KEY", unanimity::model::notes::DRAFT_KEY)?;
     module.add("RETRY_TOPIC", values::RETRY_TOPIC)?;
     module.add_function(wrap_pyfunction!(plain::is_small, module)?)?;

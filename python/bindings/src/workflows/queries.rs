@@ -136,7 +136,7 @@ impl Runs {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let decision: Decision = decision(py, outcome)?;
-        let body = MessageBody::Resolve { call: call.1, decision, reason };
+        let body = MessageBody::Resolve { call: call.1, decision, reason, is_deadlock: false };
         self.send_body(py, (&call.0, Text::default()), body, future)
     }
 

@@ -92,7 +92,9 @@ pub(super) fn completion_of(outcome: &Bound<'_, PyAny>, bytes_max: usize) -> PyR
     }
     let message = outcome.get_item("stopped")?;
     let message = message.ok_or_else(|| PyValueError::new_err("the outcome is empty"))?;
-    Ok(Completion::Stopped { message: shortened(lossy(&message)?) })
+    let cause: Option<String> = outcome.get_item("cause")?.map(|it| it.extract()).transpose()?;
+    let cause = serde_json::from_value(cause.into()).map_err(json_error)?;
+    Ok(Completion::Stopped { message: shortened(lossy(&message)?), cause })
 }
 
 pub(super) fn outcome_of<'py>(
@@ -110,7 +112,12 @@ pub(super) fn outcome_of<'py>(
                 outcome.set_item("refused", true)?;
             }
         }
-        Completion::Stopped { message } => outcome.set_item("stopped", message)?,
+        Completion::Stopped { message, .. } => {
+            outcome.set_item("stopped", message)?;
+            if let Some(cause) = serde_json::json!(completion.cause()).as_str() {
+                outcome.set_item("cause", cause)?;
+            }
+        }
     }
     Ok(outcome)
 }

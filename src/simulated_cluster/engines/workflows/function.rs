@@ -121,7 +121,7 @@ impl Function {
         let count = self.inbox.len() as u64;
         let unread = (count > 0).then(|| (TOPIC.into(), count)).into_iter().collect();
         if let Some(completion) = self.completion.clone() {
-            return ActivationReply::Finished { commands, completion, unread };
+            return ActivationReply::Finished { commands, completion, is_expected: false, unread };
         }
         let topics = self.is_receiving().then(|| TOPIC.into()).into_iter().collect();
         let is_costly = self.program.is_costly;

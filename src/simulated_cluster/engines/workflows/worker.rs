@@ -85,7 +85,10 @@ pub(super) fn failure(is_outage: bool) -> TaskAnswer {
 }
 
 fn stopped() -> TaskAnswer {
-    TaskAnswer::Completed(Completion::Stopped { message: "it was stopped".to_owned() }, None)
+    TaskAnswer::Completed(
+        Completion::Stopped { message: "it was stopped".to_owned(), cause: None },
+        None,
+    )
 }
 
 impl Worker {

@@ -307,7 +307,7 @@ impl<'a> Footprint<'a> {
                 self.texts.push(message);
                 self.tracebacks.extend(new_lines(traceback));
             }
-            Entry::Aborted { reason } => self.texts.push(reason),
+            Entry::Aborted { reason, cause: _ } => self.texts.push(reason),
             Entry::Redriven { reason, call: _ } => self.texts.extend(reason.as_deref()),
             Entry::Delivered { event, at: _ } => match event {
                 Event::Message(id) => self.ids.push(id),
@@ -361,7 +361,7 @@ impl<'a> Footprint<'a> {
                 self.value(error);
                 self.texts.push(message);
             }
-            Completion::Stopped { message } => self.texts.push(message),
+            Completion::Stopped { message, cause: _ } => self.texts.push(message),
         }
         None
     }
@@ -376,7 +376,9 @@ impl<'a> Footprint<'a> {
             }
             MessageBody::Cancel { reason }
             | MessageBody::Abort { reason }
-            | MessageBody::Resolve { reason, call: _, decision: _ } => self.texts.push(reason),
+            | MessageBody::Resolve { reason, call: _, decision: _, is_deadlock: _ } => {
+                self.texts.push(reason);
+            }
             MessageBody::Retry { reason, call: _ } => self.texts.extend(reason.as_deref()),
             MessageBody::ChildEnded { completion, call: _ } => {
                 if let Some(result) = self.completion(completion) {

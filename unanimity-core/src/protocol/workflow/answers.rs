@@ -181,6 +181,7 @@ impl Workflow {
         let is_outage = failure == Failure::Outage;
         self.open.update(call, |open| {
             open.outages = if is_outage { outages.saturating_add(1) } else { 0 };
+            open.outage_due = is_outage.then_some(time + delay);
             (open.activity, open.is_failing) = (Activity::Delayed(time + delay), true);
         });
         // A long delay must survive a suspension, and a pivot records all of its attempts.

@@ -195,6 +195,8 @@ pub enum ActivationReply {
         commands: Vec<Command>,
         /// Its outcome.
         completion: Completion,
+        /// Whether its error is no failure: it was cancelled, or its draft is outdated.
+        is_expected: bool,
         /// See [`Wait::buffered`].
         unread: Vec<(Text, u64)>,
     },

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use super::attempts::{COMPENSATION_DELAYS, ISOLATED_FROM};
 use super::boundary::{Compensated, NewCall, Policy, Purpose, RunEffect, Task};
 use super::open::{Activity, Group, OpenCall};
-use super::{Effects, NEVER_BEGAN, Workflow};
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, Scheduled, Stored, Target};
+use super::{Effects, Workflow};
+use crate::model::history::{
+    CallKind, CallNumber, Cause, Completion, Entry, Scheduled, Stored, Target,
+};
 use crate::model::queue::{Holder, Stage};
 use crate::model::run::call_id;
 use crate::model::time::Timestamp;
@@ -203,8 +205,8 @@ impl Workflow {
             _ if open.may_have_committed => self.start_task(call, Purpose::Inspect, effects),
             _ if is_stopped && kind == CallKind::Step => {
                 // A call that has had no effect is not compensated.
-                let prefix = if is_dropped { NEVER_BEGAN } else { "" };
-                let completion = Completion::Stopped { message: format!("{prefix}{ABANDONED}") };
+                let cause = is_dropped.then_some(Cause::Withdrawn);
+                let completion = Completion::Stopped { message: ABANDONED.to_owned(), cause };
                 self.complete(self.run_time(now), call, completion);
             }
             _ if is_stopped && open.is_stopping => {}
@@ -273,6 +275,13 @@ impl Workflow {
             // owner that a pivot may have succeeded.
             let code = self.policy_of(&recorded.scheduled).code.clone();
             self.note(Entry::AttemptStarted { call, code });
+        } else if let Some(due) = open.outage_due.filter(|at| !self.reads.is_current_at(*at)) {
+            // An outage is rarely recorded, so a read stops an owner that was replaced.
+            if due > self.run_time(now) {
+                return self.open.set(call, Activity::Delayed(due));
+            }
+            self.reads.want_messages();
+            return self.open.block(call);
         }
         self.open.update(call, |open| {
             (open.attempt, open.is_resumed) = (open.attempt.saturating_add(1), false);

@@ -48,7 +48,7 @@ impl Suspicion {
     pub(super) fn load(&mut self, status: &RunStatus, epoch: u32) {
         self.crashes.clone_from(&status.crashes);
         self.is_suspect =
-            !self.crashes.is_empty() || epoch.saturating_sub(status.epoch.max(1)) >= SUSPECT_FROM;
+            self.count() > 0 || epoch.saturating_sub(status.epoch.max(1)) >= SUSPECT_FROM;
     }
 
     /// Has the next activation counted. The crashes of a step may be those of its result.
@@ -56,12 +56,13 @@ impl Suspicion {
         self.is_suspect = true;
     }
 
+    /// Acquits this code. Other versions may still crash on the same history.
     pub(super) fn clear(&mut self) {
-        self.crashes.clear();
+        self.crashes.retain(|(code, _)| *code != self.code);
         (self.is_suspect, self.has_settled) = (false, true);
     }
 
-    /// Gives the same code new attempts.
+    /// Gives every version of the code new attempts.
     pub(super) fn forgive(&mut self) {
         self.crashes.clear();
     }

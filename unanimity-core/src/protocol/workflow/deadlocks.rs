@@ -2,24 +2,23 @@
 //! key and wait for children with that key.
 //!
 //! An [`Examination`] builds a wait-for graph from the journal, and asks for the records that it
-//! needs. Invariants: whatever could continue by itself, by a timer or by a message that was sent,
-//! is not part of a deadlock. The reads are not a snapshot, so a deadlock counts only if the next
-//! examination finds an equal one, in which no run has a new record.
+//! needs. A cycle that a timer, a message or another worker process could end is only a [`Stall`].
+//!
+//! Invariants: the reads are not a snapshot, so a deadlock counts only if the next examination
+//! finds an equal one, in which no run has a new record. Its remedy ends only work that has not
+//! begun, so it aborts no run that has had an effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::dispatch::Occupancy;
+use super::dispatch::{Limit, Occupancy, Roster};
 use super::history::{Call, History};
-use crate::model::history::{CallKind, CallNumber};
+use crate::model::history::{CallKind, CallNumber, FUNCTION};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
 use crate::model::queue::{Holder, Stage, Ticket, TicketId};
-use crate::model::run::{MessageBody, RunLog, RunSummary, call_id};
+use crate::model::run::{MessageBody, RunLog, RunState, RunSummary, call_id};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
-
-/// The prefix of the outcome of a call that was stopped to break a deadlock.
-pub const DEADLOCK: &str = "deadlock: ";
 
 /// Records that an examination needs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,14 +31,32 @@ pub enum Need {
     Log(CoordinationId),
 }
 
+/// Runs that wait for each other's slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stall {
+    /// The runs.
+    pub runs: Vec<CoordinationId>,
+    /// Their queues.
+    pub queues: BTreeSet<Text>,
+}
+
+/// The result of an examination.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// The cycles that must be broken.
+    pub deadlocks: Vec<SlotDeadlock>,
+    /// The cycles that cannot be broken, or may end without that.
+    pub stalls: Vec<Stall>,
+}
+
 /// A cycle of waits, and how to break it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlotDeadlock {
-    /// The runs in it, each with its numbers of batches and messages.
-    pub runs: Vec<(CoordinationId, u64, u64)>,
-    /// The queues in it.
-    pub queues: BTreeSet<Text>,
-    /// The run whose calls fail: the youngest that waits for calls, if possible before its pivot.
+    /// The cycle.
+    pub stall: Stall,
+    /// The numbers of batches and messages of its runs.
+    versions: Vec<(u64, u64)>,
+    /// The run whose calls fail: the youngest with queued calls, if possible before its pivot.
     pub victim: CoordinationId,
     /// The messages that stop those calls.
     pub remedy: Vec<(CoordinationId, MessageBody)>,
@@ -50,8 +67,8 @@ enum Node {
     Run(CoordinationId),
     /// A ticket that waits in a queue.
     Ticket(Text, TicketId),
-    /// The slots of `max_per_key` of one key in a queue, or those of its `max_running`.
-    Slots(Text, Option<Text>),
+    /// Slots of a queue.
+    Slots(Text, Limit),
 }
 
 enum Waits {
@@ -94,8 +111,8 @@ struct Graph {
 
 impl Examination {
     /// Adds the records of a queue. The examination starts from its waiting tickets.
-    pub fn add_queue(&mut self, name: Text, log: &RunLog) {
-        self.queues.insert(name, Occupancy::of(log));
+    pub fn add_queue(&mut self, name: Text, log: &RunLog, roster: &Roster) {
+        self.queues.insert(name, Occupancy::of(log, roster));
     }
 
     /// Adds the start time and the summary of a run, or `None` unless it is open.
@@ -111,13 +128,23 @@ impl Examination {
         }
     }
 
-    /// The deadlocks, or else the records that must be added first.
-    pub fn result(&self) -> Result<Vec<SlotDeadlock>, BTreeSet<Need>> {
+    /// The findings, or else the records that must be added first.
+    pub fn result(&self) -> Result<Findings, BTreeSet<Need>> {
+        let mut stalls = self.cycles(false)?;
+        let certain = self.cycles(true)?.into_iter();
+        let deadlocks: Vec<_> = certain.filter_map(|it| self.deadlock_of(it)).collect();
+        let is_broken = |run| deadlocks.iter().any(|it| it.victim == run);
+        stalls.retain(|stall| !stall.runs.iter().cloned().any(is_broken));
+        Ok(Findings { deadlocks, stalls })
+    }
+
+    /// The cycles of waits. With `is_strict`, only those that nothing else can end.
+    fn cycles(&self, is_strict: bool) -> Result<Vec<Stall>, BTreeSet<Need>> {
         let roots = self.queues.iter().flat_map(|(name, queue)| {
-            queue.waiting_keys().map(|key| Node::Slots(name.clone(), key))
+            queue.awaited_limits().map(|limit| Node::Slots(name.clone(), limit.clone()))
         });
         let roots: BTreeSet<_> = roots.collect();
-        let graph = Graph::new(roots.iter().cloned(), |node| self.waits_of(node));
+        let graph = Graph::new(roots.iter().cloned(), |node| self.waits_of(node, is_strict));
         let stuck = graph.reach(&roots, |node| graph.waits[node].nodes());
         let need = |node: &&Node| match &graph.waits[*node] {
             Waits::Unknown(need) => Some(need.clone()),
@@ -129,19 +156,21 @@ impl Examination {
         }
         let roots = roots.iter().filter(|it| graph.waits.contains_key(it));
         let cycles: BTreeSet<_> = roots.map(|root| graph.last_cycle_from(root)).collect();
-        Ok(cycles.iter().filter_map(|cycle| self.deadlock_of(cycle)).collect())
+        Ok(cycles.iter().map(stall_of).collect())
     }
 
     fn run(&self, id: &CoordinationId) -> Option<&Run> {
         self.runs.get(id)?.as_ref()
     }
 
-    fn waits_of(&self, node: &Node) -> Waits {
+    fn waits_of(&self, node: &Node, is_strict: bool) -> Waits {
         let name = match node {
             Node::Run(id) if !self.runs.contains_key(id) => {
                 return Waits::Unknown(Need::Summary(id.clone()));
             }
-            Node::Run(id) => return self.run(id).map_or(Waits::Nothing, |it| it.waits(id)),
+            Node::Run(id) => {
+                return self.run(id).map_or(Waits::Nothing, |it| it.waits(id, is_strict));
+            }
             Node::Ticket(name, _) | Node::Slots(name, _) => name,
         };
         let Some(queue) = self.queues.get(name) else {
@@ -149,12 +178,15 @@ impl Examination {
         };
         match node {
             Node::Ticket(_, ticket) => {
-                let limits = queue.limits_of(ticket).map(|key| Node::Slots(name.clone(), key));
+                let limits =
+                    queue.limits_of(ticket).map(|it| Node::Slots(name.clone(), it.clone()));
                 Waits::All(limits.collect())
             }
-            Node::Slots(_, key) => {
-                let end = if key.is_some() { Stage::Released } else { Stage::Paused };
-                let holders = queue.holders_if_full(key.as_ref());
+            Node::Slots(_, Limit::Processes(_)) if is_strict => Waits::Nothing,
+            Node::Slots(_, limit) => {
+                let end =
+                    if matches!(limit, Limit::Key(_)) { Stage::Released } else { Stage::Paused };
+                let holders = queue.full.get(limit).map_or(&[][..], Vec::as_slice);
                 let is_kept = |(id, number): &TicketId| {
                     // The slot of a step is released by its attempt, whatever the run waits for.
                     let keeps =
@@ -171,42 +203,57 @@ impl Examination {
         }
     }
 
-    fn deadlock_of(&self, cycle: &BTreeSet<&Node>) -> Option<SlotDeadlock> {
-        let (mut runs, mut queues) = (Vec::new(), BTreeSet::new());
-        for node in cycle {
-            match node {
-                Node::Run(id) => runs.push((id, self.run(id)?)),
-                Node::Slots(name, _) => drop(queues.insert(name.clone())),
-                Node::Ticket(..) => {}
-            }
-        }
-        let candidates = runs.iter().filter(|(_, run)| run.stoppable_calls().next().is_some());
+    /// The calls of a run that wait for a slot, each with the run and the call that end the wait.
+    fn queued_calls<'a>(
+        &'a self,
+        id: &'a CoordinationId,
+        run: &'a Run,
+    ) -> impl Iterator<Item = (&'a Call, CoordinationId, CallNumber)> {
+        let calls = run.open_calls().filter(|_| run.summary.status.is_blocked);
+        calls.filter_map(|(number, call)| {
+            let Some(child) = child_of(id, number, call) else {
+                let is_in_doubt = call.scheduled.target.is_pivot && call.attempts.count > 0;
+                return (!is_in_doubt).then(|| (call, id.clone(), number));
+            };
+            let is_queued = self.run(&child)?.summary.status.state == RunState::Queued;
+            is_queued.then_some((call, child, FUNCTION))
+        })
+    }
+
+    fn deadlock_of(&self, stall: Stall) -> Option<SlotDeadlock> {
+        let runs = || stall.runs.iter().filter_map(|id| Some((id, self.run(id)?)));
+        let candidates = runs().filter(|(id, run)| self.queued_calls(id, run).next().is_some());
         let (victim, run) = candidates
             .max_by_key(|(id, run)| (!run.summary.status.is_past_pivot, run.created_at, *id))?;
-        let names: Vec<_> = queues.iter().map(|name| format!("'{name}'")).collect();
-        let stop = |(number, call): (CallNumber, &Call)| {
+        let names: Vec<_> = stall.queues.iter().map(|name| format!("'{name}'")).collect();
+        let stop = |(queued, to, call): (&Call, CoordinationId, CallNumber)| {
             let reason = format!(
-                "{DEADLOCK}{}() can never get a slot, because the runs that hold the slots of the \
+                "deadlock: {}() can never get a slot, because the runs that hold the slots of the \
                  queue {} are waiting for slots too; give children and steps a queue or a key \
                  that their callers do not use",
-                call.scheduled.target.name,
+                queued.scheduled.target.name,
                 names.join(" and ")
             );
-            match child_of(victim, number, call) {
-                Some(child) => (child, MessageBody::Abort { reason }),
-                None => {
-                    let decision = Decision::Abort;
-                    ((*victim).clone(), MessageBody::Resolve { call: number, decision, reason })
-                }
-            }
+            let decision = Decision::Abort;
+            (to, MessageBody::Resolve { call, decision, reason, is_deadlock: true })
         };
-        let remedy = run.stoppable_calls().map(stop).collect();
-        let version = |(id, run): &(&CoordinationId, &Run)| {
-            ((*id).clone(), run.summary.batches, run.summary.messages)
-        };
-        let (victim, runs) = ((*victim).clone(), runs.iter().map(version).collect());
-        Some(SlotDeadlock { runs, queues, victim, remedy })
+        let remedy = self.queued_calls(victim, run).map(stop).collect();
+        let versions = runs().map(|(_, it)| (it.summary.batches, it.summary.messages)).collect();
+        let victim = victim.clone();
+        Some(SlotDeadlock { stall, versions, victim, remedy })
     }
+}
+
+fn stall_of(cycle: &BTreeSet<&Node>) -> Stall {
+    let mut stall = Stall::default();
+    for node in cycle {
+        match node {
+            Node::Run(id) => stall.runs.push(id.clone()),
+            Node::Slots(name, _) => drop(stall.queues.insert(name.clone())),
+            Node::Ticket(..) => {}
+        }
+    }
+    stall
 }
 
 fn child_of(run: &CoordinationId, number: CallNumber, call: &Call) -> Option<CoordinationId> {
@@ -221,21 +268,17 @@ impl Run {
         calls.filter(|(_, it)| it.completed.is_none()).map(|(number, it)| (*number, it))
     }
 
-    /// The calls that a blocked run waits for, except a pivot that may have succeeded.
-    fn stoppable_calls(&self) -> impl Iterator<Item = (CallNumber, &Call)> {
-        let is_in_doubt = |it: &Call| it.scheduled.target.is_pivot && it.attempts.count > 0;
-        self.open_calls().filter(move |(_, it)| self.summary.status.is_blocked && !is_in_doubt(it))
-    }
-
-    fn waits(&self, id: &CoordinationId) -> Waits {
+    fn waits(&self, id: &CoordinationId, is_strict: bool) -> Waits {
         let RunSummary { status, messages, is_sealed, wake_at, .. } = &self.summary;
         let waiting = |queue: &Text, number| Node::Ticket(queue.clone(), (id.clone(), number));
-        if *is_sealed || wake_at.is_some() {
+        let is_blocked = status.is_blocked
+            || (!is_strict && status.state == RunState::Waiting && !status.calls.is_empty());
+        if *is_sealed || (is_strict && wake_at.is_some()) {
             return Waits::Nothing;
         }
         let history = match (&self.history, &status.queue) {
             (Some(history), _) => history,
-            (None, None) if !status.is_blocked => return Waits::Nothing,
+            (None, None) if !is_blocked => return Waits::Nothing,
             // A backlog needs no reads. Without a message, no ticket of the run has been granted.
             (None, Some(queue)) if *messages == 0 && status.calls.is_empty() => {
                 return Waits::One(vec![waiting(queue, Occupancy::ANY_TICKET)]);
@@ -260,7 +303,7 @@ impl Run {
             child_of(id, number, call).map(Node::Run).or_else(|| requested(Holder::Call(number)))
         };
         let calls: Vec<_> = self.open_calls().filter_map(of_call).collect();
-        if !status.is_blocked || calls.is_empty() || history.undelivered().next().is_some() {
+        if !is_blocked || calls.is_empty() || history.undelivered().next().is_some() {
             return Waits::Nothing;
         }
         Waits::One(calls)

@@ -14,16 +14,16 @@ use std::time::Duration;
 use super::boundary::{Outgoing, RunEffect, Sent};
 use super::function::Function;
 use super::open::Group;
-use super::{CANCELLED, Effects, PAUSE, Phase, RunMachine, Suspension, Workflow};
+use super::{Effects, PAUSE, Phase, RunMachine, Suspension, Workflow};
 use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
-use crate::model::history::{CallNumber, Completion, Entry};
+use crate::model::history::{CANCELLED, CallNumber, Cause, Completion, Entry};
 use crate::model::ids::CoordinationId;
 use crate::model::notes::{CALL_KEY, INCARNATION_KEY, SCHEDULE_KEY};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
 use crate::model::queue::{Holder, Stage};
 use crate::model::record::{Durability, Record};
-use crate::model::run::{CANCEL_ID, Message, MessageBody, RunState, RunStatus, call_number_in};
+use crate::model::run::{Message, MessageBody, RunState, RunStatus, call_number_in};
 use crate::model::schedule::ScheduleCommand;
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
@@ -83,10 +83,15 @@ impl Workflow {
         self.queue_compensations(self.history.calls.keys().copied().collect());
     }
 
+    /// Ends a cancelled run whose function has not begun, or is between two generations.
+    pub(super) fn cancel_uncalled(&mut self, reason: &str, effects: &mut Effects) {
+        self.abort(format!("{CANCELLED}{reason}"), Some(Cause::Cancelled), effects);
+    }
+
     /// Ends the run without its function.
-    pub(super) fn abort(&mut self, reason: String, effects: &mut Effects) {
+    pub(super) fn abort(&mut self, reason: String, cause: Option<Cause>, effects: &mut Effects) {
         if self.history.abort_reason.is_none() {
-            self.note(Entry::Aborted { reason });
+            self.note(Entry::Aborted { reason, cause });
             self.evict(Function::Absent, effects);
             self.new_calls.clear();
             self.to_undo.clear();
@@ -101,12 +106,9 @@ impl Workflow {
 
     /// The outcome of the run, once its function has finished or it was aborted.
     pub(super) fn completion(&self) -> Option<Cow<'_, Completion>> {
-        match (&self.history.abort_reason, &self.function) {
-            (Some(reason), _) => {
-                let message = reason.strip_prefix(CANCELLED).unwrap_or(reason).to_owned();
-                Some(Cow::Owned(Completion::Stopped { message }))
-            }
-            (None, Function::Finished { completion }) => Some(Cow::Borrowed(completion)),
+        match (self.history.aborted(), &self.function) {
+            (Some(aborted), _) => Some(Cow::Owned(aborted)),
+            (None, Function::Finished { completion, .. }) => Some(Cow::Borrowed(completion)),
             _ => {
                 self.history.joined.as_ref().map(|_| Cow::Owned(Completion::Returned(Value::Null)))
             }
@@ -180,10 +182,7 @@ impl Workflow {
         let tickets = self.history.tickets.all();
         let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
         if let (Some((parent, call)), Some(completion)) = (self.parent(), self.completion()) {
-            let marked =
-                self.history.abort_reason.clone().map(|message| Completion::Stopped { message });
-            let completion = marked.unwrap_or_else(|| completion.into_owned());
-            let body = MessageBody::ChildEnded { call, completion };
+            let body = MessageBody::ChildEnded { call, completion: completion.into_owned() };
             // The id says which incarnation of the parent the message is for.
             let incarnation = request.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
             let id = incarnation.map(|it| it.to_string().into()).unwrap_or_default();
@@ -218,7 +217,8 @@ impl Workflow {
     fn end(&mut self, now: Timestamp, effects: &mut Effects) {
         let Some(completion) = self.completion() else { return };
         let (id, outcome) = (self.assignment.request.id.clone(), outcome_of(&completion));
-        let is_expected = self.is_cancellation(&completion);
+        let is_expected = matches!(self.function, Function::Finished { is_expected: true, .. })
+            || matches!(completion.cause(), Some(Cause::Cancelled | Cause::CancelledWhileParked));
         let steps = vec![self.step_summary(Some(&completion), now)];
         let record = Record::End { outcome: outcome.clone(), stores: Vec::new(), steps };
         (self.phase, self.outcome) = (Phase::Leaving, Some(outcome.clone()));
@@ -246,14 +246,6 @@ impl Workflow {
             out.push(Effect::Answer(super::status::running_outcome()));
         }
         out.extend([Effect::Publish(completed), Effect::Finish(outcome), Effect::Close]);
-    }
-
-    /// Whether the run ends because it was cancelled or replaced, and not with another error.
-    fn is_cancellation(&self, completion: &Completion) -> bool {
-        match (self.history.message(CANCEL_ID).map(|it| &it.body), completion.error_message()) {
-            (Some(MessageBody::Cancel { reason }), Some(message)) => message.contains(reason),
-            _ => false,
-        }
     }
 
     /// Continues after the journal has rejected a suspension or a seal.
@@ -330,7 +322,7 @@ fn outcome_of(completion: &Completion) -> Outcome {
             );
         }
         Completion::Raised { message, .. } => ("transaction.aborted.step", message),
-        Completion::Stopped { message } => ("transaction.aborted.requested", message),
+        Completion::Stopped { message, .. } => ("transaction.aborted.requested", message),
     };
     Outcome {
         code: Some(code.to_owned()),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::boundary::{Activation, ActivationReply, Command, Delivery, Job, RunEffect, Wait};
 use super::open::Group;
 use super::{Effects, PAUSE, Phase, Workflow};
-use crate::model::history::{CallNumber, Completion, Entry, Event};
+use crate::model::history::{CallNumber, Cause, Completion, Entry, Event};
 use crate::model::queue::Holder;
 use crate::model::run::{Message, RunState};
 use crate::model::size::shortened;
@@ -38,7 +38,7 @@ pub(super) enum Function {
     /// It was idle, and was dropped. It is replayed when it has a job.
     Evicted(Wait),
     /// It has returned or raised an error.
-    Finished { completion: Completion },
+    Finished { completion: Completion, is_expected: bool },
     /// It has asked to continue as new, with these arguments.
     Continuing(Value),
     /// This code cannot continue the run.
@@ -121,7 +121,8 @@ impl Workflow {
                 let may_abort = abort_from.is_none() && !self.history.may_be_past_pivot();
                 if let Some(reason) = self.history.undelivered_cancellation().filter(|_| may_abort)
                 {
-                    self.abort(format!("aborted on request: {reason}"), effects);
+                    let message = format!("aborted on request: {reason}");
+                    self.abort(message, Some(Cause::CancelledWhileParked), effects);
                 } else if is_due {
                     self.replay(now, effects);
                 }
@@ -291,7 +292,7 @@ impl Workflow {
                 self.function = Function::Waiting(wait);
                 commands
             }
-            ActivationReply::Finished { commands, completion, unread }
+            ActivationReply::Finished { commands, completion, is_expected, unread }
                 if self.phase == Phase::Active =>
             {
                 if let Some((traceback, message)) =
@@ -302,7 +303,7 @@ impl Workflow {
                     self.note_function_error(now, message.to_owned(), traceback);
                 }
                 self.buffered = unread;
-                self.function = Function::Finished { completion };
+                self.function = Function::Finished { completion, is_expected };
                 commands
             }
             ActivationReply::Continued { commands, arguments, unread }

@@ -10,7 +10,7 @@ use super::function::Function;
 use super::growth::Growth;
 use super::history::History;
 use super::values::ValueIndex;
-use super::{Effects, NEVER_BEGAN, Workflow};
+use super::{Effects, Workflow};
 use crate::model::history::{Entry, Event, Generation, HISTORY_VERSION};
 use crate::model::record::Durability;
 use crate::model::run::{CANCEL_ID, Kept, Message, MessageBody, RunStatus};
@@ -34,7 +34,7 @@ impl Workflow {
         if let Some(reason) =
             self.take_deferred_cancellation().or_else(|| self.missed_cancellation())
         {
-            self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
+            self.cancel_uncalled(&reason, effects);
             // There is nothing to compensate after a pivot, and no reason for a warning.
             self.is_undoing_all = self.history.is_past_pivot;
             return self.advance_calls(now, effects);
@@ -65,6 +65,7 @@ impl Workflow {
         (self.unwritten, self.value_index) = (entries, ValueIndex::default());
         (self.function, self.scanned, self.buffered) = (Function::Absent, 0, Vec::new());
         self.growth = Growth::default();
+        self.suspicion.forgive();
         let (first_batch, first_message) = (self.batches, self.reads.received());
         let kept = Kept { first_batch, first_message, first_call: next_call };
         let status = RunStatus { kept, ..RunStatus::default() };

@@ -7,15 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::NEVER_BEGAN;
 use super::attempts::Attempts;
 use super::failures::Failures;
 use super::streams::Streams;
 use super::tickets::Tickets;
 use super::values::{Values, weight};
 use crate::model::history::{
-    CallKind, CallNumber, Completion, Entry, Event, FUNCTION, Generation, HISTORY_VERSION_REMOTE,
-    Scheduled, StoreIdentities, Stored,
+    CallKind, CallNumber, Cause, Completion, Entry, Event, FUNCTION, Generation,
+    HISTORY_VERSION_REMOTE, Scheduled, StoreIdentities, Stored,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::queue::RunOptions;
@@ -51,7 +50,7 @@ impl Call {
         match &self.completed {
             Some((_, Completion::Returned(_))) => true,
             None | Some((_, Completion::Raised { had_no_effect: true, .. })) => false,
-            Some((_, Completion::Stopped { message })) if message.starts_with(NEVER_BEGAN) => false,
+            Some((_, stopped)) if stopped.cause() == Some(Cause::Withdrawn) => false,
             // A transaction is atomic.
             Some(_) => self.scheduled.target.kind == CallKind::Step && self.attempts.count > 0,
         }
@@ -82,6 +81,7 @@ pub struct History {
     pub(super) handled: usize,
     /// Why the run was aborted.
     pub abort_reason: Option<String>,
+    abort_cause: Option<Cause>,
     by_path: BTreeMap<Text, CallNumber>,
     pub(super) next_call: CallNumber,
     /// Whether a pivot has succeeded.
@@ -99,7 +99,7 @@ pub struct History {
     pub(super) tickets: Tickets,
     /// The stores that the run is bound to.
     pub(super) stores: StoreIdentities,
-    /// The approximate size of the shared and the published values.
+    /// The approximate size of the shared and the published values, and of the delivered messages.
     pub(super) bytes: u64,
     /// The published values.
     pub streams: Streams,
@@ -136,6 +136,11 @@ impl History {
         self.version.is_some_and(|version| version > HISTORY_VERSION_REMOTE)
     }
 
+    /// The outcome of the run, if it was aborted.
+    pub fn aborted(&self) -> Option<Completion> {
+        Some(Completion::Stopped { message: self.abort_reason.clone()?, cause: self.abort_cause })
+    }
+
     /// Adds the next message of the inbox. Returns whether the function must receive it.
     pub(super) fn receive(&mut self, message: &Arc<Message>) -> bool {
         self.inbox.push(Arc::clone(message));
@@ -161,8 +166,18 @@ impl History {
             self.is_for_generation(message) && !self.first_messages.contains_key(&message.id);
         if is_first {
             self.first_messages.insert(message.id.clone(), Arc::clone(message));
+            self.count_if_delivered(&message.id);
         }
         is_first
+    }
+
+    /// Counts a message once it has been both read and delivered, in either order.
+    fn count_if_delivered(&mut self, id: &str) {
+        if self.delivered_messages.contains(id)
+            && let Some(MessageBody::Value { value, .. }) = self.message(id).map(|it| &it.body)
+        {
+            self.bytes += weight(value) as u64;
+        }
     }
 
     pub(super) fn apply(&mut self, entry: &Entry) {
@@ -217,8 +232,8 @@ impl History {
                 self.imported.push(Arc::clone(message));
                 self.note_first(message);
             }
-            Entry::Aborted { reason } => {
-                self.abort_reason.get_or_insert_with(|| reason.clone());
+            Entry::Aborted { reason, cause } if self.abort_reason.is_none() => {
+                (self.abort_reason, self.abort_cause) = (Some(reason.clone()), *cause);
             }
             Entry::Ticket(ticket) => self.tickets.put((**ticket).clone()),
             Entry::TicketMoved { ticket, stage, is_reported } => {
@@ -243,7 +258,7 @@ impl History {
                 (self.began_at, self.generation) =
                     (Some(generation.at), Some(Arc::clone(generation)));
             }
-            Entry::Queue(_) | Entry::Schedule(_) => {}
+            Entry::Aborted { .. } | Entry::Queue(_) | Entry::Schedule(_) => {}
         }
     }
 
@@ -275,7 +290,10 @@ impl History {
                     call.delivered_as = Some(self.events.len());
                 }
             }
-            Event::Message(id) => drop(self.delivered_messages.insert(id.clone())),
+            Event::Message(id) => {
+                self.delivered_messages.insert(id.clone());
+                self.count_if_delivered(id);
+            }
             Event::Time | Event::FunctionEnded => {}
         }
         self.events.push((event.clone(), at));

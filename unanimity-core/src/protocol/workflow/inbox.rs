@@ -10,8 +10,10 @@ use super::function::{Function, PendingJob};
 use super::history::History;
 use super::open::Activity;
 use super::values::ValueIndex;
-use super::{DEADLOCK, Effects, PAUSE, Phase, Workflow};
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, HISTORY_VERSION};
+use super::{Effects, PAUSE, Phase, Workflow};
+use crate::model::history::{
+    CallKind, CallNumber, Cause, Completion, Entry, FUNCTION, HISTORY_VERSION,
+};
 use crate::model::outcome::Decision;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
@@ -150,6 +152,9 @@ impl Workflow {
     }
 
     pub(super) fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
+        // Only a new owner can have added batches. This one waits until the engine drops it.
+        let log =
+            log.filter(|it| self.phase == Phase::Loading || it.summary.batches <= self.batches);
         let Some((mut log, with_history)) = self.reads.finish(now, log) else { return };
         let messages = std::mem::take(&mut log.messages);
         if with_history {
@@ -190,7 +195,7 @@ impl Workflow {
         self.unwritten = entries;
         self.function = Function::Absent;
         if let Some(reason) = self.reads.abort_reason.take() {
-            self.note(Entry::Aborted { reason });
+            self.note(Entry::Aborted { reason, cause: None });
         }
         self.open_history();
     }
@@ -244,20 +249,23 @@ impl Workflow {
             MessageBody::Notice { queue, ticket, notice } => {
                 return self.noticed(queue, *ticket, notice);
             }
-            MessageBody::Abort { reason } => self.abort(reason.clone(), effects),
+            MessageBody::Abort { reason } => self.abort(reason.clone(), None, effects),
             MessageBody::Retry { call, reason } => self.redrive(*call, reason.as_ref()),
             MessageBody::ChildEnded { call, completion } => {
                 if self.target_of(*call).is_some_and(|target| target.kind == CallKind::Child) {
                     self.complete(time, *call, completion.clone());
                 }
             }
-            MessageBody::Resolve { call, reason, .. } if reason.starts_with(DEADLOCK) => {
-                // The call may have got its slot since, because another run was cancelled.
-                if self.open.get(*call).is_some_and(|it| !it.has_task() && !it.has_slot) {
-                    self.complete(time, *call, Completion::Stopped { message: reason.clone() });
+            MessageBody::Resolve { call, reason, is_deadlock: true, .. } => {
+                let (message, cause) = (reason.clone(), Some(Cause::Deadlock));
+                // The slot may have been granted since, because another run was cancelled.
+                if *call == FUNCTION && self.is_queued() && self.awaited_queue().is_some() {
+                    self.abort(message, cause, effects);
+                } else if self.open.get(*call).is_some_and(|it| !it.has_task() && !it.has_slot) {
+                    self.complete(time, *call, Completion::Stopped { message, cause });
                 }
             }
-            MessageBody::Resolve { call, decision, reason } => {
+            MessageBody::Resolve { call, decision, reason, .. } => {
                 if self.target_of(*call).is_none_or(|target| target.kind == CallKind::Child) {
                     return true;
                 }
@@ -269,6 +277,7 @@ impl Workflow {
                     Decision::Commit => Completion::Returned(Value::Null),
                     Decision::Abort => Completion::Stopped {
                         message: format!("resolved by an operator: {reason}"),
+                        cause: None,
                     },
                 };
                 self.complete(time, *call, completion);

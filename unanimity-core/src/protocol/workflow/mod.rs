@@ -60,11 +60,10 @@ pub use boundary::{
     Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use capacity::{Capacity, Reserver};
-pub use deadlocks::{DEADLOCK, Examination, Need, SlotDeadlock};
+pub use deadlocks::{Examination, Findings, Need, SlotDeadlock, Stall};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
-pub use roles::{CANCELLED, Role};
-pub use slots::NEVER_BEGAN;
+pub use roles::Role;
 pub use status::{NEEDS_CODE, running_outcome};
 pub use streams::{Streams, published_in};
 

@@ -50,6 +50,8 @@ pub(super) struct OpenCall {
     pub(super) attempt: u32,
     /// The number of consecutive outages.
     pub(super) outages: u32,
+    /// When the attempt after the latest of them is due, in the run's time.
+    pub(super) outage_due: Option<Timestamp>,
     /// Whether its latest attempt has failed, and it is being retried.
     pub(super) is_failing: bool,
     /// Whether the next attempt must be checked against earlier ones, and recorded as started.

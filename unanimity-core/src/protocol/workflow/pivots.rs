@@ -4,10 +4,10 @@
 //! pivot gets an attempt after the cancellation, unless an earlier attempt of it may have had an
 //! effect, or another pivot has succeeded.
 
+use super::Workflow;
 use super::function::Function;
 use super::open::OpenCall;
-use super::{NEVER_BEGAN, Workflow};
-use crate::model::history::{CallKind, CallNumber, Completion};
+use crate::model::history::{CANCELLED, CallKind, CallNumber, Cause, Completion};
 use crate::model::time::Timestamp;
 
 impl Workflow {
@@ -56,8 +56,9 @@ impl Workflow {
         if pivots.iter().all(|call| self.is_unused_pivot(*call)) {
             self.open.withdraws_pivots = false;
             for call in pivots {
-                let message = format!("{NEVER_BEGAN}its run was cancelled before it took effect");
-                self.complete(self.run_time(now), call, Completion::Stopped { message });
+                let message = format!("{CANCELLED}its run was cancelled before it took effect");
+                let withdrawn = Completion::Stopped { message, cause: Some(Cause::Withdrawn) };
+                self.complete(self.run_time(now), call, withdrawn);
             }
         }
     }

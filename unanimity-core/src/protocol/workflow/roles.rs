@@ -11,16 +11,12 @@ use super::capacity::Reservation;
 use super::function::{Function, HANDOVER_WAIT};
 use super::open::Group;
 use super::status::NEEDS_CODE;
-use super::{Effects, NEVER_BEGAN, RunMachine, Suspension, Workflow};
-use crate::model::history::{Entry, HISTORY_VERSION_REMOTE};
+use super::{Effects, RunMachine, Suspension, Workflow};
+use crate::model::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
 use crate::model::queue::{Holder, RunOptions, Stage};
 use crate::model::run::{CANCEL_ID, RunState, RunStatus};
 use crate::model::sleep::{READY, WOKEN};
 use crate::model::time::Timestamp;
-
-/// Marks the abort of a run that was cancelled without its code. The outcome omits it, as if the
-/// function had raised the cancellation.
-pub const CANCELLED: &str = "cancelled without its code: ";
 
 /// The relation of a process to a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,13 +90,15 @@ impl Workflow {
             return;
         }
         if let Some((reason, sent_at)) = self.plain_cancellation() {
+            let reason = reason.to_owned();
             // A process that is only being restarted can still run the function's cleanup.
             if !self.has_begun() {
-                self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
+                self.cancel_uncalled(&reason, effects);
             } else if self.was_parked() {
-                self.abort(format!("aborted on request: {reason}"), effects);
+                let message = format!("aborted on request: {reason}");
+                self.abort(message, Some(Cause::CancelledWhileParked), effects);
             } else if sent_at + HANDOVER_WAIT <= self.run_time(now) {
-                self.abort(format!("{CANCELLED}{reason}"), effects);
+                self.abort(reason, Some(Cause::Cancelled), effects);
             }
         }
         if self.history.began_at.is_some() {

@@ -19,9 +19,6 @@ use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::protocol::Effect;
 
-/// The prefix of the outcome of a run that was cancelled while queued, or between generations.
-pub const NEVER_BEGAN: &str = "cancelled: ";
-
 /// The reports of a run to its queues.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reports {
@@ -88,8 +85,8 @@ impl Workflow {
         if !self.is_queued() {
             return;
         }
-        if let Some(reason) = self.history.undelivered_cancellation() {
-            return self.abort(format!("{NEVER_BEGAN}{reason}"), effects);
+        if let Some(reason) = self.history.undelivered_cancellation().map(str::to_owned) {
+            return self.cancel_uncalled(&reason, effects);
         }
         if self.options.is_remote && self.has_code() {
             return self.resolve(now, effects);

@@ -172,6 +172,7 @@ impl Workflow {
             None => (StepState::Executing, None),
             Some(Completion::Returned(value)) => (StepState::Completed, with("value", value)),
             Some(Completion::Raised { error, .. }) => (StepState::Failed, with("error", error)),
+            Some(_) if self.history.is_past_pivot => (StepState::Failed, None),
             Some(Completion::Stopped { .. }) => (StepState::Compensated, None),
         };
         let error = completion.and_then(Completion::error_message);

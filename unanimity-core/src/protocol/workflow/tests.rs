@@ -213,6 +213,24 @@ fn outages_use_up_retries_only_if_the_call_has_a_limit_and_a_long_one_is_rarely_
 }
 
 #[test]
+fn a_replaced_owner_makes_no_further_attempt_during_an_outage() {
+    for outages in [1, 20] {
+        let mut run = Run::start(policy(None));
+        for _ in 1..outages {
+            run.answer(error(true));
+            run.next_attempt();
+        }
+        run.answer(error(true));
+        let replaced = run.machine.clone();
+        run.take_over();
+        run.next_attempt();
+        (run.machine, run.task) = (replaced, None);
+        run.step(Input::TimeReached);
+        assert_eq!(run.task, None, "after {outages} outages");
+    }
+}
+
+#[test]
 fn a_requested_delay_survives_a_takeover_and_uses_up_no_retry() {
     let mut run = Run::start(policy(Some(0)));
     for _ in 0..8 {

@@ -244,7 +244,9 @@ impl Jobs {
 
 fn deadlock_found_at(row: &Coordination) -> Option<Timestamp> {
     row.records.iter().find_map(|(_, record)| match record {
-        Record::Message { message, .. } if matches!(message.body, MessageBody::Abort { .. }) => {
+        Record::Message { message, .. }
+            if matches!(message.body, MessageBody::Resolve { is_deadlock: true, .. }) =>
+        {
             Some(message.sent_at)
         }
         _ => None,

@@ -187,6 +187,6 @@ impl Function {
             }
             None => Completion::Returned(received),
         };
-        ActivationReply::Finished { commands, completion, unread }
+        ActivationReply::Finished { commands, completion, is_expected: self.is_cancelled, unread }
     }
 }

@@ -21,7 +21,7 @@ mod tests;
 mod timetable;
 mod watchdog;
 
-pub(super) use occupancy::Occupancy;
+pub(super) use occupancy::{Limit, Occupancy};
 pub use queue::position_in_queue;
 pub use registry::Roster;
 pub use schedule::{Schedule, run_of_schedule};

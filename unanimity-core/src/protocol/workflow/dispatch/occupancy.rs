@@ -4,18 +4,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Roster;
 use super::queue::Queue;
 use crate::model::queue::{Limits, Stage, TicketId, TicketNumber};
 use crate::model::run::RunLog;
 use crate::model::value::Text;
 
-/// The tickets of a queue. A key stands for its `max_per_key`, and `None` for `max_running`.
+/// A set of slots in a queue.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in super::super) enum Limit {
+    /// Those of `max_running`.
+    Running,
+    /// Those of `max_per_key`, for this key.
+    Key(Text),
+    /// Those of `max_per_process`, in the live processes that have this workflow.
+    Processes(Text),
+}
+
+/// The tickets of a queue.
 #[derive(Debug, Default)]
 pub(in super::super) struct Occupancy {
-    /// The waiting tickets, each with the key whose limit applies to it.
-    waiting: BTreeMap<TicketId, Option<Text>>,
+    /// The waiting tickets, each with the limits that apply to it.
+    waiting: BTreeMap<TicketId, Vec<Limit>>,
     /// The holders of each limit that is reached, unless one of them is being replaced.
-    full: BTreeMap<Option<Text>, Vec<TicketId>>,
+    pub(in super::super) full: BTreeMap<Limit, Vec<TicketId>>,
 }
 
 impl Occupancy {
@@ -23,51 +35,53 @@ impl Occupancy {
     pub(in super::super) const ANY_TICKET: TicketNumber = TicketNumber::MAX;
 
     /// Reads the records of a queue.
-    pub(in super::super) fn of(log: &RunLog) -> Self {
+    pub(in super::super) fn of(log: &RunLog, roster: &Roster) -> Self {
         let (queue, mut this, mut replaced) = (Queue::of(log), Self::default(), BTreeSet::new());
+        let workflows: BTreeSet<_> = queue.members().map(|(_, it)| &it.claim.workflow).collect();
         for (id, member) in queue.members() {
-            let claim = &member.claim;
-            let key = (!claim.key.is_empty() && !claim.is_resumption).then(|| claim.key.clone());
+            let (claim, mut limits) = (&member.claim, Vec::new());
+            if !claim.key.is_empty() && !claim.is_resumption {
+                limits.push(Limit::Key(claim.key.clone()));
+            }
             if member.stage == Stage::Requested {
-                this.waiting.extend(member.successor.is_none().then(|| (id.clone(), key)));
+                limits.extend([Limit::Running, Limit::Processes(claim.workflow.clone())]);
+                this.waiting.extend(member.successor.is_none().then(|| (id.clone(), limits)));
                 continue;
             }
-            let running = (member.stage < Stage::Paused).then_some(None);
-            for limit in key.map(Some).into_iter().chain(running) {
+            if member.stage < Stage::Paused {
+                let others = workflows.iter().filter(|it| roster.competes(&claim.workflow, it));
+                limits.extend(others.map(|it| Limit::Processes((*it).clone())));
+                limits.push(Limit::Running);
+            }
+            for limit in limits {
                 replaced.extend(member.successor.is_some().then(|| limit.clone()));
                 this.full.entry(limit).or_default().push(id.clone());
             }
         }
-        this.full.retain(|key, holders| {
-            let is_reached = |limits: &Limits| {
-                let most = if key.is_some() { limits.max_per_key } else { limits.max_running };
-                most.is_some_and(|most| holders.len() >= most)
+        this.full.retain(|limit, holders| {
+            let is_reached = |limits: &Limits| match limit {
+                Limit::Running => limits.max_running.is_some_and(|it| holders.len() >= it),
+                Limit::Key(_) => limits.max_per_key.is_some_and(|it| holders.len() >= it),
+                Limit::Processes(workflow) => !queue.has_capacity(workflow, roster),
             };
-            !replaced.contains(key) && queue.declared_limits().all(is_reached)
+            !replaced.contains(limit) && queue.declared_limits().all(is_reached)
         });
         this
     }
 
     /// The limits that are reached, and apply to a waiting ticket. They may be repeated.
-    pub(in super::super) fn waiting_keys(&self) -> impl Iterator<Item = Option<Text>> {
-        self.waiting.keys().flat_map(|ticket| self.limits_of(ticket))
+    pub(in super::super) fn awaited_limits(&self) -> impl Iterator<Item = &Limit> {
+        self.waiting.values().flatten().filter(|it| self.full.contains_key(it))
     }
 
     /// The limits that keep a ticket waiting.
     pub(in super::super) fn limits_of(
         &self,
         ticket: &TicketId,
-    ) -> impl Iterator<Item = Option<Text>> + use<'_> {
-        let of = |key: &Option<Text>| key.clone().map(Some).into_iter().chain([None]);
+    ) -> impl Iterator<Item = &Limit> + use<'_> {
         let is_any = ticket.1 == Self::ANY_TICKET;
         let first = (ticket.0.clone(), if is_any { 0 } else { ticket.1 });
         let found = self.waiting.range(first..=ticket.clone()).next();
-        let limits = found.map(|(_, key)| of(key)).into_iter().flatten();
-        limits.filter(|key| self.full.contains_key(key))
-    }
-
-    /// The tickets that count for a limit, or none unless it is reached.
-    pub(in super::super) fn holders_if_full(&self, key: Option<&Text>) -> &[TicketId] {
-        self.full.get(&key.cloned()).map_or(&[], Vec::as_slice)
+        found.into_iter().flat_map(|(_, limits)| limits).filter(|it| self.full.contains_key(it))
     }
 }

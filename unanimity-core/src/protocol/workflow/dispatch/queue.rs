@@ -222,24 +222,20 @@ impl Queue {
 
     /// Whether the processes that have a workflow can work on one more of its tickets. Each process
     /// enforces its own limit, so an estimate that is too high only makes a run wait for one.
-    fn has_capacity(&self, workflow: &str, roster: &Roster) -> bool {
+    pub(super) fn has_capacity(&self, workflow: &str, roster: &Roster) -> bool {
         if workflow.is_empty() || roster.has_unlisted {
             return true;
         }
         let Some(lowest) = self.lowest(|limits| limits.max_per_process) else {
             return roster.has(workflow);
         };
-        let limit_of = |instance: &&InstanceId| {
-            let own = self.declarations.iter().filter(|(id, _)| id == *instance);
+        let limit_of = |instance: &InstanceId| {
+            let own = self.declarations.iter().filter(|(id, _)| id == instance);
             own.map(|(_, it)| it.max_per_process.unwrap_or(usize::MAX)).min().unwrap_or(lowest)
         };
-        let instances: Vec<_> = roster.instances_with(workflow).collect();
-        let competes = |other: &str| {
-            roster.has(other) && roster.instances_with(other).all(|it| instances.contains(&it))
-        };
-        let running = self.lanes.running_by_workflow.iter().filter(|(other, _)| competes(other));
-        running.map(|(_, count)| count).sum::<usize>()
-            < instances.iter().map(limit_of).fold(0, usize::saturating_add)
+        let running = self.lanes.running_by_workflow.iter();
+        running.filter(|(other, _)| roster.competes(other, workflow)).map(|it| it.1).sum::<usize>()
+            < roster.instances_with(workflow).map(limit_of).fold(0, usize::saturating_add)
     }
 
     /// The workflows that hold slots, although no process is known to have them.

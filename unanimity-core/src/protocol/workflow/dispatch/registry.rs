@@ -69,6 +69,12 @@ impl Roster {
         self.workers.iter().filter(move |(_, it)| has_it(it)).map(|(instance, _)| instance)
     }
 
+    /// Whether the runs of `other` can only use processes that have this workflow too.
+    pub(super) fn competes(&self, other: &str, workflow: &str) -> bool {
+        let has_both = |instance| self.instances_with(workflow).any(|it| it == instance);
+        self.has(other) && self.instances_with(other).all(has_both)
+    }
+
     /// Whether a process that takes new work can call the workflow with a schedule's arguments.
     pub(super) fn can_run(&self, definition: &ScheduleDefinition) -> bool {
         let ScheduleDefinition { plan, arguments, .. } = definition;

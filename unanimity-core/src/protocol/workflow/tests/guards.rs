@@ -1,7 +1,9 @@
 //! Tests what the machine parks a function for: crashes, the size of its history, and its stores.
 
 use super::*;
+use crate::model::history::Cause;
 use crate::model::ids::StoreName;
+use crate::model::outcome::Decision;
 
 impl Run {
     /// Replaces the owner with a customized machine, and does not respond to its replay.
@@ -60,7 +62,23 @@ fn a_function_that_crashes_is_parked_until_an_operator_or_new_code_retries_it() 
         run.replay();
         run.tick(1);
         assert_ne!(run.state(), RunState::Parked);
-        assert!(run.log.summary.status.crashes.is_empty());
+        assert_eq!(run.log.summary.status.crashes.is_empty(), !has_new_code);
+    }
+}
+
+#[test]
+fn other_code_does_not_reset_the_crashes_of_a_function() {
+    let (message, traceback) = ("it does not match".to_owned(), None);
+    let parked = ActivationReply::Parked { message, is_bug: false, traceback };
+    for reply in [parked, ActivationReply::Waiting(Vec::new(), Wait::default())] {
+        let mut run = waiting();
+        for _ in 0..6 {
+            run.adopt(|it| it);
+        }
+        run.adopt(|it| it.with_code("v2".into()));
+        run.reply(reply);
+        run.adopt(|it| it);
+        assert!(run.activation.is_none() && run.message().contains("kept dying"));
     }
 }
 
@@ -103,6 +121,21 @@ fn a_full_history_parks_the_run_until_an_operator_lifts_the_limit() {
 }
 
 #[test]
+fn received_messages_count_towards_the_size_of_a_history() {
+    let mut run = waiting();
+    run.machine.settings.history_max.1 = 1_000;
+    run.send(MessageBody::Value {
+        topic: "large".into(),
+        value: Value::Text("x".repeat(2_000).into()),
+    });
+    let received = Command::Delivered(Delivery::Message(CANCEL_ID.into()), run.now);
+    run.reply(ActivationReply::Waiting(vec![received], Wait::default()));
+    run.tick(1);
+    assert!(run.message().contains("has reached the limit"));
+    assert_eq!(History::of(&run.log).bytes, run.machine.history.bytes);
+}
+
+#[test]
 fn a_history_that_has_grown_without_a_limit_keeps_growing() {
     let mut run = waiting();
     run.tick(500);
@@ -125,6 +158,33 @@ fn a_run_without_transactions_continues_in_a_service_with_other_stores() {
     run.tick(1);
     run.adopt(stores(2));
     assert!(run.activation.is_some());
+}
+
+#[test]
+fn a_deadlock_does_not_end_a_run_that_has_begun() {
+    let mut run = waiting();
+    let (decision, reason) = (Decision::Abort, "no slot".to_owned());
+    run.send(MessageBody::Resolve { call: FUNCTION, decision, reason, is_deadlock: true });
+    assert_eq!(run.state(), RunState::Retrying);
+}
+
+#[test]
+fn the_stored_forms_of_causes_stay_readable() {
+    for (stored, cause) in [
+        (r#""cancelled: late""#, Some(Cause::Cancelled)),
+        (r#""aborted on request: cancelled: late""#, None),
+        (r#""late","cause":"cancelled""#, Some(Cause::Cancelled)),
+        (r#""late","cause":"cancelled_while_parked""#, Some(Cause::CancelledWhileParked)),
+        (r#""cancelled: late","cause":"withdrawn""#, Some(Cause::Withdrawn)),
+        (r#""late","cause":"deadlock""#, Some(Cause::Deadlock)),
+    ] {
+        let stopped = format!(r#"{{"stopped":{{"message":{stored}}}}}"#);
+        let read: Completion = serde_json::from_str(&stopped).unwrap();
+        assert_eq!((read.cause(), serde_json::to_string(&read).unwrap()), (cause, stopped));
+        let entry =
+            serde_json::from_str(&format!(r#"{{"aborted":{{"reason":{stored}}}}}"#)).unwrap();
+        assert_eq!(History::from_entries([entry].iter(), &[]).aborted(), Some(read));
+    }
 }
 
 #[test]

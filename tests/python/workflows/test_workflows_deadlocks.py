@@ -1,0 +1,169 @@
+"""Runs that wait for each other's slots get an error, or a warning if they may still continue."""
+
+import asyncio
+
+import pytest
+
+from unanimity import CoordinationService, DeadlockDetected, durable
+from waiting import until
+from workflow_journals import on_journal as on_journal
+from workflow_journals import shows
+
+QUICK = {"recovery": {"recovery_interval_seconds": 0.02}}
+
+
+def service_of(*workflows):
+    return CoordinationService({}, journal="memory:", workflows=workflows, config=QUICK)
+
+
+async def start_together(service, parent):
+    """Start two runs, and let them continue once both have their slots."""
+    runs = [await service.start_workflow(parent, "ann", id=id) for id in ("older", "younger")]
+    for run in runs:
+        await shows(run, "'go'")
+    for run in runs:
+        await run.send("go")
+    return runs
+
+
+@pytest.mark.parametrize("has_timer", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_parents_that_together_hold_all_slots_of_a_key_get_an_error(
+    on_journal, caplog, has_timer
+):
+    queue = durable.Queue("tenants", max_per_key=2)
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def child(tenant: str) -> str:
+        return "done"
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def parent(tenant: str) -> str:
+        await durable.receive("go")
+        try:
+            return (await asyncio.gather(child(tenant), asyncio.sleep(0.3 * has_timer)))[0]
+        except DeadlockDetected as error:
+            return str(error)
+
+    async with on_journal(workflows=[parent, child], config=QUICK) as service:
+        older, younger = [await run.result(30) for run in await start_together(service, parent)]
+    assert older == "done" and "child() can never get a slot" in younger
+    assert "the calls that the run younger is waiting for fail" in caplog.text
+
+
+def crossed_workflows(**limit):
+    """Two workflows, each with a step that needs the queue of the other."""
+    left, right = durable.Queue("left", **limit), durable.Queue("right", **limit)
+    both, arrived = asyncio.Event(), []
+
+    @durable.step
+    async def meet() -> None:
+        arrived.append(1)
+        both.set() if len(arrived) == 2 else await both.wait()
+
+    @durable.step(queue=left)
+    async def use_left() -> None: ...
+
+    @durable.step(queue=right)
+    async def use_right() -> None: ...
+
+    @durable.workflow(queue=left)
+    async def one() -> None:
+        await meet()
+        await use_right()
+
+    @durable.workflow(queue=right)
+    async def other() -> None:
+        await meet()
+        await use_left()
+
+    return one, other
+
+
+async def test_runs_whose_steps_wait_for_each_others_queues_get_an_error():
+    workflows = crossed_workflows(max_running=1)
+    async with service_of(*workflows) as service:
+        older, younger = [await service.start_workflow(it) for it in workflows]
+        with pytest.raises(DeadlockDetected, match="queue 'left' and 'right'"):
+            await younger.result(30)
+        await older.result(30)
+
+
+async def test_a_cycle_that_another_worker_would_end_is_reported(caplog):
+    workflows = crossed_workflows(max_per_process=1)
+    async with service_of(*workflows) as service:
+        older, younger = [await service.start_workflow(it, id=it.name) for it in workflows]
+        await until(lambda: "in the queue left and right (one, other)" in caplog.text, seconds=30)
+        assert "another worker" in caplog.text and "DeadlockDetected" not in caplog.text
+        await younger.cancel("make room")
+        await older.result(30)
+
+
+@pytest.mark.parametrize("also_waits_for", ["timer", "message"])
+async def test_a_cycle_that_a_timer_or_a_message_may_end_is_reported(caplog, also_waits_for):
+    queue = durable.Queue("tenants", max_per_key=2)
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def child(tenant: str) -> None: ...
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def parent(tenant: str) -> None:
+        await durable.receive("go")
+        other = asyncio.sleep(3_600) if also_waits_for == "timer" else durable.receive("stop")
+        tasks = map(asyncio.ensure_future, (child(tenant), other))
+        await asyncio.wait(list(tasks), return_when=asyncio.FIRST_COMPLETED)
+
+    async with service_of(parent, child) as service:
+        older, younger = await start_together(service, parent)
+        await until(lambda: "slots in the queue tenants (older, " in caplog.text, seconds=30)
+        await younger.cancel("make room")
+        await older.result(30)
+    assert caplog.text.count("each other's slots") == 1 and "DeadlockDetected" not in caplog.text
+
+
+async def test_a_child_that_is_past_its_pivot_is_not_aborted():
+    queue = durable.Queue("tenants", max_per_key=2)
+
+    @durable.step(pivot=True)
+    async def ship() -> None: ...
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def label(tenant: str) -> str:
+        return "labelled"
+
+    @durable.workflow
+    async def shipment(tenant: str) -> str:
+        await ship()
+        try:
+            return await label(tenant)
+        except DeadlockDetected:
+            return "shipped without a label"
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def parent(tenant: str) -> str:
+        await durable.receive("go")
+        return await shipment(tenant)
+
+    async with service_of(parent, shipment, label) as service:
+        results = [await run.result(30) for run in await start_together(service, parent)]
+    assert sorted(results) == ["labelled", "shipped without a label"]
+
+
+@pytest.mark.parametrize("outcome", ["commit", "abort"])
+async def test_the_reason_of_an_operator_is_not_taken_for_a_deadlock(outcome):
+    @durable.step
+    async def charge() -> None:
+        raise durable.RetryAfter(3_600)
+
+    @durable.workflow
+    async def job() -> str:
+        try:
+            await charge()
+        except durable.StepFailed:
+            return "abort"
+        return "commit"
+
+    async with service_of(job) as service:
+        run = await service.start_workflow(job, id="job")
+        await shows(run, "retrying")
+        await service.resolve("job//0", outcome, "deadlock: in the bank's database")
+        assert await run.result(30) == outcome
