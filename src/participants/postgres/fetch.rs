@@ -22,7 +22,7 @@ use super::declarations::Declarations;
 use super::descriptions::{Description, deallocate_type_queries, leaves_type_queries};
 use super::executions::{bind, with_types};
 use super::fencing::{self, Flush};
-use super::prepared::{BEGIN_READ_ONLY, ROLLBACK};
+use super::prepared::{BEGIN_READ_ONLY, FORGET_IDS, ROLLBACK};
 use super::session::{Request, pipeline, rounded};
 use super::transaction::{Closing, Transaction, failed, roll_back};
 use super::values::{Parameter, Read, base, is_readable};
@@ -30,27 +30,32 @@ use super::{Attempt, Lease};
 
 /// The SQL to send before and after a query.
 pub(super) struct QueryWrapper {
-    begin: &'static str,
+    /// Without and with `FORGET_IDS`.
+    begin: [&'static str; 2],
     end: &'static str,
 }
 
 /// Runs the query in a separate transaction.
-pub(super) const STANDALONE: QueryWrapper =
-    QueryWrapper { begin: "BEGIN READ ONLY;DISCARD SEQUENCES", end: "ROLLBACK" };
+pub(super) const STANDALONE: QueryWrapper = QueryWrapper {
+    begin: ["BEGIN READ ONLY", "BEGIN READ ONLY;DISCARD SEQUENCES"],
+    end: "ROLLBACK",
+};
 
 /// Runs the query in a savepoint, so that an error does not abort the current transaction.
 pub(super) const IN_SAVEPOINT: QueryWrapper = QueryWrapper {
-    begin: "SAVEPOINT unanimity_read",
+    begin: ["SAVEPOINT unanimity_read"; 2],
     end: "ROLLBACK TO unanimity_read;RELEASE unanimity_read",
 };
 
 /// PostgreSQL takes the snapshot at the first statement that reads.
-const BEGIN_SNAPSHOT: &str = "ROLLBACK;BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;\
-                              DISCARD SEQUENCES;SELECT txid_current_snapshot()";
+const BEGIN_SNAPSHOT: &str =
+    "ROLLBACK;BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;SELECT txid_current_snapshot()";
 
 /// Replaces the current transaction with one that reads from a snapshot taken now.
 pub(super) async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {
-    let begun = lease.session().client.batch_execute(BEGIN_SNAPSHOT).await;
+    let session = lease.session();
+    let forget = if session.forgets_ids(std::iter::empty()) { FORGET_IDS } else { "" };
+    let begun = session.client.batch_execute(&format!("{BEGIN_SNAPSHOT};{forget}")).await;
     begun.map_err(|error| describe(&error))
 }
 
@@ -61,7 +66,8 @@ pub(super) async fn rows(
     around: &QueryWrapper,
 ) -> Result<Rows, String> {
     check_count(values).map_err(|reason| format!("the query {reason}"))?;
-    let description = match begin_and_describe(lease, around.begin, text, values).await {
+    let begin = around.begin[usize::from(lease.session().forgets_ids(std::iter::once(text)))];
+    let description = match begin_and_describe(lease, begin, text, values).await {
         Ok(description) => description,
         Err(error) => {
             end(lease, around).await;

@@ -21,8 +21,8 @@ pub(super) const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 pub(super) const RESET_USER: &str = "SET SESSION AUTHORIZATION DEFAULT";
 pub(super) const RESET_ROLE: &str = "SET ROLE 'none'";
 pub(super) const RESET_SETTINGS: &str = "RESET ALL";
-/// Makes `currval` and `lastval` fail until the transaction itself has used a sequence. Every
-/// transaction needs this, because a trigger or a stored function may call them.
+/// Makes `currval` and `lastval` fail until the transaction itself has used a sequence. A
+/// statement need not name them, because a trigger or a stored function may call them.
 pub(super) const FORGET_IDS: &str = "DISCARD SEQUENCES";
 pub(super) const BEGIN: &str = "BEGIN";
 pub(super) const BEGIN_READ_ONLY: &str = "BEGIN READ ONLY";

@@ -17,6 +17,7 @@ use tokio_postgres::{Client, Error, Row};
 
 use crate::base::tasks::spawn_boxed;
 use crate::db::postgres::{Canceller, Server, describe, drive};
+use crate::participants::sql::generated_ids;
 use crate::participants::sql::pool::{Connector, Pool, Purpose};
 
 use super::marker::last_row;
@@ -96,6 +97,8 @@ pub(crate) struct Session {
     limits: Limits,
     /// Whether the session is using its login role.
     pub(super) has_login_role: bool,
+    /// Whether the database has sequences with a cache, and no function that reads generated ids.
+    keeps_sequences: bool,
     /// The server's `server_version_num`.
     version: u32,
     pub(super) prepared: Prepared,
@@ -110,12 +113,14 @@ struct Limits {
 }
 
 /// Queries the backend's process id, the [`Limits`], whether the server is a standby, whether the
-/// session uses its login role, the maximum number of prepared transactions, and the server's
-/// version.
+/// session uses its login role, whether it keeps its sequences, the maximum number of prepared
+/// transactions, and the server's version.
 const SESSION_INFO: &str = "SELECT pg_backend_pid(), \
      (SELECT reset_val FROM pg_settings WHERE name = 'lock_timeout'), \
      (SELECT reset_val FROM pg_settings WHERE name = 'statement_timeout'), \
      pg_is_in_recovery(), current_setting('role') = 'none', \
+     EXISTS (SELECT FROM pg_sequence WHERE seqcache > 1) AND NOT EXISTS (SELECT FROM pg_proc \
+     WHERE oid >= 16384 AND prokind <> 'a' AND pg_get_functiondef(oid) ~* 'currval|lastval'), \
      current_setting('max_prepared_transactions'), current_setting('server_version_num')";
 
 const PREPARES: &str = "SELECT current_setting('max_prepared_transactions') <> '0'";
@@ -138,6 +143,12 @@ pub(super) async fn supports_prepare(pool: &Arc<Pool<PostgresConnector>>) -> Res
 }
 
 impl Session {
+    /// Whether a transaction with these statements begins with `FORGET_IDS`. That also discards the
+    /// values that a sequence has cached, so that an `integer` key would run out many times sooner.
+    pub(super) fn forgets_ids<'a>(&self, mut statements: impl Iterator<Item = &'a str>) -> bool {
+        !self.keeps_sequences || statements.any(generated_ids::may_read)
+    }
+
     /// Returns the session, and the maximum number of prepared transactions on its server.
     async fn new(client: Client, canceller: Canceller) -> Result<(Self, usize), Error> {
         let mut row =
@@ -146,7 +157,7 @@ impl Session {
         let mut limit = || row.next().and_then(|ms| ms.parse().ok()).unwrap_or_default();
         let limits = Limits { lock: limit(), statement: limit() };
         let mut is_true = || row.next().is_some_and(|value| value == "t");
-        let (is_standby, has_login_role) = (is_true(), is_true());
+        let (is_standby, has_login_role, keeps_sequences) = (is_true(), is_true(), is_true());
         let capacity = row.next().and_then(|count| count.parse().ok()).unwrap_or_default();
         let version = row.next().and_then(|number| number.parse().ok()).unwrap_or_default();
         let backend = canceller.process().await.map(|number| number.to_string());
@@ -159,6 +170,7 @@ impl Session {
             opened: Instant::now(),
             limits,
             has_login_role,
+            keeps_sequences,
             version,
             prepared: Prepared::default(),
         };

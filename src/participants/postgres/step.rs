@@ -61,8 +61,9 @@ pub(super) async fn begin(
     lease: &mut Lease,
 ) -> Result<(BarrierState, SessionSnapshot), StepError> {
     let session = lease.session();
+    let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
     let text = format!(
-        "BEGIN;{FORGET_IDS};{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
+        "BEGIN;{forget};{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
         session.timeouts(step.left),
         literal(&lock_name(step)),
         step.select_rows()

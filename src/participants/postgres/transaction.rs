@@ -203,6 +203,10 @@ impl<'a> Transaction<'a> {
         fits.then(|| self.statements.iter().map(Executions::without_description).collect())?
     }
 
+    fn forgets_ids(&self, session: &Session) -> bool {
+        session.forgets_ids(self.statements.iter().map(|it| it.text))
+    }
+
     /// Whether the statement must be described before it is executed.
     fn is_described(&self, statement: &Statement<'_>) -> bool {
         let values = statement.parameters;
@@ -260,8 +264,10 @@ impl<'a> Transaction<'a> {
             internal_batch(client, one_sync::BEGIN),
             session.internal_statement(first, &[]),
             session.internal_statement(SET_TIMEOUTS, &limits),
-            session.internal_statement(FORGET_IDS, &[]),
         ];
+        if self.forgets_ids(session) {
+            requests.push(session.internal_statement(FORGET_IDS, &[]));
+        }
         let opening = requests.len();
         for executions in bound {
             requests.push(Box::pin(executions.execute(client)));
@@ -452,7 +458,8 @@ impl<'a> Transaction<'a> {
         let chooses_modes = self.statements.iter().any(|it| may_choose_modes(it.text));
         let chain = if chooses_modes { "COMMIT AND CHAIN;" } else { "" };
         let (timeouts, short_waits) = (session.timeouts(left), session.short_waits(left));
-        let settings = format!("{FORGET_IDS};{chain}{timeouts};{short_waits}{SHOW}");
+        let forget = if self.forgets_ids(session) { FORGET_IDS } else { "" };
+        let settings = format!("{forget};{chain}{timeouts};{short_waits}{SHOW}");
         let is_fenced = !self.fences.is_empty();
         let raise =
             is_fenced.then(|| fencing::raise(self.fences, Flush::WithPrepare, rounded(left)));

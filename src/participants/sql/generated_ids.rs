@@ -7,6 +7,11 @@ use crate::model::sql::{Kind, Syntax, Token, tokens};
 
 const FUNCTIONS: [&str; 4] = ["currval", "lastval", "last_insert_id", "last_insert_rowid"];
 
+/// Whether a statement may read a generated id. Strings count, because a `DO` block is one.
+pub(crate) fn may_read(statement: &str) -> bool {
+    FUNCTIONS.iter().any(|name| contains(statement, name))
+}
+
 /// Whether a name in a statement ends with a word, in any case. It is cheaper than tokens.
 pub(crate) fn contains(statement: &str, word: &str) -> bool {
     let bytes = statement.as_bytes();
@@ -19,8 +24,7 @@ pub(crate) fn contains(statement: &str, word: &str) -> bool {
 
 /// Returns why a query outside of a transaction cannot run, if it reads a generated id.
 pub(crate) fn query_refusal(statement: &str, syntax: Syntax) -> Option<String> {
-    let is_named = FUNCTIONS.iter().any(|name| contains(statement, name));
-    let all: Vec<Token<'_>> = is_named.then(|| tokens(statement, syntax).collect())?;
+    let all: Vec<Token<'_>> = may_read(statement).then(|| tokens(statement, syntax).collect())?;
     let is_call = |pair: &&[Token<'_>]| {
         pair[0].kind == Kind::Word && pair[0].is(&FUNCTIONS) && pair[1].is(&["("])
     };

@@ -64,9 +64,23 @@ async def test_a_transaction_sees_only_its_own_id(kind: str, request: pytest.Fix
         assert await served.fetch("SELECT 'lastval()' AS lastval") == [{"lastval": "lastval()"}]
 
 
-@pytest.mark.parametrize("kind", ["postgres", "mysql"])
-async def test_a_stored_function_sees_no_earlier_id(kind: str, request: pytest.FixtureRequest):
+async def test_a_sequence_keeps_its_cached_values(request: pytest.FixtureRequest):
+    database = with_tables("postgres", request)
+    database.sql("ALTER SEQUENCE orders_id_seq CACHE 1000")
+    async with database.served() as served:
+        for route in ROUTES * 10:
+            await served.execute(route, ORDER)
+            await served.fetch("SELECT 1")
+        # Each connection reserves one block.
+        assert len(database.sql("SELECT DISTINCT (id - 1) / 1000 FROM orders")) < 10
+        await check_isolation(served, ROUTES[0])
+
+
+@pytest.mark.parametrize(("kind", "cache"), [("postgres", 1), ("postgres", 9), ("mysql", None)])
+async def test_a_stored_function_sees_no_earlier_id(kind, cache, request: pytest.FixtureRequest):
     database = with_tables(kind, request)
+    if cache:
+        database.sql(f"ALTER SEQUENCE orders_id_seq CACHE {cache}")
     body = {
         "postgres": "LANGUAGE plpgsql AS 'BEGIN RETURN lastval(); EXCEPTION WHEN "
         "object_not_in_prerequisite_state THEN RETURN 0; END'",
