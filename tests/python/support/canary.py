@@ -325,9 +325,14 @@ class World:
 
     async def record(self, id: str) -> str:
         """Everything that the journal returns for a coordination."""
-        call = Internals(self.service).call_engine
-        row = await call(lambda engine, future: engine.describe(id, future))
-        return f"{row} {row and await call(lambda engine, future: engine.runs().read(id, future))}"
+        internals = Internals(self.service)
+        row = await internals.call_engine(lambda engine, future: engine.describe(id, future))
+        return f"{row} {row and await internals.run_records(id)}"
+
+    async def records(self, ids: list[str]) -> dict[str, str]:
+        """Return the records of some coordinations, by location."""
+        records = await asyncio.gather(*map(self.record, ids))
+        return {f"journal/{id}": record for id, record in zip(ids, records, strict=True)}
 
     async def rows_by_location(self) -> dict[str, str]:
         """Return the rows of each table, and of each draft."""
@@ -360,12 +365,10 @@ class World:
                 texts[f"events/{path.name}/{it.version}"] = repr(it.data)
             if snapshot := await self.service.load_snapshot(path.name):
                 texts[f"events/{path.name}/snapshot"] = repr(snapshot.state)
-        for it in await self.service.history(limit=100_000):
-            texts[f"journal/{it.coordination_id}"] = await self.record(it.coordination_id)
-        for it in await self.service.schedules():
-            id = schedule_id(it.id)
-            texts[f"journal/{id}"] = await self.record(id)
-        return texts
+        ids = [it.coordination_id for it in await self.service.history(limit=100_000)]
+        return texts | await self.records(
+            ids + [schedule_id(it.id) for it in await self.service.schedules()]
+        )
 
     def stored_markers(self) -> dict[str, set[str]]:
         """Return the markers in the bytes of each file, and in a dump of the server."""
@@ -396,8 +399,11 @@ class World:
 
     async def follow_advice(self, person: Person, receipt: Any) -> None:
         """Do what an operator would do with each location of a receipt."""
-        for location in receipt.locations:
-            kind, _, rest = location.replace("{subject}", str(person.subject)).partition("/")
+        names = [it.replace("{subject}", str(person.subject)) for it in receipt.locations]
+        ids = [it.removeprefix("journal/") for it in names if it.startswith("journal/")]
+        texts = await self.rows_by_location() | await self.records(ids)
+        for location, unmasked in zip(receipt.locations, names, strict=True):
+            kind, _, rest = unmasked.partition("/")
             store, _, name = rest.partition("/")
             is_own = None
             if "unanimity.schedule/" in location:
@@ -405,14 +411,11 @@ class World:
                     if schedule_id(it.id) == rest and it.id.startswith(f"h{person.number}n"):
                         await self.service.get_schedule(it.id).delete()
             elif kind == "journal":
-                texts = await self.rows_by_location()
-                texts[location] = await self.record(rest)
-                is_own = person.owns(texts[location] + "".join(drafts_in(texts[location], texts)))
+                is_own = person.owns(texts[unmasked] + "".join(drafts_in(texts[unmasked], texts)))
             elif kind == "events":
                 is_own = rest.startswith(f"h{person.number}n")
             elif kind == "drafts":
-                found = await self.rows_by_location()
-                is_own = person.owns(str(found.get(location)))
+                is_own = person.owns(texts.get(location, ""))
             elif kind == "streams":
                 is_own = False
             elif store == "facts" and name.endswith("-node"):
