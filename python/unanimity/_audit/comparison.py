@@ -9,11 +9,11 @@ which every store checks that its content has not changed since it was read.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from .._base.batches import batches
 from .._base.ids import mint
@@ -22,6 +22,7 @@ from .._engine import Change
 from .._exceptions import InvalidRequest, LockTimeout
 from .._runtime.bridge import in_thread
 from .._runtime.cleanup import run_to_completion
+from .._runtime.together import together
 from .._types import CoordinationRequest, CoordinationType
 from .keys import Operation, StoredContent, StoreKeys, keys_of, syntaxes_of
 from .open_coordinations import OpenCoordinations
@@ -75,7 +76,7 @@ class Comparer:
         """List the ids, reread the differences, and repair them if `is_repair`."""
         spool = Spool(len(self._stores))
         try:
-            await _all([self._list(spool, at) for at in range(len(self._stores))])
+            await together(*(self._list(spool, at) for at in range(len(self._stores))))
             if (
                 is_repair
                 and not self.report.keys[self.report.truth]
@@ -284,17 +285,6 @@ def _kind(
         return "orphaned"
     is_compared = store.content is not None and truth.content is not None
     return "different" if is_compared and current.digest() != expected.digest() else None
-
-
-async def _all(listings: list[Coroutine[Any, Any, None]]) -> None:
-    """Wait for all listings. If one fails, cancel the others."""
-    tasks = [asyncio.ensure_future(listing) for listing in listings]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await run_to_completion(asyncio.gather(*tasks, return_exceptions=True))
 
 
 async def compare(

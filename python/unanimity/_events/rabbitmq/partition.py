@@ -17,11 +17,11 @@ from typing import Any
 from ... import _engine
 from ..._base.log import logger
 from ..._base.timeouts import with_timeout
+from ..._runtime.together import together
 from ..async_handler import stream_of
 from ..relay import Offer, Relay
 from .log import Log
 from .server import REQUEST_TIMEOUT_SECONDS, Link, Message
-from .together import together
 
 __all__ = ["Partition", "decoded"]
 

@@ -18,6 +18,7 @@ from typing import Any
 from ..._base.log import logger
 from ..._base.timeouts import with_timeout
 from ..._exceptions import EventBusError
+from ..._runtime.together import together
 from ..calls import HandlerCalls, SubscriberGone
 from ..relay import Offer, Relay
 from .log import Log
@@ -26,7 +27,6 @@ from .parked import ParkedEvents
 from .partition import Partition
 from .position import Position
 from .server import NEW_QUEUE_SECONDS, QUORUM, Disconnected, Link, Refusal, Server, await_response
-from .together import together
 
 __all__ = ["OWN_GROUP", "Member", "Selection"]
 
