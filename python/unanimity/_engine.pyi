@@ -462,6 +462,9 @@ class EarlierResults:
 class Rows:
     def take(self, most: int) -> list[Any]: ...
 
+def check_saga_order(
+    steps: list[tuple[str, list[str] | None, bool]],
+) -> tuple[str | None, list[str]]: ...
 def is_small(value: Any, items: int, text_bytes: int) -> bool: ...
 
 # Returns NotImplemented if the value contains anything but JSON types, bytes and tuples.

@@ -36,6 +36,7 @@ mod records;
 mod request;
 mod rows;
 mod runtime;
+mod sagas;
 mod settings;
 mod snapshots;
 mod start;
@@ -73,6 +74,7 @@ fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
     once::fill_cells_of_pyo3(module.py())?;
     module.add_function(wrap_pyfunction!(version, module)?)?;
     module.add_function(wrap_pyfunction!(explain::check_request, module)?)?;
+    module.add_function(wrap_pyfunction!(sagas::check_saga_order, module)?)?;
     module.add_function(wrap_pyfunction!(value_copy::copy_value, module)?)?;
     module.add("WORKFLOW_KEY", notes::WORKFLOW_KEY)?;
     module.add("RUN_KEY", notes::RUN_KEY)?;

@@ -28,7 +28,10 @@ def in_order(needed: Mapping[str, Sequence[str]]) -> list[str] | None:
     """Sort the ids topologically. Returns None if there is a cycle."""
     names = list(needed)
     places = {name: place for place, name in enumerate(names)}
-    later = followers(needed)
+    later: dict[str, list[str]] = {}
+    for name, before in needed.items():
+        for id in before:
+            later.setdefault(id, []).append(name)
     left = {name: len(before) for name, before in needed.items()}
     ready = [place for place, name in enumerate(names) if not left[name]]
     placed: list[str] = []
@@ -41,12 +44,3 @@ def in_order(needed: Mapping[str, Sequence[str]]) -> list[str] | None:
             if not left[follower]:
                 heappush(ready, places[follower])
     return placed if len(placed) == len(names) else None
-
-
-def followers(needed: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
-    """Map each id to the ids that depend on it."""
-    found: dict[str, list[str]] = {}
-    for name, before in needed.items():
-        for id in before:
-            found.setdefault(id, []).append(name)
-    return found

@@ -1,6 +1,7 @@
 """Validates a saga before it runs.
 
-The engine validates the request too, but these errors point to the code that added the step.
+The engine's rules validate the order of the steps. This adds what only the Python stores know, and
+raises errors that point to the code that added the step.
 Invariant: each message names the step and says how to fix it.
 """
 
@@ -9,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from .._base.step_order import Operation, followers, in_order, needs
+from .. import _engine
+from .._base.step_order import Operation
 from .._exceptions import InvalidRequest
 from .._stores.operations import types_of
 from .._stores.step_functions import mistake_in_arguments
@@ -32,21 +34,22 @@ def _mistakes(operations: Sequence[Operation], stores: Mapping[str, Any]) -> lis
     if not operations:
         return ["it has no steps; add one with step()"]
     # This runs for every saga, so one pass finds out which checks are needed.
-    names, pivots, is_chain = set(), [], True
+    names, is_chain = set(), True
     for operation in operations:
         names.add(operation["operation_id"])
-        is_chain = is_chain and "depends_on" not in operation
-        if operation.get("pivot"):
-            pivots.append(operation["operation_id"])
+        is_chain = is_chain and "depends_on" not in operation and "pivot" not in operation
     # Each check assumes that the previous ones passed.
     if len(names) < len(operations):
         return _duplicates(operations)
-    if not is_chain and (found := _unknown(operations) or _cycle(needs(operations))):
-        return found
-    return _unsupported(operations, stores) or [
-        *_several_pivots(pivots),
-        *_uncompensable(operations, stores, pivots[0] if pivots else None),
-    ]
+    error, ids = (None, []) if is_chain else _engine.check_saga_order([*map(_order_of, operations)])
+    if error is not None:
+        return [_wrong_order(error, [f"'{it}'" for it in ids], operations)]
+    return _unsupported(operations, stores) or _uncompensable(operations, stores, set(ids))
+
+
+def _order_of(operation: Operation) -> tuple[str, list[str] | None, bool]:
+    needs = operation.get("depends_on")
+    return operation["operation_id"], needs and [*map(str, needs)], bool(operation.get("pivot"))
 
 
 def _duplicates(operations: Sequence[Operation]) -> list[str]:
@@ -60,15 +63,15 @@ def _duplicates(operations: Sequence[Operation]) -> list[str]:
     return [f"two steps have the id '{name}'; step ids must be unique" for name in duplicates]
 
 
-def _unknown(operations: Sequence[Operation]) -> list[str]:
-    names = {operation["operation_id"]: None for operation in operations}
-    known = ", ".join(f"'{name}'" for name in names)
-    return [
-        f"step '{name}' depends on the unknown step {id!r}; the steps are {known}"
-        for name, before in needs(operations).items()
-        for id in before
-        if id not in names
-    ]
+def _wrong_order(error: str, ids: list[str], operations: Sequence[Operation]) -> str:
+    if error == "unknown":
+        known = ", ".join(f"'{it['operation_id']}'" for it in operations)
+        return f"step {ids[0]} depends on the unknown step {ids[1]}; the steps are {known}"
+    if error == "cycle":
+        shown = " depends on ".join(ids)
+        return f"its steps have a dependency cycle: {shown}; remove one of these dependencies"
+    shown = " and ".join(ids)
+    return f"{shown} are pivots, but a saga can have only one point of no return; choose one"
 
 
 def _unsupported(operations: Sequence[Operation], stores: Mapping[str, Any]) -> list[str]:
@@ -104,33 +107,10 @@ def _unsupported(operations: Sequence[Operation], stores: Mapping[str, Any]) -> 
     return found
 
 
-def _cycle(needed: Mapping[str, Sequence[str]]) -> list[str]:
-    if in_order(needed) is not None:
-        return []
-    # Every blocked step depends on another blocked step, so following them leads to the cycle.
-    done: set[str] = set()
-    while ready := {n for n, before in needed.items() if n not in done and done.issuperset(before)}:
-        done |= ready
-    path = [next(name for name in needed if name not in done)]
-    while path.count(path[-1]) == 1:
-        path.append(next(id for id in needed[path[-1]] if id not in done))
-    cycle = path[path.index(path[-1]) :]
-    shown = " depends on ".join(f"'{name}'" for name in cycle)
-    return [f"its steps have a dependency cycle: {shown}; remove one of these dependencies"]
-
-
-def _several_pivots(pivots: Sequence[str]) -> list[str]:
-    if len(pivots) < 2:
-        return []
-    shown = " and ".join(f"'{name}'" for name in pivots)
-    return [f"{shown} are pivots, but a saga can have only one point of no return; choose one"]
-
-
 def _uncompensable(
-    operations: Sequence[Operation], stores: Mapping[str, Any], pivot: str | None
+    operations: Sequence[Operation], stores: Mapping[str, Any], after_pivot: Collection[str]
 ) -> list[str]:
     """Find steps that may need to be undone but have no compensation."""
-    after_pivot = () if pivot is None else _pivot_and_dependents(pivot, needs(operations))
     found = []
     name = store = None
     compensable: Collection[str] = ()
@@ -151,19 +131,6 @@ def _uncompensable(
                 f"step '{operation['operation_id']}' ({operation['store']}.{operation['type']}) "
                 f"{reason}; set a compensation, or compensation=None if there is nothing to undo"
             )
-    return found
-
-
-def _pivot_and_dependents(pivot: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
-    """Return the pivot and all steps that depend on it, directly or indirectly."""
-    later = followers(needed)
-    found: set[str] = set()
-    ahead = [pivot]
-    while ahead:
-        name = ahead.pop()
-        if name not in found:
-            found.add(name)
-            ahead += later.get(name, ())
     return found
 
 

@@ -55,13 +55,14 @@ pub enum CheckError {
     },
     /// The dependencies contain a cycle.
     #[error(
-        "operations have a dependency cycle: {cycle}; remove one of these dependencies from \
+        "operations have a dependency cycle: '{}'; remove one of these dependencies from \
          'depends_on' (without 'depends_on', an operation depends on the previous one in the \
-         list; use [] for no dependencies)"
+         list; use [] for no dependencies)",
+        .cycle.join("' -> '")
     )]
     Cycle {
-        /// The ids in the cycle. Each depends on the next, and the last on the first.
-        cycle: String,
+        /// The ids in the cycle. Each depends on the next, and the last is the first again.
+        cycle: Vec<String>,
     },
     /// There is more than one pivot.
     #[error(
@@ -98,7 +99,21 @@ pub fn check(
     request: &CoordinationRequest,
     can_compensate: impl Fn(&Operation) -> bool,
 ) -> Result<Vec<Step>, CheckError> {
-    let operations = &request.operations;
+    let mut steps = steps_of(&request.operations, can_compensate)?;
+    check_pivot(&request.operations, &mut steps)?;
+    Ok(steps)
+}
+
+/// Validates the order of a saga's operations. Returns the positions of those that are never
+/// compensated: the pivot, followed by the steps that depend on it.
+pub fn past_pivot(operations: &[Operation]) -> Result<Vec<usize>, CheckError> {
+    pivot_and_dependents(operations, &steps_of(operations, |_| true)?)
+}
+
+fn steps_of(
+    operations: &[Operation],
+    can_compensate: impl Fn(&Operation) -> bool,
+) -> Result<Vec<Step>, CheckError> {
     let mut steps = Vec::with_capacity(operations.len());
     for (index, operation) in operations.iter().enumerate() {
         steps.push(Step {
@@ -110,7 +125,6 @@ pub fn check(
         });
     }
     check_cycles(operations, &steps)?;
-    check_pivot(operations, &mut steps)?;
     Ok(steps)
 }
 
@@ -225,26 +239,19 @@ fn check_cycles(operations: &[Operation], steps: &[Step]) -> Result<(), CheckErr
         let next = *next.expect("every remaining operation has a remaining dependency");
         if let Some(begin) = path.iter().position(|at| *at == next) {
             let names = path[begin..].iter().chain([&next]);
-            let names: Vec<_> = names.map(|at| format!("'{}'", operations[*at].id)).collect();
-            return Err(CheckError::Cycle { cycle: names.join(" -> ") });
+            let cycle = names.map(|at| operations[*at].id.clone()).collect();
+            return Err(CheckError::Cycle { cycle });
         }
         path.push(next);
     }
 }
 
-/// Checks that there is at most one pivot, and that every step that may complete before a late
-/// abort has a compensation.
+/// Checks that every step that may complete before a late abort has a compensation.
 fn check_pivot(operations: &[Operation], steps: &mut [Step]) -> Result<(), CheckError> {
-    let mut pivots = (0..steps.len()).filter(|at| steps[*at].is_pivot);
-    let pivot = pivots.next();
-    if let (Some(first), Some(second)) = (pivot, pivots.next()) {
-        let (first, second) = (operations[first].id.clone(), operations[second].id.clone());
-        return Err(CheckError::TwoPivots { first, second });
-    }
-    let after = pivot.map_or_else(Vec::new, |pivot| dependents(steps, pivot));
+    let free = pivot_and_dependents(operations, steps)?;
+    let pivot = free.first().copied();
     for (at, step) in steps.iter().enumerate() {
-        let is_free = step.is_pivot || after.contains(&at);
-        if step.undo == Undo::Impossible && !is_free {
+        if step.undo == Undo::Impossible && !free.contains(&at) {
             let until = match pivot {
                 Some(pivot) => format!("until the pivot '{}' completes", operations[pivot].id),
                 None => "until all steps complete, because none is marked as 'pivot'".to_owned(),
@@ -263,9 +270,16 @@ fn check_pivot(operations: &[Operation], steps: &mut [Step]) -> Result<(), Check
     Ok(())
 }
 
-/// The steps that depend on this one, directly or indirectly.
-fn dependents(steps: &[Step], of: usize) -> Vec<usize> {
-    let mut found = vec![of];
+/// The only pivot, if any, followed by the steps that depend on it, directly or indirectly.
+fn pivot_and_dependents(
+    operations: &[Operation],
+    steps: &[Step],
+) -> Result<Vec<usize>, CheckError> {
+    let mut found: Vec<usize> = (0..steps.len()).filter(|at| steps[*at].is_pivot).collect();
+    if let [first, second, ..] = found[..] {
+        let (first, second) = (operations[first].id.clone(), operations[second].id.clone());
+        return Err(CheckError::TwoPivots { first, second });
+    }
     let mut at = 0;
     while at < found.len() {
         let next = (0..steps.len()).filter(|step| steps[*step].depends_on.contains(&found[at]));
@@ -273,6 +287,5 @@ fn dependents(steps: &[Step], of: usize) -> Vec<usize> {
         found.extend(fresh);
         at += 1;
     }
-    found.remove(0);
-    found
+    Ok(found)
 }

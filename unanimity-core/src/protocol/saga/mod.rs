@@ -46,7 +46,7 @@ mod stepping;
 
 pub(in crate::protocol) use check::{retries, timeout};
 
-pub use check::{CheckError, check};
+pub use check::{CheckError, check, past_pivot};
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
 use std::collections::BTreeSet;
