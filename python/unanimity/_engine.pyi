@@ -444,6 +444,19 @@ class EventSubscription:
     def unsubscribe(self, bridge: Bridge, future: Future[bool]) -> None: ...
 
 @final
+class Relay:
+    def __new__(
+        cls,
+        bridge: Bridge,
+        attempt: Callable[[int], Awaitable[str | None]],
+        settle: Callable[[int], Awaitable[None]],
+        attempts_max: int,
+        seed: int,
+    ) -> Relay: ...
+    def offer(self, position: int, id: str, kind: str, stream: str, attempts: int) -> None: ...
+    def stop(self, bridge: Bridge, future: Future[bool]) -> None: ...
+
+@final
 class Tracer:
     # `spans` must implement take(batch) and call_starts(...), as `_tracing.Tracing` does.
     def __new__(cls, bridge: Bridge, spans: object, rate: float) -> Tracer: ...

@@ -1,11 +1,13 @@
 //! The Python class for all event buses.
 //!
 //! `kinds` builds the buses, `convert` converts values, and `subscription` wraps a user's handler.
+//! `relay` serves the buses that are written in Python.
 //! Invariants: every method returns immediately, and delivers its result through a future. A bus
 //! inherited by a forked child cannot be used.
 
 mod convert;
 mod kinds;
+mod relay;
 mod subscription;
 
 use std::sync::Arc;
@@ -182,5 +184,6 @@ where
 
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<EventBus>()?;
+    module.add_class::<relay::Relay>()?;
     module.add_class::<EventSubscription>()
 }

@@ -217,6 +217,12 @@ class Partition:
         if exact is None:
             offer.event = {"type": event["type"], "event_id": event_id, "raw_message": message.body}
             offer.trouble, offer.is_invalid = "the message is not valid UTF-8", True
+            _LOG.error(
+                "event %s is parked because %s; fix its publisher. The parked event has the "
+                "message's bytes in 'raw_message'",
+                event_id,
+                offer.trouble,
+            )
         elif self._crash_count and not self._open:
             offer.attempts = self._crash_count
             offer.trouble = (

@@ -1,0 +1,101 @@
+//! The engine's relay, for a bus that is written in Python. The events stay in Python, and are
+//! identified by their positions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use unanimity::base::reply::Reply;
+use unanimity::events::relay::{
+    self, BACKOFF_BASE, BACKOFF_CAP, Offer, RelaySettings, ResumeGuard, Settle,
+};
+use unanimity::events::{BusEvent, Delivery, EventHandler, Handled};
+use unanimity::model::value::Value;
+use unanimity::protocol::retry::Backoff;
+
+use super::{convert, reply_to_future};
+use crate::bridge::{Bridge, Item, Shared};
+use crate::call::{Argument, Call, CallReply, HANDLER, Method, ReplyFn};
+use crate::runtime;
+
+/// The bus enforces the handler's timeout, and the limit of concurrent calls.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+
+/// An async function of the bus, which takes the position of an event.
+struct Callback(Arc<Shared>, Arc<Method>);
+
+impl Callback {
+    fn call(&self, event: &BusEvent, reply: ReplyFn) {
+        self.0.push(Item::Call(Call {
+            method: Arc::clone(&self.1),
+            argument: Argument::Map(event.body.clone()),
+            attachment: None,
+            timeout: NO_TIMEOUT,
+            reply: CallReply::Callback(reply),
+        }));
+    }
+}
+
+impl EventHandler for Callback {
+    fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
+        let then: ReplyFn = Box::new(move |answer| {
+            let error = answer.map_or_else(Some, |it| (!it.is_none()).then(|| it.to_string()));
+            reply.send(error.map_or(Handled::Done, |message| Handled::Failed { message }));
+        });
+        self.call(&delivery.event, then);
+    }
+}
+
+impl Settle<()> for Callback {
+    fn done(&self, offer: Offer<()>, next: ResumeGuard<()>) {
+        self.call(&offer.event, Box::new(move |_| drop(next)));
+    }
+
+    fn park(&self, offer: Offer<()>, _: String, next: ResumeGuard<()>) {
+        self.done(offer, next);
+    }
+}
+
+/// See [`relay::Relay`].
+#[pyclass(frozen)]
+pub(super) struct Relay(relay::Relay<()>);
+
+#[pymethods]
+impl Relay {
+    /// `attempt` returns an error message or `None`. `settle` follows the last attempt.
+    #[new]
+    fn new(
+        bridge: &Bound<'_, Bridge>,
+        attempt: Py<PyAny>,
+        settle: Py<PyAny>,
+        attempts_max: u32,
+        seed: u64,
+    ) -> PyResult<Self> {
+        let callback = |callable| {
+            let owner = "the event bus".to_owned();
+            let method = Method { callable, is_async: true, owner, name: HANDLER };
+            Arc::new(Callback(Arc::clone(&bridge.get().shared), Arc::new(method)))
+        };
+        let settings = RelaySettings {
+            attempts_max,
+            in_flight_max: usize::MAX,
+            held_max: usize::MAX,
+            timeout: NO_TIMEOUT,
+            backoff: Backoff { base: BACKOFF_BASE, cap: BACKOFF_CAP, seed },
+        };
+        let runtime = runtime::handle(None)?;
+        Ok(Self(relay::Relay::new(settings, callback(attempt), callback(settle), &runtime)))
+    }
+
+    /// Adds an event, unless the relay has stopped.
+    fn offer(&self, position: i64, id: String, kind: String, stream: String, attempts: u32) {
+        let event = Arc::new(BusEvent { id, kind, stream, body: Value::Int(position) });
+        drop(self.0.offer(Offer { event, attempts, ticket: () }));
+    }
+
+    /// Stops starting attempts, and completes the future once no call is running.
+    fn stop(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) {
+        let reply = reply_to_future(bridge, future, convert::truth);
+        self.0.stop(move |_| reply.send(Ok(true)));
+    }
+}
