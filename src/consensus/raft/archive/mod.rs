@@ -276,10 +276,7 @@ impl Archive for NodeArchive {
         until: Option<Timestamp>,
         visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
     ) {
-        self.read(&self.lists, |tables| match key {
-            Some(key) => run_index::visit_latest(tables, key, until, visit),
-            None => rows::visit_latest(tables, until, visit),
-        });
+        self.read(&self.lists, |tables| rows::visit_latest(tables, (key, until), visit));
     }
 
     fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>)) {

@@ -17,7 +17,9 @@ use crate::model::record::Record;
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
-use crate::protocol::replica::{Changes, Coordination, Ended, Owners, Sleeper, StandingDecision};
+use crate::protocol::replica::{
+    Changes, Coordination, Ended, Owners, RunKey, Sleeper, StandingDecision,
+};
 
 type Result<T> = rusqlite::Result<T>;
 
@@ -285,14 +287,22 @@ pub(super) fn sleepers(
     found.collect()
 }
 
+/// Visits the coordinations, or the runs with a key, that started by `until`, newest first.
 pub(super) fn visit_latest(
     tables: &Connection,
-    until: Option<Timestamp>,
+    (key, until): (Option<RunKey<'_>>, Option<Timestamp>),
     visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
 ) -> Result<()> {
-    let sql = "SELECT body FROM coordinations WHERE began <= ?1 ORDER BY began DESC, number DESC";
-    let mut statement = tables.prepare_cached(sql)?;
-    let mut rows = statement.query([until.map_or(i64::MAX, |until| until.0)])?;
+    let all = "SELECT body FROM coordinations WHERE began <= ?1 ORDER BY began DESC, number DESC";
+    let by_key = "SELECT c.body FROM run_keys k CROSS JOIN coordinations c \
+                  WHERE k.checksum = ?2 AND k.began <= ?1 AND c.number = k.number \
+                  AND c.began = k.began ORDER BY k.began DESC, k.number DESC";
+    let mut statement = tables.prepare_cached(if key.is_some() { by_key } else { all })?;
+    let until = until.map_or(i64::MAX, |until| until.0);
+    let mut rows = match key {
+        Some(key) => statement.query(params![until, run_index::checksum(key)])?,
+        None => statement.query([until])?,
+    };
     while let Some(row) = rows.next()?
         && visit(coordination_in(row)?)
     {}

@@ -4,16 +4,13 @@
 //! checksums, so a lookup may also return other runs. Invariant: it lists every archived run,
 //! because it is rebuilt if a release that does not maintain it has opened the archive.
 
-use std::sync::Arc;
-
 use rusqlite::{Connection, OptionalExtension, Result, params};
 
 use super::rows::{self, signed};
 use crate::model::notes::WORKFLOW_KEY;
-use crate::model::time::Timestamp;
 use crate::protocol::replica::{Coordination, RunKey};
 
-fn checksum(key: RunKey<'_>) -> u32 {
+pub(super) fn checksum(key: RunKey<'_>) -> u32 {
     let parts = match key {
         RunKey::Workflow(store) => ["workflow", store.as_str(), ""],
         RunKey::Label(name, value) => ["label", name, value],
@@ -58,22 +55,4 @@ pub(super) fn open(tables: &Connection, start: i64) -> Result<()> {
     let sql = "INSERT OR REPLACE INTO run_keys_maintained (one, start) VALUES (1, ?1)";
     tables.execute(sql, [start])?;
     tables.commit()
-}
-
-/// Visits the runs with this key that started no later than `until`, newest first.
-pub(super) fn visit_latest(
-    tables: &Connection,
-    key: RunKey<'_>,
-    until: Option<Timestamp>,
-    visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
-) -> Result<()> {
-    let sql = "SELECT c.body FROM run_keys k CROSS JOIN coordinations c \
-               WHERE k.checksum = ?1 AND k.began <= ?2 AND c.number = k.number \
-               AND c.began = k.began ORDER BY k.began DESC, k.number DESC";
-    let mut statement = tables.prepare_cached(sql)?;
-    let mut found = statement.query(params![checksum(key), until.map_or(i64::MAX, |it| it.0)])?;
-    while let Some(row) = found.next()?
-        && visit(rows::coordination_in(row)?)
-    {}
-    Ok(())
 }
