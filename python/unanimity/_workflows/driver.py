@@ -248,7 +248,7 @@ class Driver:
     def _deliver(self, run: Run) -> None:
         """Deliver the next job, or else the timers that were due before its event."""
         job = self._jobs[0]
-        due = run.next_timer() if run.has_waited else None
+        due = None if run.used_timers is None else run.used_timers.next_due()
         if due is not None and due <= job[1] / 1e6 + 1e-6:
             self._commands.append(("time", job[1]))
             return run.deliver_time(job[1])
@@ -300,9 +300,9 @@ class Driver:
         return True
 
     def _report_waiting(self, activation: Activation, run: Run) -> None:
-        due = run.next_timer() if run.has_waited else None
+        due = None if run.used_timers is None else run.used_timers.next_due()
         timer = None if due is None else ceil(min(due, _TIME_MAX) * 1e6)
-        inbox = (run.awaited_topics(), run.unread()) if run.has_waited else ([], {})
+        inbox = ([], {}) if run.used_mailbox is None else (run.awaited_topics(), run.unread())
         commands = self._take_commands(run)
         is_costly, bytes_max = not self.workflow.is_async, self._workflows.limits[0]
         try:

@@ -120,11 +120,11 @@ class Run:
     __slots__ = (
         *("__dict__", "_began_at", "_blocks", "_calls_outside", "_cancel_after_pivot"),
         *("_failed_blocks", "_finished", "_has_cancelled", "_made", "_made_count", "_tasks"),
-        *("_tasks_max", "_timers", "calls", "cancelled_because", "cut_off", "deliver_if_next"),
+        *("_tasks_max", "calls", "cancelled_because", "cut_off", "deliver_if_next"),
         *("id", "is_replaying", "is_in_turn", "is_leaving", "is_past_pivot", "last_hash", "left"),
         *("loop", "new", "now", "on_thread", "open_calls", "patches", "roots", "stores", "task"),
         *("new_patches", "threads_working", "to_undo", "traced", "trouble", "workflow"),
-        "published",
+        *("published", "used_mailbox", "used_timers"),
     )
     _has_warned = False
     _refused_calls = 0
@@ -137,8 +137,6 @@ class Run:
     """The thread of a synchronous function."""
     has_deferred_cancel = False
     """Whether a pivot has kept a cancellation from the function."""
-    has_waited = False
-    """Whether it has timers or a mailbox, which most runs lack."""
     continuation: dict[str, Any] | None = None
     """The arguments of the next generation, once the function has asked for one."""
 
@@ -199,7 +197,9 @@ class Run:
         self._finished: list[Call] = []
         self._made: dict[int, CoroutineType[Any, Any, Any]] = {}
         self._made_count = 0
-        self._timers: Timers | None = None
+        # Most runs need neither.
+        self.used_timers: Timers | None = None
+        self.used_mailbox: Mailbox | None = None
         self.loop = RunLoop(self)
         self._blocks = 0
         self._failed_blocks: set[int] = set()
@@ -231,11 +231,12 @@ class Run:
     def _last_uses(self) -> dict[str | None, tuple[float, str]]:
         return {}
 
-    @cached_property
+    @property
     def mailbox(self) -> Mailbox:
         """The messages that were delivered to the run."""
-        self.has_waited = True
-        return Mailbox()
+        if self.used_mailbox is None:
+            self.used_mailbox = Mailbox()
+        return self.used_mailbox
 
     @cached_property
     def _rejected(self) -> dict[str, int]:
@@ -249,9 +250,9 @@ class Run:
     @property
     def timers(self) -> Timers:
         """The timers of the run's event loop."""
-        if self._timers is None:
-            self._timers, self.has_waited = Timers(), True
-        return self._timers
+        if self.used_timers is None:
+            self.used_timers = Timers()
+        return self.used_timers
 
     # ---- what the driver does ----------------------------------------------------------------
 
@@ -377,13 +378,9 @@ class Run:
         for handle in self.timers.take_due(self.now):
             self.loop.call_soon(handle._run)
 
-    def next_timer(self) -> float | None:
-        """Return when the next timer is due, in seconds since 1970."""
-        return None if self._timers is None else self._timers.next_due()
-
     def awaited_topics(self) -> list[str]:
         """Return the topics that the function is waiting for."""
-        return sorted(self.mailbox.awaited) if "mailbox" in self.__dict__ else []
+        return [] if self.used_mailbox is None else sorted(self.used_mailbox.awaited)
 
     def has_unfinished(self) -> bool:
         """Whether the function has an unfinished task or call."""
@@ -427,7 +424,7 @@ class Run:
 
     def unread(self) -> dict[str, int]:
         """Count the delivered messages that the function has not received, by topic."""
-        return self.mailbox.unread() if "mailbox" in self.__dict__ else {}
+        return {} if self.used_mailbox is None else self.used_mailbox.unread()
 
     def close(self) -> None:
         """Break the reference cycles of a finished run, so that the garbage collector is not
