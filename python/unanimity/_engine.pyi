@@ -91,6 +91,7 @@ __all__ = [
     "REMOTE_ARGUMENTS",
     "position_in_queue",
     "queue_id",
+    "request_of_runs",
     "schedule_arguments",
     "workflows_by_roster",
     "schedule_in",
@@ -702,6 +703,7 @@ class RecordedCall:
     def undoing(self) -> list[dict[str, Any]] | None: ...
     def outcome(self) -> dict[str, Any] | None: ...
 
+def request_of_runs(workflow: str) -> tuple[str, str, dict[str, Any], int, str]: ...
 def queue_id(name: str) -> str: ...
 
 # `text` is the result of `read_run` for the queue.

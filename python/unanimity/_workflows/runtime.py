@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextvars import Context
+from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,7 @@ from .._engine import (
     OTHER_WORKFLOWS,
     REMOTE_ARGUMENTS,
     RETRY_TOPIC,
+    request_of_runs,
 )
 from .._exceptions import ConfigError, InvalidRequest, UnanimityError
 from .._runtime.cleanup import run_to_completion
@@ -53,8 +55,6 @@ __all__ = ["Workflows", "workflows_by_name"]
 
 _logger = logger("unanimity.workflows")
 
-# A run may last as long as the engine allows.
-_FOR_EVER = 10**10
 # How often a process that starts a workflow checks that some process executes it, and how long the
 # start waits for that.
 _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
@@ -62,6 +62,12 @@ _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
 _CLEANUP_SECONDS = 1.0
 SETTINGS: dict[str, float] = {}
 """Overrides the engine's delays for runs in new services. Only tests use this."""
+
+
+@lru_cache(maxsize=1_024)
+def _request_of_runs(name: str) -> tuple[CoordinationType, str, dict[str, Any], int, str]:
+    kind, store, operation, timeout, consistency = request_of_runs(name)
+    return CoordinationType(kind), store, operation, timeout, consistency
 
 
 class _AlwaysRunning:
@@ -233,11 +239,11 @@ class Workflows:
         if name not in self.known:
             # A service without workflows has not prepared the journal for runs.
             await is_older_release_running(self)
-        store, kind = store_name(name), CoordinationType.SAGA_ORCHESTRATION
-        operation = {"store": store, "type": name, "work": "run", "arguments": arguments}
+        kind, store, operation, timeout, consistency = _request_of_runs(name)
+        operations = [{**operation, "arguments": arguments}]
         metadata = {WORKFLOW_KEY: self.runs.time(), **metadata}
         result = await self.submit(
-            CoordinationRequest(run_id, kind, [store], [operation], _FOR_EVER, "session", metadata)
+            CoordinationRequest(run_id, kind, [store], operations, timeout, consistency, metadata)
         )
         if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
             self.internals.note_rejection(result)

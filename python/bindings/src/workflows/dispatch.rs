@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
 use unanimity::model::dispatcher::{self, KEYS_PREFIX, OTHER_WORKFLOWS, QUEUE, REGISTRY, SCHEDULE};
 use unanimity::model::ids::InstanceId;
 use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::queue::QueueSpec;
+use unanimity::model::request::CoordinationRequest;
 use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
+use unanimity::model::time::Timestamp;
+use unanimity::model::value::Value;
 use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
 
 use super::activation::unknown;
@@ -52,6 +56,20 @@ fn schedule_id(name: &str) -> String {
 #[pyfunction]
 fn queue_id(name: &str) -> String {
     dispatcher::queue_id(name).to_string()
+}
+
+/// What the requests of a workflow's runs have in common: their type, their store, their operation
+/// without its arguments, their timeout and their consistency level.
+#[pyfunction]
+fn request_of_runs<'py>(py: Python<'py>, workflow: &str) -> PyResult<Bound<'py, PyTuple>> {
+    let (id, call) = (checked_id(py, "run")?, (workflow, Value::Null));
+    let request = CoordinationRequest::of_run(id, call, Vec::new(), Timestamp::default());
+    let Some(CoordinationRequest { kind, operations, timeout, consistency, .. }) = request else {
+        let message = format!("invalid workflow name {workflow:?}; choose a shorter one");
+        return Err(errors::exception(py, "InvalidRequest", &message, &[]));
+    };
+    let (store, body) = (operations[0].store.as_str(), from_value(py, &operations[0].body)?);
+    (kind.as_str(), store, body, timeout.as_secs(), consistency.as_str()).into_pyobject(py)
 }
 
 /// The position of a waiting run in the queue whose records are `text`.
@@ -119,6 +137,7 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("SCHEDULE_WORKFLOW", SCHEDULE)?;
     module.add_function(wrap_pyfunction!(schedule_arguments, module)?)?;
     module.add_function(wrap_pyfunction!(position_in_queue, module)?)?;
+    module.add_function(wrap_pyfunction!(request_of_runs, module)?)?;
     module.add_function(wrap_pyfunction!(queue_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_in, module)?)
