@@ -4,11 +4,12 @@
 
 use std::collections::BTreeSet;
 
+use unanimity_core::protocol::workflow::rules::{function, lifecycle, schedule, ticket};
 use unanimity_core::protocol::{
     choreography, event_sourcing, eventual, lock_table, saga, two_phase,
 };
 
-use crate::scenarios;
+use crate::scenarios::{self, OWN_RULES};
 
 #[test]
 fn every_row_of_two_phase_commit_is_applied() {
@@ -46,6 +47,27 @@ fn every_row_of_event_sourcing_is_applied() {
     let rules = event_sourcing::TRANSITIONS.iter().map(|row| row.rule);
     let missed = missed(rules, |it| it as u8, &applied);
     assert!(missed.is_empty(), "never applied: {missed:?}");
+}
+
+#[test]
+fn every_row_of_a_workflow_run_is_applied() {
+    let applied = scenarios::run_all("workflow");
+    let rules = lifecycle::TRANSITIONS.iter().map(|row| row.rule);
+    assert_eq!(missed(rules, |it| it as u8, &applied), []);
+    let rules = function::TRANSITIONS.iter().map(|row| row.rule);
+    assert_eq!(missed(rules, |it| OWN_RULES + it as u8, &applied), []);
+}
+
+#[test]
+fn every_row_of_a_queue_is_applied() {
+    let rules = ticket::TRANSITIONS.iter().map(|row| row.rule);
+    assert_eq!(missed(rules, |it| OWN_RULES + it as u8, &scenarios::run_all("queue")), []);
+}
+
+#[test]
+fn every_row_of_a_schedule_is_applied() {
+    let rules = schedule::TRANSITIONS.iter().map(|row| row.rule);
+    assert_eq!(missed(rules, |it| OWN_RULES + it as u8, &scenarios::run_all("schedule")), []);
 }
 
 fn missed<R: Copy>(

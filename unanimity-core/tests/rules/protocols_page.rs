@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use unanimity_core::model::lock::LockMode;
+use unanimity_core::protocol::workflow::rules::{function, lifecycle, schedule, ticket};
 use unanimity_core::protocol::{
     choreography, event_sourcing, eventual, lock_table, saga, two_phase,
 };
@@ -20,8 +21,7 @@ hand.
 
 Each protocol is a state machine. Its inputs are events, such as a vote or a timeout, and its
 outputs are actions, such as a journal write or a call to a store. The machine does no I/O
-itself. The machine of a workflow run has no transition table, and is described in
-[decision 0016](decisions/0016-workflows-as-a-state-machine.md).
+itself.
 
 ## Two-phase commit
 
@@ -86,6 +86,52 @@ same key are delivered in the order in which their coordinations were accepted. 
 
 ";
 
+const RUNS: &str = "
+## Workflow runs
+
+A run is one coordination with a history and an inbox
+([decision 0016](decisions/0016-workflows-as-a-state-machine.md)). Every input changes its state,
+and rows with the input `any` then apply as soon as their condition is true. Queues and schedules
+have the same lifecycle, but never end. A scenario in `unanimity-core/tests/scenarios/workflow`
+covers every row of this table and the next.
+
+### States
+
+";
+
+const FUNCTION: &str = "
+## The function of a run
+
+At most one activation is outstanding. The function may receive a result before that is on disk,
+but an attempt starts only once its call, and everything that the function had received, is.
+
+### States
+
+";
+
+const QUEUES: &str = "
+## Queues
+
+A run requests each slot with a ticket, and reports its stages with messages
+([decision 0017](decisions/0017-queues-and-schedules-as-dispatchers.md)). This table is for one
+ticket. A notice is sent after its record, and again until it has arrived. A scenario in
+`unanimity-core/tests/scenarios/queue` covers every row.
+
+### States
+
+";
+
+const SCHEDULES: &str = "
+## Schedules
+
+One record advances a schedule and chooses its run, whose id contains the time. A schedule that is
+paused or deleted has no due time. A scenario in `unanimity-core/tests/scenarios/schedule` covers
+every row.
+
+### States
+
+";
+
 const LOCKS: &str = "
 ## The lock table
 
@@ -117,6 +163,15 @@ fn page() -> String {
     chapter(&mut page, &eventual_rows());
     page.push_str(EVENTS);
     chapter(&mut page, &event_sourcing_rows());
+    for (head, rows) in [
+        (RUNS, lifecycle_rows()),
+        (FUNCTION, function_rows()),
+        (QUEUES, ticket_rows()),
+        (SCHEDULES, schedule_rows()),
+    ] {
+        page.push_str(head);
+        chapter(&mut page, &rows);
+    }
     page.push_str(LOCKS);
     for row in lock_table::effective_matrix().expect("the names are valid") {
         let held: Vec<&str> = row.held.iter().map(|mode| letters(*mode)).collect();
@@ -192,6 +247,10 @@ rows!(saga_rows, saga);
 rows!(choreography_rows, choreography);
 rows!(eventual_rows, eventual);
 rows!(event_sourcing_rows, event_sourcing);
+rows!(lifecycle_rows, lifecycle);
+rows!(function_rows, function);
+rows!(ticket_rows, ticket);
+rows!(schedule_rows, schedule);
 
 fn chapter(page: &mut String, rows: &[Row]) {
     page.push_str(&diagram(rows));
@@ -220,11 +279,13 @@ fn diagram(rows: &[Row]) -> String {
             arrow.2.push(&row.rule);
         }
     }
-    let mut text = "```mermaid\nstateDiagram-v2\n    [*] --> New\n".to_owned();
+    let (first, _, _) = arrows.values().next().expect("a state changes");
+    let mut text = format!("```mermaid\nstateDiagram-v2\n    [*] --> {first}\n");
+    let has_end = arrows.values().any(|(_, to, _)| *to == "Ended");
     for (from, to, rules) in arrows.into_values() {
         let _ = writeln!(text, "    {from} --> {to}: {}", rules.join(", "));
     }
-    text.push_str("    Ended --> [*]\n```\n");
+    text.push_str(if has_end { "    Ended --> [*]\n```\n" } else { "```\n" });
     text
 }
 

@@ -262,12 +262,12 @@ impl Workflow {
         self.release_step_slot(call);
         let Some(stored) = completion.map_value(|value| Some(self.store(value))) else { return };
         self.note(Entry::Completed { call, at, attempts: open.attempt, completion: stored });
-        if self.abandoned.contains(&call) {
+        if self.execution.abandoned.contains(&call) {
             self.settle_abandoned(call);
-        } else if self.is_catching_up && !self.function.is_busy() {
+        } else if self.function.is_catching_up() && !self.function.is_busy() {
             self.queue_backlog();
         } else if !open.is_compensation && !open.is_abandoned {
-            self.jobs.push(PendingJob::Result(call, Some(completion)));
+            self.execution.jobs.push(PendingJob::Result(call, Some(completion)));
         }
         if self
             .policies

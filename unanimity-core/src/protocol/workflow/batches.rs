@@ -1,4 +1,4 @@
-//! Splits entries into the records of a history.
+//! Builds the records of a history: its begin record, and the batches of its entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,10 +6,17 @@ use std::sync::Arc;
 use crate::model::history::Entry;
 use crate::model::record::{Durability, Record};
 use crate::model::run::{Kept, RunStatus};
-use crate::protocol::Effect;
+use crate::protocol::{Assignment, Effect};
 
 /// The size from which entries are split into several records.
 const BATCH_BYTES: usize = 4 << 20;
+
+/// Requests the begin record.
+pub(super) fn begin(assignment: &Assignment, durability: Durability) -> Effect {
+    let Assignment { request, owner, epoch, .. } = assignment.clone();
+    let record = Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
+    Effect::Record { record, durability }
+}
 
 /// Requests the records for these entries, and counts them in `batches`. All but the last keep
 /// what `kept` does, so that nothing is dropped before its replacement is complete.

@@ -49,7 +49,7 @@ impl Workflow {
 
     /// Whether a call is being stopped or compensated, so that no new call may start.
     pub(super) fn is_settling(&self) -> bool {
-        !self.to_undo.is_empty() || self.open.has(Group::Settling)
+        !self.execution.to_undo.is_empty() || self.open.has(Group::Settling)
     }
 
     /// The declaration of a call: that of the current code, or else the recorded one.
@@ -76,7 +76,7 @@ impl Workflow {
     }
 
     pub(super) fn abandon(&mut self, call: CallNumber) {
-        self.abandoned.insert(call);
+        self.execution.abandoned.insert(call);
         if self.open.get(call).is_some() {
             self.open.update(call, |open| open.is_abandoned = true);
         } else {
@@ -88,15 +88,14 @@ impl Workflow {
     pub(super) fn settle_abandoned(&mut self, call: CallNumber) {
         let has_succeeded = self.history.calls.get(&call).is_some_and(super::Call::has_succeeded);
         match self.target_of(call).filter(|target| target.is_pivot && has_succeeded) {
-            Some(pivot) => self.abandoned_pivot = Some(pivot.name.clone()),
+            Some(pivot) => self.execution.abandoned_pivot = Some(pivot.name.clone()),
             None => self.queue_compensations(vec![call]),
         }
     }
 
     /// Whether attempts and compensations may start.
     pub(super) fn may_work(&self) -> bool {
-        (self.function.matches_history() && !self.is_catching_up)
-            || self.history.abort_reason.is_some()
+        self.function.is_current() || self.history.abort_reason.is_some()
     }
 
     pub(super) fn advance_calls(&mut self, now: Timestamp, effects: &mut Effects) {
@@ -108,7 +107,7 @@ impl Workflow {
             self.open.unblock();
         }
         self.advance_changed(now, effects);
-        if let Some(name) = self.abandoned_pivot.take() {
+        if let Some(name) = self.execution.abandoned_pivot.take() {
             let message = format!(
                 "{name}() is a pivot (it cannot be undone), and succeeded after the workflow had \
                  stopped waiting for it; always await a pivot until it finishes"
@@ -123,7 +122,7 @@ impl Workflow {
             self.schedule_compensation(now);
         }
         if !self.is_settling() {
-            for call in std::mem::take(&mut self.new_calls) {
+            for call in std::mem::take(&mut self.execution.new_calls) {
                 self.schedule(now, call);
             }
         }
@@ -159,9 +158,11 @@ impl Workflow {
     }
 
     fn schedule_compensation(&mut self, now: Timestamp) {
-        while let Some(undone) = self.to_undo.front().and_then(|it| self.history.calls.get(it)) {
+        while let Some(undone) =
+            self.execution.to_undo.front().and_then(|it| self.history.calls.get(it))
+        {
             if undone.undone_by.is_some() {
-                self.to_undo.pop_front();
+                self.execution.to_undo.pop_front();
                 continue;
             }
             if !self.history.values.is_complete() {
@@ -175,7 +176,7 @@ impl Workflow {
                 target: Arc::clone(&undone.scheduled.target),
                 arguments: Stored::Inline(Value::Null),
                 undoing: None,
-                undoes: self.to_undo.pop_front(),
+                undoes: self.execution.to_undo.pop_front(),
                 is_after_pivot: false,
             };
             self.note(Entry::Scheduled(scheduled));

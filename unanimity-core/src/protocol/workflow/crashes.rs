@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use super::boundary::{Job, Purpose, RunEffect, Task};
+use super::rules::function::Rule;
 use super::status::RETRY_HINT;
 use super::{Effects, Workflow};
 use crate::model::history::{FUNCTION, Target};
@@ -129,9 +130,15 @@ impl Workflow {
     }
 
     /// Activates the function. A suspect waits for the record of its count.
-    pub(super) fn run_function(&mut self, now: Timestamp, jobs: Vec<Job>, effects: &mut Effects) {
+    pub(super) fn run_function(
+        &mut self,
+        rule: Rule,
+        now: Timestamp,
+        jobs: Vec<Job>,
+        effects: &mut Effects,
+    ) {
         let out = if self.suspicion.is_suspect { &mut effects.late } else { &mut effects.early };
-        out.push(self.activate(self.run_time(now), jobs));
+        out.push(self.activate(rule, now, jobs));
     }
 
     /// Clears a function that has received everything, and ends its isolation.
@@ -139,10 +146,8 @@ impl Workflow {
         if self.function.is_busy() {
             return;
         }
-        let has_nothing_left = self.function.matches_history()
-            && !self.is_catching_up
-            && self.jobs.is_empty()
-            && !self.is_timer_due(now);
+        let has_nothing_left =
+            self.function.is_current() && self.execution.jobs.is_empty() && !self.is_timer_due(now);
         if has_nothing_left || self.is_aborting() {
             self.suspicion.clear();
         }

@@ -14,7 +14,8 @@ use std::time::Duration;
 use super::boundary::{Outgoing, RunEffect, Sent};
 use super::function::Function;
 use super::open::Group;
-use super::{Effects, PAUSE, Phase, RunMachine, Suspension, Workflow};
+use super::rules::function::Rule;
+use super::{Effects, Lifecycle, PAUSE, Phase, RunMachine, Start, Suspension, Workflow};
 use crate::model::dispatcher::schedule_id;
 use crate::model::event::CoordinationEvent;
 use crate::model::history::{CANCELLED, CallNumber, Cause, Completion, Entry};
@@ -59,8 +60,9 @@ impl Workflow {
         };
         calls.sort_by_key(order);
         for call in calls {
-            let position = self.to_undo.partition_point(|queued| order(queued) <= order(&call));
-            self.to_undo.insert(position, call);
+            let position =
+                self.execution.to_undo.partition_point(|queued| order(queued) <= order(&call));
+            self.execution.to_undo.insert(position, call);
         }
     }
 
@@ -68,12 +70,12 @@ impl Workflow {
     pub(super) fn queue_final_compensations(&mut self, effects: &mut Effects) {
         let is_aborted = self.history.abort_reason.is_some();
         let has_failed = self.completion().is_some_and(|it| it.error_message().is_some());
-        if self.is_undoing_all || !has_failed || !self.open.is_empty() {
+        if self.execution.is_undoing_all || !has_failed || !self.open.is_empty() {
             return;
         }
-        self.is_undoing_all = true;
+        self.execution.is_undoing_all = true;
         if is_aborted && self.history.is_past_pivot {
-            self.to_undo.clear();
+            self.execution.to_undo.clear();
             return effects.late.push(Effect::Run(RunEffect::Warn(format!(
                 "the run {} was aborted after its pivot step (the point of no return), so no steps \
                  are compensated",
@@ -92,15 +94,11 @@ impl Workflow {
     pub(super) fn abort(&mut self, reason: String, cause: Option<Cause>, effects: &mut Effects) {
         if self.history.abort_reason.is_none() {
             self.note(Entry::Aborted { reason, cause });
-            self.evict(Function::Absent, effects);
-            self.new_calls.clear();
-            self.to_undo.clear();
-            self.abandoned.clear();
-            self.jobs.clear();
+            self.evict(Rule::Abort, Function::Absent, effects);
+            self.execution.reset();
             for call in self.open.numbers().collect::<Vec<_>>() {
                 self.open.update(call, |open| open.is_abandoned = !open.is_compensation);
             }
-            (self.is_undoing_all, self.is_catching_up) = (false, false);
         }
     }
 
@@ -117,11 +115,11 @@ impl Workflow {
 
     pub(super) fn is_ready_to_seal(&self) -> bool {
         let Some(completion) = self.completion() else { return false };
-        (self.is_undoing_all || completion.error_message().is_none())
+        (self.execution.is_undoing_all || completion.error_message().is_none())
             && self.open.is_empty()
-            && self.to_undo.is_empty()
+            && self.execution.to_undo.is_empty()
             && !self.reads.is_active()
-            && self.reports.outstanding.is_empty()
+            && self.slots.reports.is_empty()
     }
 
     /// Closes the inbox, and ends the run or reports its end. All effects go into `early`.
@@ -137,7 +135,8 @@ impl Workflow {
         let (buffered, kept) = (self.buffered.clone(), self.status.kept);
         let status = RunStatus { state, buffered, unread, joined, kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Lazy, &mut effects.early);
-        self.write_by = None;
+        (self.writes.due, self.slots.retry_at) = (None, None);
+        self.apply(Lifecycle::Seal);
         let record = Record::Sealed { seen: self.reads.received(), outcome: decision };
         let messages = self.last_messages(now);
         if messages.is_empty() {
@@ -148,7 +147,6 @@ impl Workflow {
             // The journal orders the messages after the seal, so the seal needs no sync.
             effects.early.push(Effect::Record { record, durability: Durability::Accepted });
             effects.early.push(Effect::Run(RunEffect::Send(messages)));
-            self.phase = Phase::Reporting { retry_at: None };
             // In a chain, the end depends on the messages. Only forwarding one may take two writes.
             if self.settings.has_chains && self.status.joined.is_none() {
                 self.end(now, effects);
@@ -177,7 +175,7 @@ impl Workflow {
     }
 
     /// The messages that a sealed run sends before it ends.
-    fn last_messages(&self, now: Timestamp) -> Vec<Outgoing> {
+    pub(super) fn last_messages(&self, now: Timestamp) -> Vec<Outgoing> {
         let (request, time) = (&self.assignment.request, self.run_time(now));
         let tickets = self.history.tickets.all();
         let mut all: Vec<_> = tickets.map(|it| self.report(now, it, Stage::Released)).collect();
@@ -199,18 +197,12 @@ impl Workflow {
         all
     }
 
-    pub(super) fn report_end(&mut self, now: Timestamp, effects: &mut Effects) {
-        self.phase = Phase::Reporting { retry_at: None };
-        effects.early.push(Effect::Run(RunEffect::Send(self.last_messages(now))));
-    }
-
     pub(super) fn end_reported(&mut self, now: Timestamp, results: &[Sent], effects: &mut Effects) {
-        match self.phase {
-            Phase::Reporting { .. } if !results.contains(&Sent::Failed) => self.end(now, effects),
-            Phase::Reporting { .. } => {
-                self.phase = Phase::Reporting { retry_at: Some(now + PAUSE) }
-            }
-            _ => {}
+        if self.phase == Phase::Reporting && results.contains(&Sent::Failed) {
+            self.apply(Lifecycle::ReportFailed);
+            self.slots.retry_at = Some(now + PAUSE);
+        } else if self.phase == Phase::Reporting {
+            self.end(now, effects);
         }
     }
 
@@ -221,7 +213,7 @@ impl Workflow {
             || matches!(completion.cause(), Some(Cause::Cancelled | Cause::CancelledWhileParked));
         let steps = vec![self.step_summary(Some(&completion), now)];
         let record = Record::End { outcome: outcome.clone(), stores: Vec::new(), steps };
-        (self.phase, self.outcome) = (Phase::Leaving, Some(outcome.clone()));
+        self.apply(Lifecycle::End);
         let out = &mut effects.early;
         out.push(Effect::Record { record, durability: Durability::Forced });
         if !self.status.unread.is_empty() {
@@ -242,7 +234,7 @@ impl Workflow {
             is_expected,
         };
         out.append(&mut effects.late);
-        if self.awaits_response {
+        if self.start != Start::Confirmed {
             out.push(Effect::Answer(super::status::running_outcome()));
         }
         out.extend([Effect::Publish(completed), Effect::Finish(outcome), Effect::Close]);
@@ -250,7 +242,8 @@ impl Workflow {
 
     /// Continues after the journal has rejected a suspension or a seal.
     pub(super) fn outdated(&mut self) {
-        (self.phase, self.outcome, self.idle_until) = (Phase::Active, None, None);
+        self.apply(Lifecycle::Outdated);
+        self.idle_until = None;
         self.reads.expect_more();
     }
 
@@ -277,10 +270,10 @@ impl Workflow {
             return self.suspend(wake_at, effects);
         }
         self.idle_until = Some(now + idle_time.max(self.settings.suspension_min));
-        if let Function::Waiting(wait) = &self.function
+        if let Function::Waiting { wait, .. } = &self.function
             && wait.is_costly
         {
-            self.evict(Function::Evicted(wait.clone()), effects);
+            self.evict(Rule::Evict, Function::Evicted(wait.clone()), effects);
         }
     }
 
@@ -288,10 +281,10 @@ impl Workflow {
         let (seen, epoch) = (self.reads.received(), self.epoch() + 1);
         let wake_at = wake_at.map(|at| at.min(WAKE_AT_MAX));
         let record = Record::Suspended { seen, epoch, wake_at };
-        if !self.unwritten.is_empty() || self.settled_epoch() != self.status.epoch {
+        if !self.writes.entries.is_empty() || self.settled_epoch() != self.status.epoch {
             self.write_batches((*self.status).clone(), Durability::Lazy, &mut effects.late);
         }
-        self.phase = Phase::Leaving;
+        self.apply(Lifecycle::Suspend);
         effects.late.push(Effect::Record { record, durability: Durability::Accepted });
         effects.late.push(Effect::Run(RunEffect::Leave));
     }
@@ -304,15 +297,15 @@ impl Workflow {
         let is_replayed = self.function.matches_history() || self.history.abort_reason.is_some();
         self.is_idle()
             && !self.is_closing
-            && self.respond_by.is_none()
+            && self.respond_by().is_none()
             && !self.options.is_remote
-            && !self.reservations.is_waiting(Holder::Run)
+            && !self.slots.reservations.is_waiting(Holder::Run)
             && (self.is_queued() || (has_reason && is_replayed))
             && self.open.are_all(&[Group::Delayed, Group::Delegated, Group::Queued])
     }
 }
 
-fn outcome_of(completion: &Completion) -> Outcome {
+pub(super) fn outcome_of(completion: &Completion) -> Outcome {
     let (code, message) = match completion {
         Completion::Returned(_) => {
             return Outcome::for_all_operations(

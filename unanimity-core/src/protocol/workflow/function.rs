@@ -4,18 +4,22 @@
 //! compensated is not recorded; a replay reports it again, possibly differently if the code has
 //! been fixed.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::boundary::{Activation, ActivationReply, Command, Delivery, Job, RunEffect, Wait};
+use super::boundary::{
+    Activation, ActivationReply, Command, Delivery, Job, NewCall, RunEffect, Wait,
+};
 use super::open::Group;
+use super::rules::function::{Rule, State};
 use super::{Effects, PAUSE, Phase, Workflow};
 use crate::model::history::{CallNumber, Cause, Completion, Entry, Event};
 use crate::model::queue::Holder;
 use crate::model::run::{Message, RunState};
 use crate::model::size::shortened;
 use crate::model::time::Timestamp;
-use crate::model::value::Value;
+use crate::model::value::{Text, Value};
 use crate::protocol::Effect;
 
 /// How long a cancelled run whose code does not match waits for an owner that can run its cleanup.
@@ -28,13 +32,12 @@ pub(super) enum Function {
     Absent,
     /// Like `Absent`, but not before this time.
     Interrupted(Timestamp),
-    /// An activation is outstanding.
-    Busy {
-        /// Whether the activation is a replay.
-        is_replay: bool,
-    },
-    /// It is idle.
-    Waiting(Wait),
+    /// A replay or a conversion is outstanding.
+    Replaying,
+    /// Another activation is outstanding.
+    Running { is_catching_up: bool },
+    /// It is idle. It is catching up from its replay until it has received what it missed.
+    Waiting { wait: Wait, is_catching_up: bool },
     /// It was idle, and was dropped. It is replayed when it has a job.
     Evicted(Wait),
     /// It has returned or raised an error.
@@ -52,13 +55,38 @@ pub(super) enum Function {
 }
 
 impl Function {
+    fn state(&self) -> State {
+        match self {
+            Self::Absent | Self::Interrupted(_) => State::Absent,
+            Self::Replaying => State::Replaying,
+            Self::Running { .. } => State::Running,
+            Self::Waiting { .. } => State::Waiting,
+            Self::Evicted(_) => State::Evicted,
+            Self::Finished { .. } => State::Finished,
+            Self::Continuing(_) => State::Continuing,
+            Self::Parked { .. } => State::Parked,
+        }
+    }
+
     pub(super) fn is_busy(&self) -> bool {
-        matches!(self, Self::Busy { .. })
+        matches!(self, Self::Replaying | Self::Running { .. })
+    }
+
+    /// Whether it is not in the worker, and may be brought there.
+    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+        matches!(self, Self::Absent) || matches!(self, Self::Interrupted(at) if *at <= now)
+    }
+
+    pub(super) fn is_catching_up(&self) -> bool {
+        matches!(
+            self,
+            Self::Running { is_catching_up: true } | Self::Waiting { is_catching_up: true, .. }
+        )
     }
 
     pub(super) fn wait(&self) -> Option<&Wait> {
         match self {
-            Self::Waiting(wait) | Self::Evicted(wait) => Some(wait),
+            Self::Waiting { wait, .. } | Self::Evicted(wait) => Some(wait),
             _ => None,
         }
     }
@@ -69,16 +97,41 @@ impl Function {
 
     /// Whether it is being replayed, or is about to be.
     pub(super) fn needs_history(&self) -> bool {
-        !matches!(self, Self::Waiting(_) | Self::Busy { is_replay: false })
+        !matches!(self, Self::Waiting { .. } | Self::Running { .. })
     }
 
     /// Whether it has made all recorded calls, so that they may run.
     pub(super) fn matches_history(&self) -> bool {
-        self.wait().is_some()
-            || matches!(
-                self,
-                Self::Busy { is_replay: false } | Self::Finished { .. } | Self::Continuing(_)
-            )
+        !matches!(self, Self::Absent | Self::Interrupted(_) | Self::Replaying | Self::Parked { .. })
+    }
+
+    /// Whether it also has received everything that it had missed.
+    pub(super) fn is_current(&self) -> bool {
+        self.matches_history() && !self.is_catching_up()
+    }
+}
+
+/// The part of the state that is not recorded, because a replay or an abort derives it again.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Execution {
+    /// What the function receives with its next activation.
+    pub(super) jobs: Vec<PendingJob>,
+    /// The calls that the function has made, and that have not been scheduled.
+    pub(super) new_calls: VecDeque<NewCall>,
+    /// The calls that the function no longer waits for.
+    pub(super) abandoned: BTreeSet<CallNumber>,
+    /// The name of an abandoned pivot that has just succeeded.
+    pub(super) abandoned_pivot: Option<Text>,
+    /// The calls to compensate, in order.
+    pub(super) to_undo: VecDeque<CallNumber>,
+    /// Whether all remaining compensations have been queued.
+    pub(super) is_undoing_all: bool,
+}
+
+impl Execution {
+    /// Forgets what the function has done. A pivot's success must still park it.
+    pub(super) fn reset(&mut self) {
+        *self = Self { abandoned_pivot: self.abandoned_pivot.take(), ..Self::default() };
     }
 }
 
@@ -93,16 +146,27 @@ pub(super) enum PendingJob {
 }
 
 impl Workflow {
-    pub(super) fn activate(&mut self, time: Timestamp, jobs: Vec<Job>) -> Effect {
-        let is_replay = matches!(jobs.first(), Some(Job::Replay(_) | Job::Convert));
-        self.function = Function::Busy { is_replay };
+    /// Changes the state of the function. Nothing else does.
+    pub(super) fn set_function(&mut self, rule: Rule, function: Function) {
+        debug_assert_eq!(rule.after(self.function.state()), function.state(), "{rule:?}");
+        self.applied[1] |= rule.bit();
+        self.function = function;
+    }
+
+    pub(super) fn activate(&mut self, rule: Rule, now: Timestamp, jobs: Vec<Job>) -> Effect {
+        let function = match rule {
+            Rule::Replay | Rule::Convert => Function::Replaying,
+            _ => Function::Running { is_catching_up: self.function.is_catching_up() },
+        };
+        self.set_function(rule, function);
         self.activations += 1;
-        Effect::Run(RunEffect::Activate(self.activations, Activation { now: time, jobs }))
+        let activation = Activation { now: self.run_time(now), jobs };
+        Effect::Run(RunEffect::Activate(self.activations, activation))
     }
 
     /// Drops the function, and ignores the response to an outstanding activation.
-    pub(super) fn evict(&mut self, then: Function, effects: &mut Effects) {
-        self.function = then;
+    pub(super) fn evict(&mut self, rule: Rule, then: Function, effects: &mut Effects) {
+        self.set_function(rule, then);
         self.activations += 1;
         effects.early.push(Effect::Run(RunEffect::Evict));
     }
@@ -112,9 +176,9 @@ impl Workflow {
         if self.is_closing || is_over || self.is_queued() || !self.has_code() {
             return;
         }
+        let time = self.run_time(now);
         match &mut self.function {
-            Function::Absent => self.replay(now, effects),
-            Function::Interrupted(at) if *at <= now => self.replay(now, effects),
+            function if function.is_due(now) => self.replay(now, effects),
             Function::Parked { retry_at, abort_from, .. } => {
                 let is_due = *retry_at <= now;
                 *abort_from = abort_from.filter(|at| *at > now);
@@ -127,17 +191,14 @@ impl Workflow {
                     self.replay(now, effects);
                 }
             }
-            Function::Evicted(_) => {
-                if !self.jobs.is_empty() || self.is_timer_due(now) {
-                    self.replay(now, effects);
-                }
+            Function::Evicted(wait)
+                if !self.execution.jobs.is_empty() || wait.timer.is_some_and(|at| at <= time) =>
+            {
+                self.replay(now, effects);
             }
-            Function::Waiting(_) => self.deliver(now, effects),
-            Function::Finished { .. } | Function::Continuing(_) => {
-                self.jobs.clear();
-                self.is_catching_up = false;
-            }
-            Function::Interrupted(_) | Function::Busy { .. } => {}
+            Function::Waiting { .. } => self.deliver(now, effects),
+            Function::Finished { .. } | Function::Continuing(_) => self.execution.jobs.clear(),
+            _ => {}
         }
     }
 
@@ -146,7 +207,7 @@ impl Workflow {
         let timer = self.function.timer().or_else(|| self.start_time());
         let is_waiting = || {
             self.history.tickets.is_waiting(Holder::Resumption)
-                || self.reservations.is_waiting(Holder::Run)
+                || self.slots.reservations.is_waiting(Holder::Run)
         };
         timer.filter(|_| !is_waiting())
     }
@@ -157,7 +218,7 @@ impl Workflow {
 
     fn replay(&mut self, now: Timestamp, effects: &mut Effects) {
         if !self.history.values.is_complete() {
-            self.function = Function::Absent;
+            self.set_function(Rule::Reset, Function::Absent);
             return self.reads.want_history();
         }
         if self.history.is_too_new() {
@@ -171,18 +232,14 @@ impl Workflow {
             return;
         }
         self.bind_stores();
-        self.jobs.clear();
-        self.new_calls.clear();
-        self.abandoned.clear();
-        self.to_undo.clear();
+        self.execution.reset();
         // An attempt may fail before the replay has declared its call again.
         self.policies.retain(|call, _| self.open.get(*call).is_some());
         for call in self.open.of(Group::Settling).collect::<Vec<_>>() {
             self.open.update(call, |open| open.is_abandoned = false);
         }
-        self.is_undoing_all = false;
         let job = Job::Replay(Arc::clone(&self.history));
-        self.run_function(now, vec![job], effects);
+        self.run_function(Rule::Replay, now, vec![job], effects);
     }
 
     /// Activates an idle function, if it has something to receive.
@@ -200,21 +257,23 @@ impl Workflow {
             // A message may have been sent before the deadline.
             self.reads.want_messages();
             fires_timers = false;
-            if self.is_catching_up {
+            if self.function.is_catching_up() {
                 return;
             }
         }
-        if self.jobs.is_empty() && !fires_timers {
-            self.is_catching_up = false;
+        if self.execution.jobs.is_empty() && !fires_timers {
+            if let Function::Waiting { is_catching_up, .. } = &mut self.function {
+                *is_catching_up = false;
+            }
             return;
         }
         if !self.acquire_run_slot(now) || !self.may_activate(now, effects) {
             return;
         }
-        let pending = std::mem::take(&mut self.jobs);
+        let pending = std::mem::take(&mut self.execution.jobs);
         let mut jobs: Vec<Job> = pending.into_iter().filter_map(|job| self.job_of(job)).collect();
         jobs.extend(fires_timers.then_some(Job::Time));
-        self.run_function(now, jobs, effects);
+        self.run_function(Rule::Deliver, now, jobs, effects);
     }
 
     fn job_of(&self, pending: PendingJob) -> Option<Job> {
@@ -236,7 +295,7 @@ impl Workflow {
         let calls = self.history.calls.iter().filter(|(number, call)| {
             call.delivered_as.is_none()
                 && call.scheduled.undoes.is_none()
-                && !self.abandoned.contains(number)
+                && !self.execution.abandoned.contains(number)
         });
         let mut results: Vec<(Timestamp, CallNumber)> = calls
             .filter_map(|(number, call)| Some((call.completed.as_ref()?.0, *number)))
@@ -255,7 +314,7 @@ impl Workflow {
             jobs.push(PendingJob::Message(Arc::clone(message)));
         }
         jobs.extend(results.map(|(_, call)| PendingJob::Result(call, None)));
-        self.jobs = jobs;
+        self.execution.jobs = jobs;
     }
 
     pub(super) fn replied(
@@ -264,37 +323,41 @@ impl Workflow {
         reply: ActivationReply,
         effects: &mut Effects,
     ) {
-        let Function::Busy { is_replay } = self.function else { return };
+        if !self.function.is_busy() {
+            return;
+        }
         if !self.is_queued() {
             self.began(Holder::Run);
         }
+        let is_replay = matches!(self.function, Function::Replaying);
         let mut commands = match reply {
-            ActivationReply::Resolved(options) if self.phase == Phase::Active => {
-                return self.resolved(options);
-            }
             ActivationReply::Converted(entries, next_call) if self.phase == Phase::Loading => {
                 return self.converted(entries, next_call);
             }
-            ActivationReply::Parked { message, is_bug, traceback }
-                if self.phase == Phase::Active =>
-            {
+            ActivationReply::Converted(..) | ActivationReply::Interrupted => {
+                return self.interrupted(now, effects);
+            }
+            _ if self.phase != Phase::Active => return self.interrupted(now, effects),
+            ActivationReply::Resolved(options) => return self.resolved(options),
+            ActivationReply::Parked { message, is_bug, traceback } => {
                 if let Some(traceback) = traceback {
                     self.note_function_error(now, shortened(message.clone()), &traceback);
                 }
                 self.suspicion.clear();
                 return self.park_function(now, message, is_bug, effects);
             }
-            ActivationReply::Waiting(commands, wait) if self.phase == Phase::Active => {
+            ActivationReply::Waiting(commands, wait) => {
                 if let Some(message) = self.reason_of_size(&commands) {
                     return self.park_function(now, message, true, effects);
                 }
                 self.buffered.clone_from(&wait.buffered);
-                self.function = Function::Waiting(wait);
+                self.set_function(
+                    Rule::Wait,
+                    Function::Waiting { wait, is_catching_up: is_replay },
+                );
                 commands
             }
-            ActivationReply::Finished { commands, completion, is_expected, unread }
-                if self.phase == Phase::Active =>
-            {
+            ActivationReply::Finished { commands, completion, is_expected, unread } => {
                 if let Some((traceback, message)) =
                     completion.traceback().zip(completion.error_message())
                     && self.history.calls.values().any(|it| it.scheduled.target.is_compensable)
@@ -303,16 +366,14 @@ impl Workflow {
                     self.note_function_error(now, message.to_owned(), traceback);
                 }
                 self.buffered = unread;
-                self.function = Function::Finished { completion, is_expected };
+                self.set_function(Rule::Finish, Function::Finished { completion, is_expected });
                 commands
             }
-            ActivationReply::Continued { commands, arguments, unread }
-                if self.phase == Phase::Active =>
-            {
-                (self.buffered, self.function) = (unread, Function::Continuing(arguments));
+            ActivationReply::Continued { commands, arguments, unread } => {
+                self.buffered = unread;
+                self.set_function(Rule::Continue, Function::Continuing(arguments));
                 commands
             }
-            _ => return self.evict(Function::Interrupted(now + PAUSE), effects),
         };
         if is_replay {
             self.history.streams.skip_recorded(&mut commands);
@@ -320,10 +381,13 @@ impl Workflow {
         for command in commands {
             self.apply_command(command);
         }
-        self.is_catching_up = is_replay;
         if is_replay {
             self.queue_backlog();
         }
+    }
+
+    fn interrupted(&mut self, now: Timestamp, effects: &mut Effects) {
+        self.evict(Rule::Interrupted, Function::Interrupted(now + PAUSE), effects);
     }
 
     pub(super) fn park_function(
@@ -336,9 +400,9 @@ impl Workflow {
         let has_waited = is_bug || self.status.state == RunState::Parked;
         let abort_from = (!has_waited).then_some(now + HANDOVER_WAIT);
         let (message, retry_at) = (shortened(message), now + self.settings.code_retry_interval);
-        self.evict(Function::Parked { message, retry_at, abort_from }, effects);
-        self.new_calls.clear();
-        self.to_undo.clear();
+        self.evict(Rule::Park, Function::Parked { message, retry_at, abort_from }, effects);
+        self.execution.new_calls.clear();
+        self.execution.to_undo.clear();
         let is_idle = |call: &CallNumber| self.open.get(*call).is_some_and(|it| !it.has_task());
         for call in self.open.numbers().filter(is_idle).collect::<Vec<_>>() {
             self.release_step_slot(call);
@@ -358,7 +422,7 @@ impl Workflow {
                     self.note(Entry::Delivered { event, at });
                 }
             }
-            Command::Schedule(call) => self.new_calls.push_back(call),
+            Command::Schedule(call) => self.execution.new_calls.push_back(call),
             Command::Resume(path, policy) => {
                 if let Some(call) = self.history.call_at(&path) {
                     self.policies.insert(call, policy);
@@ -366,7 +430,7 @@ impl Workflow {
             }
             Command::Abandon(path) => match self.history.call_at(&path) {
                 Some(call) => self.abandon(call),
-                None => self.new_calls.retain(|call| call.path != path),
+                None => self.execution.new_calls.retain(|call| call.path != path),
             },
             Command::WithdrawPivots => self.open.withdraws_pivots = true,
             Command::Compensate(paths) => {

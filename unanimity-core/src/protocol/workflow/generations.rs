@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::function::Function;
 use super::growth::Growth;
 use super::history::History;
+use super::rules::function::Rule;
 use super::values::ValueIndex;
 use super::{Effects, Workflow};
 use crate::model::history::{Entry, Event, Generation, HISTORY_VERSION};
@@ -24,8 +25,8 @@ impl Workflow {
     /// Begins the next generation, once the calls that the function has abandoned are settled.
     pub(super) fn advance_generation(&mut self, now: Timestamp, effects: &mut Effects) {
         let is_settled = self.open.is_empty()
-            && self.to_undo.is_empty()
-            && self.scanned == self.history.inbox.len()
+            && self.execution.to_undo.is_empty()
+            && self.reads.scanned == self.history.inbox.len()
             && !self.reads.wants_history();
         let arguments = match &mut self.function {
             Function::Continuing(arguments) if is_settled => std::mem::take(arguments),
@@ -36,7 +37,7 @@ impl Workflow {
         {
             self.cancel_uncalled(&reason, effects);
             // There is nothing to compensate after a pivot, and no reason for a warning.
-            self.is_undoing_all = self.history.is_past_pivot;
+            self.execution.is_undoing_all = self.history.is_past_pivot;
             return self.advance_calls(now, effects);
         }
         if self.has_news() {
@@ -62,11 +63,12 @@ impl Workflow {
             received,
         })));
         self.history = Arc::new(History::from_entries(entries.iter(), &[]));
-        (self.unwritten, self.value_index) = (entries, ValueIndex::default());
-        (self.function, self.scanned, self.buffered) = (Function::Absent, 0, Vec::new());
+        (self.writes.entries, self.writes.index) = (entries, ValueIndex::default());
+        (self.reads.scanned, self.buffered) = (0, Vec::new());
+        self.set_function(Rule::Renew, Function::Absent);
         self.growth = Growth::default();
         self.suspicion.forgive();
-        let (first_batch, first_message) = (self.batches, self.reads.received());
+        let (first_batch, first_message) = (self.writes.batches, self.reads.received());
         let kept = Kept { first_batch, first_message, first_call: next_call };
         let status = RunStatus { kept, ..RunStatus::default() };
         self.write_batches(status, Durability::Forced, &mut effects.early);

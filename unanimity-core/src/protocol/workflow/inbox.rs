@@ -9,8 +9,9 @@ use super::boundary::{Job, RunEffect};
 use super::function::{Function, PendingJob};
 use super::history::History;
 use super::open::Activity;
+use super::rules::function::Rule;
 use super::values::ValueIndex;
-use super::{Effects, PAUSE, Phase, Workflow};
+use super::{Effects, Lifecycle, PAUSE, Phase, Workflow};
 use crate::model::history::{
     CallKind, CallNumber, Cause, Completion, Entry, FUNCTION, HISTORY_VERSION,
 };
@@ -28,6 +29,8 @@ pub(super) struct Reads {
     announced: u64,
     /// The number of messages that have been read.
     received: u64,
+    /// The number of messages in this generation that have been checked for commands.
+    pub(super) scanned: usize,
     wants_messages: bool,
     wants_history: bool,
     /// When the outstanding read began, in the run's time, and whether it includes the history.
@@ -136,25 +139,19 @@ impl Reads {
 
 impl Workflow {
     pub(super) fn advance_reads(&mut self, now: Timestamp, effects: &mut Effects) {
-        let time = self.run_time(now);
-        let reads = &mut self.reads;
-        if !self.is_closing {
-            effects.early.extend(reads.begin(now, time));
+        if self.is_closing {
+            return;
         }
-        let is_due = match self.function {
-            Function::Absent => true,
-            Function::Interrupted(at) => at <= now,
-            _ => false,
-        };
-        if self.phase == Phase::Loading && is_due && !reads.wants_history && !self.is_closing {
-            effects.early.push(self.activate(time, vec![Job::Convert]));
+        effects.early.extend(self.reads.begin(now, self.run_time(now)));
+        if self.phase == Phase::Loading && self.function.is_due(now) && !self.reads.wants_history {
+            effects.early.push(self.activate(Rule::Convert, now, vec![Job::Convert]));
         }
     }
 
     pub(super) fn read(&mut self, now: Timestamp, log: Option<Box<RunLog>>) {
         // Only a new owner can have added batches. This one waits until the engine drops it.
-        let log =
-            log.filter(|it| self.phase == Phase::Loading || it.summary.batches <= self.batches);
+        let log = log
+            .filter(|it| self.phase == Phase::Loading || it.summary.batches <= self.writes.batches);
         let Some((mut log, with_history)) = self.reads.finish(now, log) else { return };
         let messages = std::mem::take(&mut log.messages);
         if with_history {
@@ -166,7 +163,7 @@ impl Workflow {
     pub(super) fn receive(&mut self, messages: Vec<Arc<Message>>) {
         for message in messages {
             if Arc::make_mut(&mut self.history).receive(&message) {
-                self.jobs.push(PendingJob::Message(message));
+                self.execution.jobs.push(PendingJob::Message(message));
             }
         }
     }
@@ -176,7 +173,7 @@ impl Workflow {
         if self.phase != Phase::Loading {
             return Arc::make_mut(&mut self.history).values.restore(history.values);
         }
-        (self.batches, self.status) = (log.summary.batches, log.summary.status);
+        (self.writes.batches, self.status) = (log.summary.batches, log.summary.status);
         self.buffered.clone_from(&self.status.buffered);
         self.reads.abort_reason = log.abort_reason;
         let epoch = self.epoch();
@@ -192,8 +189,8 @@ impl Workflow {
         let converted = entries.len();
         entries.push(Entry::started(HISTORY_VERSION, converted, next_call));
         self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
-        self.unwritten = entries;
-        self.function = Function::Absent;
+        self.writes.entries = entries;
+        self.set_function(Rule::Prepared, Function::Absent);
         if let Some(reason) = self.reads.abort_reason.take() {
             self.note(Entry::Aborted { reason, cause: None });
         }
@@ -201,8 +198,8 @@ impl Workflow {
     }
 
     fn open_history(&mut self) {
-        self.phase = Phase::Active;
-        self.value_index = ValueIndex::of(&self.history.values);
+        self.apply(Lifecycle::Loaded);
+        self.writes.index = ValueIndex::of(&self.history.values);
         self.load_growth();
         self.reopen_calls();
     }
@@ -210,18 +207,18 @@ impl Workflow {
     /// Handles the commands in the inbox, in order.
     pub(super) fn handle_commands(&mut self, now: Timestamp, effects: &mut Effects) {
         let mut has_effect = false;
-        self.scanned = self.history.handled.max(self.scanned);
-        while let Some(message) = self.history.inbox.get(self.scanned).cloned() {
+        self.reads.scanned = self.history.handled.max(self.reads.scanned);
+        while let Some(message) = self.history.inbox.get(self.reads.scanned).cloned() {
             if !self.is_for_other_incarnation(&message)
                 && !self.handle_command(now, &message.body, effects)
             {
                 break;
             }
             has_effect |= !message.body.is_for_function();
-            self.scanned += 1;
+            self.reads.scanned += 1;
         }
         if has_effect {
-            self.note(Entry::Handled { messages: self.scanned });
+            self.note(Entry::Handled { messages: self.reads.scanned });
         }
     }
 
@@ -311,7 +308,7 @@ impl Workflow {
             self.growth.retried();
         }
         if only.is_none() && matches!(self.function, Function::Parked { .. }) {
-            self.function = Function::Absent;
+            self.set_function(Rule::Reset, Function::Absent);
         }
         self.alerts.clear();
     }

@@ -12,7 +12,7 @@
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
 //! binds the run to its stores. `dispatch` has the machines of queues and schedules, and
-//! `deadlocks` finds runs that wait for each other's slots.
+//! `deadlocks` finds runs that wait for each other's slots. `rules` has the transition tables.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
 //! alone. A resumed run therefore takes the same path as a new one.
@@ -44,6 +44,7 @@ mod inbox;
 mod open;
 mod pivots;
 mod roles;
+pub mod rules;
 mod slots;
 mod status;
 mod stores;
@@ -67,17 +68,19 @@ pub use roles::Role;
 pub use status::{NEEDS_CODE, running_outcome};
 pub use streams::{Streams, published_in};
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::capacity::{Reservation, Reservations};
+use self::capacity::Reservation;
 use self::crashes::Suspicion;
-use self::function::{Function, PendingJob};
+use self::function::{Execution, Function, PendingJob};
 use self::growth::Growth;
 use self::inbox::Reads;
 use self::open::{Group, OpenCalls};
-use self::slots::Reports;
+use self::rules::function::Rule;
+use self::rules::lifecycle::{Rule as Lifecycle, State as Phase};
+use self::slots::Slots;
 use self::streams::ValueWrites;
 use self::values::ValueIndex;
 use super::lifecycle::began_at;
@@ -188,100 +191,73 @@ impl Default for Settings {
     }
 }
 
-/// How far a run has come in this machine.
+/// How far the start of a run has come, as its caller sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    /// No input has arrived yet.
-    New,
-    /// The history is being read or converted.
-    Loading,
-    /// The function and its calls run.
-    Active,
-    /// The run is sealed, and its parent, queues and schedule are being notified.
-    Reporting {
-        /// When a failed notification is repeated.
-        retry_at: Option<Timestamp>,
-    },
-    /// The last record has been requested: a suspension, a handover or the end.
-    Leaving,
+enum Start {
+    /// The begin record is waiting for the first batch.
+    Unwritten,
+    /// The caller gets its response with the next batch.
+    Written,
+    /// The response waits for the run's queue, until this time. See [`SUCCESSION_WAIT`].
+    Queuing(Timestamp),
+    /// The caller has its response, or is in another process.
+    Confirmed,
 }
 
 /// The state machine of a workflow run.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Workflow {
     assignment: Assignment,
     began_at: Timestamp,
     settings: Settings,
     seed: u64,
     phase: Phase,
-    awaits_response: bool,
-    /// Whether the begin record is waiting for the first batch.
-    is_begin_unwritten: bool,
-    /// See [`SUCCESSION_WAIT`].
-    respond_by: Option<Timestamp>,
+    /// The rules of the lifecycle and of the function that have been applied, as bit sets.
+    applied: [u64; 2],
+    start: Start,
     is_closing: bool,
     /// Whether the run may leave this machine. See [`RunMachine::allow_suspension`].
     suspension: Suspension,
     role: Role,
     /// The stores of this service.
     stores: StoreIdentities,
-    /// The outcome, once the end record has been requested.
-    outcome: Option<Outcome>,
 
     history: Arc<History>,
-    value_index: ValueIndex,
     growth: Growth,
-    /// The entries that are applied to `history` but not yet in a record.
-    unwritten: Vec<Entry>,
-    /// How many of them need no record of their own.
-    lazy_entries: usize,
-    value_writes: ValueWrites,
-    write_by: Option<Timestamp>,
-    batches: u64,
+    writes: Writes,
     /// The status in the latest batch.
     status: Arc<RunStatus>,
     reads: Reads,
-    /// The number of messages that have been checked for commands.
-    scanned: usize,
-
     options: RunOptions,
-    declared_queue: Option<QueueSpec>,
-    /// The queue of the latest step that had one. Its release tells the queue the current limits.
-    step_queue: Option<QueueSpec>,
-    reports: Reports,
-    reservations: Reservations,
-    /// For each queue with `max_per_process`: that limit, and the calls that may not request a slot
-    /// yet, because the run could not use it.
-    held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
+    slots: Slots,
 
     function: Function,
+    execution: Execution,
     suspicion: Suspicion,
     /// See [`RunStatus::buffered`].
     buffered: Vec<(Text, u64)>,
     activations: u64,
-    /// What the function receives with its next activation.
-    jobs: Vec<PendingJob>,
-    /// Whether the function has been replayed, but has not yet received what it missed.
-    is_catching_up: bool,
-    /// The calls that the function has made, and that have not been scheduled.
-    new_calls: VecDeque<NewCall>,
     /// The calls that have been scheduled, and have not completed.
     open: OpenCalls,
     /// The current declarations of the calls that are open or have a compensation.
     policies: BTreeMap<CallNumber, Arc<Policy>>,
-    /// The calls that the function no longer waits for.
-    abandoned: BTreeSet<CallNumber>,
-    /// The name of an abandoned pivot that has just succeeded.
-    abandoned_pivot: Option<Text>,
-    /// The calls to compensate, in order.
-    to_undo: VecDeque<CallNumber>,
-    /// Whether all remaining compensations have been queued.
-    is_undoing_all: bool,
     /// When the run is suspended or evicted, if it stays idle.
     idle_until: Option<Timestamp>,
     /// The alerts that this machine has raised.
     alerts: BTreeSet<String>,
+}
+
+/// What has been written to the history, and what has not.
+#[derive(Clone, Debug, Default)]
+struct Writes {
+    batches: u64,
+    index: ValueIndex,
+    /// The entries that are applied to the history, but not yet in a record.
+    entries: Vec<Entry>,
+    /// How many of them need no record of their own.
+    lazy_entries: usize,
+    values: ValueWrites,
+    due: Option<Timestamp>,
 }
 
 /// The effects of one step, grouped by their position relative to the history's record.
@@ -302,44 +278,26 @@ impl Workflow {
             settings,
             seed,
             phase: Phase::New,
-            awaits_response: true,
-            is_begin_unwritten: false,
+            applied: [0; 2],
+            start: Start::Written,
             is_closing: false,
             suspension: Suspension::Never,
             role: Role::Executor,
             stores: Vec::new(),
-            growth: Growth::default(),
-            suspicion: Suspicion::default(),
-            outcome: None,
             history: Arc::default(),
-            value_index: ValueIndex::default(),
-            unwritten: Vec::new(),
-            write_by: None,
-            respond_by: None,
-            lazy_entries: 0,
-            value_writes: ValueWrites::default(),
-            options: RunOptions::default(),
-            declared_queue: None,
-            step_queue: None,
-            reports: Reports::default(),
-            reservations: Reservations::default(),
-            held_back: BTreeMap::new(),
-            batches: 0,
+            growth: Growth::default(),
+            writes: Writes::default(),
             status: Arc::default(),
             reads: Reads::default(),
+            options: RunOptions::default(),
+            slots: Slots::default(),
             function: Function::Absent,
+            execution: Execution::default(),
+            suspicion: Suspicion::default(),
             buffered: Vec::new(),
             activations: 0,
-            jobs: Vec::new(),
-            is_catching_up: false,
-            new_calls: VecDeque::new(),
             open: OpenCalls::default(),
-            abandoned_pivot: None,
-            scanned: 0,
             policies: BTreeMap::new(),
-            abandoned: BTreeSet::new(),
-            to_undo: VecDeque::new(),
-            is_undoing_all: false,
             idle_until: None,
             alerts: BTreeSet::new(),
         }
@@ -352,17 +310,28 @@ impl Workflow {
         seed: u64,
         records: &[(Timestamp, Record)],
     ) -> Self {
-        Self { awaits_response: false, ..Self::new(assignment, settings, seed, began_at(records)) }
+        Self { start: Start::Confirmed, ..Self::new(assignment, settings, seed, began_at(records)) }
     }
 
     /// Sets the options from the run's request, and the queue that the current code declares.
-    pub fn with_options(self, options: RunOptions, declared_queue: Option<QueueSpec>) -> Self {
-        Self { options, declared_queue, ..self }
+    pub fn with_options(mut self, options: RunOptions, declared_queue: Option<QueueSpec>) -> Self {
+        (self.options, self.slots.declared_queue) = (options, declared_queue);
+        self
     }
 
     /// Sets the relation of this process to the run.
     pub fn with_role(self, role: Role) -> Self {
         Self { role, ..self }
+    }
+
+    /// The rules of the lifecycle and of the function that have been applied, as bit sets.
+    pub fn rules_applied(&self) -> [u64; 2] {
+        self.applied
+    }
+
+    fn apply(&mut self, rule: Lifecycle) {
+        self.applied[0] |= rule.bit();
+        self.phase = rule.after(self.phase);
     }
 
     fn run_time(&self, now: Timestamp) -> Timestamp {
@@ -372,25 +341,25 @@ impl Workflow {
     /// Applies an entry, and queues it for the next record.
     fn note(&mut self, entry: Entry) {
         Arc::make_mut(&mut self.history).apply(&entry);
-        self.unwritten.push(entry);
+        self.writes.entries.push(entry);
     }
 
     /// Like [`Self::note`], for an entry that waits until something else needs a record.
     fn note_lazily(&mut self, entry: Entry) {
         self.note(entry);
-        self.lazy_entries += 1;
+        self.writes.lazy_entries += 1;
     }
 
     /// Whether an unwritten entry needs a record.
     fn has_news(&self) -> bool {
-        let ValueWrites { has_unwritten, is_writing } = self.value_writes;
-        self.unwritten.len() > self.lazy_entries || (has_unwritten && !is_writing)
+        let ValueWrites { has_unwritten, is_writing } = self.writes.values;
+        self.writes.entries.len() > self.writes.lazy_entries || (has_unwritten && !is_writing)
     }
 
     /// Returns the stored form of a value, and notes the definitions that it needs.
     fn store(&mut self, value: &Value) -> Stored {
         let mut definitions = Vec::new();
-        let stored = self.value_index.store(value, &mut definitions);
+        let stored = self.writes.index.store(value, &mut definitions);
         for definition in definitions {
             self.note(definition);
         }
@@ -399,21 +368,19 @@ impl Workflow {
 
     /// The begin record, and the event that follows it.
     fn begin(&self, durability: Durability) -> [Effect; 2] {
-        let Assignment { request, owner, epoch, .. } = self.assignment.clone();
+        let (request, at) = (&self.assignment.request, self.began_at);
         let (id, kind, stores) = (request.id.clone(), request.kind, request.stores.clone());
-        let record = Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
-        let at = self.began_at;
         let started = CoordinationEvent::Started { id, kind, stores, at, is_workflow_run: true };
-        [Effect::Record { record, durability }, Effect::Publish(started)]
+        [batches::begin(&self.assignment, durability), Effect::Publish(started)]
     }
 
     fn start(&mut self, now: Timestamp) -> Vec<Effect> {
         let is_shared = self.settings.shares_first_sync && self.settings.can_record;
         let is_deferred = self.is_queued() || !self.has_code();
-        self.is_begin_unwritten =
-            self.settings.has_chains && self.settings.can_record && !is_deferred;
         let mut effects = Vec::new();
-        if !self.is_begin_unwritten {
+        if self.settings.has_chains && self.settings.can_record && !is_deferred {
+            self.start = Start::Unwritten;
+        } else {
             effects.extend(self.begin(if is_shared {
                 Durability::Accepted
             } else {
@@ -425,37 +392,43 @@ impl Workflow {
         }
         if !self.settings.can_record {
             self.respond(&mut effects);
-            self.phase = Phase::Leaving;
+            self.apply(Lifecycle::Delegate);
             let record = Record::Adopted { owner: InstanceId::nobody(), epoch: self.epoch() + 1 };
             effects.push(Effect::Record { record, durability: Durability::Forced });
             return effects;
         }
-        self.phase = Phase::Active;
+        self.apply(Lifecycle::Begin);
         let version = if self.options.is_remote { HISTORY_VERSION_REMOTE } else { HISTORY_VERSION };
         let stores = if self.has_code() { self.stores.clone() } else { Vec::new() };
         self.note(Entry::Started { version, converted: 0, next_call: 0, options: None, stores });
         if is_deferred {
-            self.respond_by = self.options.succession.map(|_| now + SUCCESSION_WAIT);
+            if self.options.succession.is_some() {
+                self.start = Start::Queuing(now + SUCCESSION_WAIT);
+            }
             return self.advance(now, Effects { early: effects, late: Vec::new() });
         }
-        self.write_by = Some(now + WRITE_DELAY_MAX);
-        if self.is_begin_unwritten {
-            self.function = Function::Busy { is_replay: false };
+        self.writes.due = Some(now + WRITE_DELAY_MAX);
+        if self.start == Start::Unwritten {
+            self.set_function(Rule::Call, Function::Running { is_catching_up: false });
             return vec![Effect::Run(RunEffect::CheckId)];
         }
-        effects.push(self.activate(self.run_time(now), vec![Job::Start]));
+        effects.push(self.activate(Rule::Call, now, vec![Job::Start]));
         effects
     }
 
     /// Tells the caller that the run has started.
     fn respond(&mut self, effects: &mut Vec<Effect>) {
-        if self.respond_by.is_none() && std::mem::take(&mut self.awaits_response) {
+        if self.start == Start::Written {
+            self.start = Start::Confirmed;
             effects.push(Effect::Answer(status::running_outcome()));
         }
     }
 
+    fn respond_by(&self) -> Option<Timestamp> {
+        if let Start::Queuing(at) = self.start { Some(at) } else { None }
+    }
+
     fn handle(&mut self, now: Timestamp, input: RunInput, effects: &mut Effects) {
-        let time = self.run_time(now);
         match input {
             RunInput::Read(log) => self.read(now, log),
             RunInput::Notified(messages) => self.reads.notified(messages),
@@ -467,34 +440,37 @@ impl Workflow {
             RunInput::IdChecked(is_unused) if self.activations == 0 => {
                 // The function of a repeated start is not called.
                 let out = if is_unused { &mut effects.early } else { &mut effects.late };
-                out.push(self.activate(time, vec![Job::Start]));
+                out.push(self.activate(Rule::Call, now, vec![Job::Start]));
             }
             RunInput::Replied(number, reply) if number == self.activations => {
                 self.replied(now, reply, effects);
             }
             RunInput::Replied(..) | RunInput::IdChecked(_) | RunInput::FoundWorkers(_) => {}
             RunInput::Reserved(number, is_granted) => {
-                if let Some(Holder::Call(call)) = self.reservations.responded(number, is_granted) {
+                if let Some(Holder::Call(call)) =
+                    self.slots.reservations.responded(number, is_granted)
+                {
                     self.open.update(call, |_| {});
                 }
             }
             RunInput::Answered(call, answer) => self.answered(now, (call, answer), effects),
-            RunInput::Woken => self.jobs.push(PendingJob::Nothing),
+            RunInput::Woken => self.execution.jobs.push(PendingJob::Nothing),
             RunInput::Outdated => self.outdated(),
             RunInput::Sent(results) if self.phase == Phase::Active => self.reported(now, &results),
             RunInput::Sent(results) => self.end_reported(now, &results, effects),
-            RunInput::Confirmed => self.value_writes.is_writing = false,
+            RunInput::Confirmed => self.writes.values.is_writing = false,
             RunInput::Began(call) => self.began(Holder::Call(call)),
             RunInput::Published(attempt, item) => self.step_published(attempt, *item),
             RunInput::ClockMoved(offset) => self.settings.clock_offset = offset,
-            RunInput::Closing => self.close(time),
+            RunInput::Closing => self.close(self.run_time(now)),
         }
     }
 
     /// Derives the next effects from the state.
     fn advance(&mut self, now: Timestamp, mut effects: Effects) -> Vec<Effect> {
         if self.phase == Phase::Active {
-            if self.respond_by.take_if(|at| *at <= now || self.is_closing).is_some() {
+            if self.respond_by().is_some_and(|at| at <= now || self.is_closing) {
+                self.start = Start::Written;
                 self.respond(&mut effects.early);
             }
             if let Some(options) = self.history.options.as_ref().filter(|_| self.options.is_remote)
@@ -512,15 +488,15 @@ impl Workflow {
             self.advance_function(now, &mut effects);
             if self.is_ready_to_seal() {
                 // The queue may grant the run's slot again before the run has ended.
-                self.reservations.vacate(Holder::Run);
-                effects.early.append(&mut self.reservations.effects);
+                self.slots.reservations.vacate(Holder::Run);
+                effects.early.append(&mut self.slots.reservations.effects);
                 self.seal(now, &mut effects);
                 return effects.early;
             }
             self.yield_run_slot(now);
             self.raise_alerts(&mut effects);
             self.warn_about_growth(&mut effects);
-            effects.early.append(&mut self.reservations.effects);
+            effects.early.append(&mut self.slots.reservations.effects);
         }
         self.write(now, &mut effects);
         self.advance_reports(now, &mut effects);
@@ -529,8 +505,8 @@ impl Workflow {
                 self.advance_reads(now, &mut effects);
                 self.advance_idle(now, &mut effects);
             }
-            Phase::Reporting { retry_at: Some(at) } if at <= now => {
-                self.report_end(now, &mut effects);
+            Phase::Reporting if self.slots.retry_at.take_if(|at| *at <= now).is_some() => {
+                effects.early.push(Effect::Run(RunEffect::Send(self.last_messages(now))));
             }
             _ => {}
         }
@@ -545,13 +521,14 @@ impl Workflow {
         }
         let is_urgent = !effects.late.is_empty()
             || self.is_closing
-            || self.write_by.is_some_and(|at| at <= now)
+            || self.writes.due.is_some_and(|at| at <= now)
             || self.reads.wants_history()
-            || (self.is_begin_unwritten && self.reads.is_active());
-        let is_busy = self.function.is_busy() || self.reservations.has(Reservation::Requested);
+            || (self.start == Start::Unwritten && self.reads.is_active());
+        let is_busy =
+            self.function.is_busy() || self.slots.reservations.has(Reservation::Requested);
         if is_busy && !is_urgent {
             if self.has_news() {
-                self.write_by.get_or_insert(now + WRITE_DELAY_MAX);
+                self.writes.due.get_or_insert(now + WRITE_DELAY_MAX);
             }
             return;
         }
@@ -560,25 +537,26 @@ impl Workflow {
             self.write_batches(status, Durability::Forced, &mut effects.early);
             self.respond(&mut effects.early);
         }
-        self.write_by = None;
+        self.writes.due = None;
         let is_needed =
-            self.function.needs_history() || self.is_settling() || !self.jobs.is_empty();
+            self.function.needs_history() || self.is_settling() || !self.execution.jobs.is_empty();
         if self.history.values.bytes() > VALUE_BYTES_MAX && !is_needed && !self.reads.is_active() {
             Arc::make_mut(&mut self.history).values.drop_all();
         }
     }
 
     fn write_batches(&mut self, status: RunStatus, durability: Durability, out: &mut Vec<Effect>) {
-        if std::mem::take(&mut self.is_begin_unwritten) {
+        if self.start == Start::Unwritten {
+            self.start = Start::Written;
             out.extend(self.begin(Durability::Forced));
         }
         let status = RunStatus { epoch: self.settled_epoch(), ..self.completed_status(status) };
         let kept = std::mem::replace(&mut self.status, Arc::new(status)).kept;
-        let entries = std::mem::take(&mut self.unwritten);
-        batches::write(entries, &mut self.batches, (kept, &self.status), durability, out);
-        self.lazy_entries = 0;
-        if std::mem::take(&mut self.value_writes.has_unwritten) {
-            self.value_writes.is_writing = true;
+        let entries = std::mem::take(&mut self.writes.entries);
+        batches::write(entries, &mut self.writes.batches, (kept, &self.status), durability, out);
+        self.writes.lazy_entries = 0;
+        if std::mem::take(&mut self.writes.values.has_unwritten) {
+            self.writes.values.is_writing = true;
             out.push(Effect::Run(RunEffect::Confirm));
         }
     }
@@ -593,7 +571,7 @@ impl RunMachine for Workflow {
         matches!(self.phase, Phase::Loading | Phase::Active)
             && self.is_quiet()
             && !self.has_news()
-            && self.reports.outstanding.is_empty()
+            && self.slots.reports.is_empty()
     }
 
     fn role(&self) -> Role {
@@ -628,19 +606,14 @@ impl Machine for Workflow {
         match (self.phase, input) {
             (Phase::New, Input::Started) => return Ok(self.start(now)),
             (Phase::New, Input::Resumed) => {
-                self.phase = Phase::Loading;
+                self.apply(Lifecycle::Resume);
                 self.reads.want_history();
             }
             (Phase::New, Input::Run(RunInput::ClockMoved(offset))) => {
                 self.settings.clock_offset = offset;
             }
-            (
-                Phase::Loading | Phase::Active | Phase::Reporting { .. } | Phase::Leaving,
-                Input::Run(input),
-            ) => {
-                self.handle(now, input, &mut effects);
-            }
-            (_, Input::TimeReached | Input::Run(_)) => {}
+            (Phase::New, Input::Run(_)) | (_, Input::TimeReached) => {}
+            (_, Input::Run(input)) => self.handle(now, input, &mut effects),
             // Commands arrive through the inbox.
             (_, input) => {
                 return Err(ProtocolError::Impossible { input: input.name(), state: "workflow" });
@@ -651,17 +624,17 @@ impl Machine for Workflow {
 
     fn deadline(&self) -> Option<Timestamp> {
         match self.phase {
-            Phase::New | Phase::Leaving => None,
-            Phase::Reporting { retry_at } => retry_at,
+            Phase::New | Phase::Leaving | Phase::Ended => None,
+            Phase::Reporting => self.slots.retry_at,
             _ if self.is_closing => None,
             Phase::Loading => {
                 self.reads.retry_at().into_iter().chain(self.function_deadline()).min()
             }
             Phase::Active => {
                 let own = [
-                    self.write_by,
-                    self.respond_by,
-                    self.reports.retry_at,
+                    self.writes.due,
+                    self.respond_by(),
+                    self.slots.retry_at,
                     self.idle_until,
                     self.reads.retry_at(),
                 ];
@@ -680,14 +653,15 @@ impl Machine for Workflow {
     }
 
     fn outcome(&self) -> Outcome {
-        self.outcome.clone().unwrap_or_else(status::running_outcome)
+        let completion = (self.phase == Phase::Ended).then(|| self.completion()).flatten();
+        completion.map_or_else(status::running_outcome, |it| ending::outcome_of(&it))
     }
 
     fn header(&self) -> Header<'_> {
         Header {
             assignment: &self.assignment,
             began_at: self.began_at,
-            awaits_response: self.awaits_response,
+            awaits_response: self.start != Start::Confirmed,
             is_unrecorded: false,
         }
     }

@@ -47,7 +47,8 @@ impl Workflow {
     /// Ends the pivots of a cancelled function, once none of them can have an effect.
     pub(super) fn withdraw_pivots(&mut self, now: Timestamp) {
         self.open.withdraws_pivots &= !self.history.is_past_pivot;
-        if !self.open.withdraws_pivots || self.new_calls.iter().any(|it| it.policy.target.is_pivot)
+        if !self.open.withdraws_pivots
+            || self.execution.new_calls.iter().any(|it| it.policy.target.is_pivot)
         {
             return;
         }

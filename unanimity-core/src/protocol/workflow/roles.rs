@@ -10,6 +10,7 @@ use super::boundary::Job;
 use super::capacity::Reservation;
 use super::function::{Function, HANDOVER_WAIT};
 use super::open::Group;
+use super::rules::function::Rule;
 use super::status::NEEDS_CODE;
 use super::{Effects, RunMachine, Suspension, Workflow};
 use crate::model::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
@@ -48,13 +49,8 @@ impl Workflow {
 
     /// Asks the worker for the options of a remote start.
     pub(super) fn resolve(&mut self, now: Timestamp, effects: &mut Effects) {
-        let is_due = match self.function {
-            Function::Absent => true,
-            Function::Interrupted(at) => at <= now,
-            _ => false,
-        };
-        if is_due && !self.is_closing {
-            effects.early.push(self.activate(self.run_time(now), vec![Job::Resolve]));
+        if self.function.is_due(now) && !self.is_closing {
+            effects.early.push(self.activate(Rule::Resolve, now, vec![Job::Resolve]));
         }
     }
 
@@ -67,7 +63,7 @@ impl Workflow {
         let (version, options) = (HISTORY_VERSION_REMOTE, Some(options));
         let stores = Vec::new();
         self.note(Entry::Started { version, converted: 0, next_call: 0, options, stores });
-        self.function = Function::Absent;
+        self.set_function(Rule::Prepared, Function::Absent);
     }
 
     /// The reason and the time of a cancellation that needs no code.
@@ -127,12 +123,12 @@ impl Workflow {
     /// Whether the run must be suspended immediately, for another process.
     pub(super) fn must_move(&self) -> bool {
         let lacks_slot = self.suspension != Suspension::Never
-            && self.reservations.has(Reservation::Rejected)
+            && self.slots.reservations.has(Reservation::Rejected)
             && !self.open.has(Group::Held);
         // Lists of parked runs do not include suspended ones.
         (lacks_slot || !self.has_code())
             && self.is_idle()
-            && self.respond_by.is_none()
+            && self.respond_by().is_none()
             && !self.was_parked()
     }
 

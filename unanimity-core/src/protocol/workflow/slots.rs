@@ -4,10 +4,13 @@
 //! a replaced owner cannot release a slot. Every grant is eventually released, even one that the
 //! run no longer expects. A grant covers at most one attempt of a step.
 
+use std::collections::{BTreeMap, VecDeque};
+
 use super::boundary::{Outgoing, RunEffect, Sent};
+use super::capacity::Reservations;
 use super::function::Function;
 use super::open::{Activity, Group};
-use super::{Effects, PAUSE, Phase, Workflow};
+use super::{Effects, PAUSE, Phase, Start, Workflow};
 use crate::model::dispatcher::{KEYS_PREFIX, queue_id};
 use crate::model::history::{CallNumber, Entry};
 use crate::model::notes::WORKFLOW_KEY;
@@ -19,10 +22,19 @@ use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
 use crate::protocol::Effect;
 
-/// The reports of a run to its queues.
+/// What a machine knows about the queues of its run, besides the tickets in the history.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reports {
-    pub(super) outstanding: Vec<(TicketNumber, Stage)>,
+pub(super) struct Slots {
+    pub(super) declared_queue: Option<QueueSpec>,
+    /// The queue of the latest step that had one. Its release tells the queue the current limits.
+    step_queue: Option<QueueSpec>,
+    pub(super) reservations: Reservations,
+    /// For each queue with `max_per_process`: that limit, and the calls that may not request a slot
+    /// yet, because the run could not use it.
+    held_back: BTreeMap<Text, (usize, VecDeque<CallNumber>)>,
+    /// The outstanding reports.
+    pub(super) reports: Vec<(TicketNumber, Stage)>,
+    /// When the reports, or the last messages of a sealed run, are sent again.
     pub(super) retry_at: Option<Timestamp>,
 }
 
@@ -47,7 +59,7 @@ impl Workflow {
     /// The run's queue: as the current code declares it, or else as it was recorded.
     fn own_queue(&self) -> Option<&QueueSpec> {
         let recorded = self.options.queue.as_ref()?;
-        self.declared_queue.as_ref().filter(|it| it.name == recorded.name).or(Some(recorded))
+        self.slots.declared_queue.as_ref().filter(|it| it.name == recorded.name).or(Some(recorded))
     }
 
     /// The name of a queue in which the run is waiting.
@@ -117,7 +129,7 @@ impl Workflow {
 
     fn reserve_for_run(&mut self) -> bool {
         let queue = self.own_queue().filter(|it| it.limits.max_per_process.is_some()).cloned();
-        queue.is_none_or(|queue| self.reservations.reserve(Holder::Run, &queue))
+        queue.is_none_or(|queue| self.slots.reservations.reserve(Holder::Run, &queue))
     }
 
     /// Whether the run may work. If it has given up its slot, it requests another.
@@ -147,12 +159,12 @@ impl Workflow {
 
     /// Readies a call that was held back, once the run has room for its ticket.
     pub(super) fn next_held_back(&mut self) -> Option<CallNumber> {
-        let mut queues = self.held_back.iter();
+        let mut queues = self.slots.held_back.iter();
         let (queue, _) = queues.find(|(queue, (most, calls))| {
             !calls.is_empty() && !self.has_step_tickets(queue, *most)
         })?;
         let queue = queue.clone();
-        let call = self.held_back.get_mut(&queue)?.1.pop_front()?;
+        let call = self.slots.held_back.get_mut(&queue)?.1.pop_front()?;
         if self.history.tickets.of(Holder::Call(call)).is_none() {
             self.leave_queue(call, false);
         }
@@ -164,8 +176,8 @@ impl Workflow {
         let Some(policy) = self.policies.get(&call) else { return true };
         let Some(queue) = policy.queue.clone() else { return true };
         if self.open.get(call).is_some_and(|open| open.has_slot) {
-            let is_reserved = self.reservations.reserve(Holder::Call(call), &queue);
-            self.step_queue = Some(queue);
+            let is_reserved = self.slots.reservations.reserve(Holder::Call(call), &queue);
+            self.slots.step_queue = Some(queue);
             return is_reserved;
         }
         let mut claim = self.claim(self.run_time(now));
@@ -179,7 +191,12 @@ impl Workflow {
             Some(most)
                 if !self.history.is_queued(call) && self.has_step_tickets(&queue.name, most) =>
             {
-                self.held_back.entry(queue.name).or_insert((most, [].into())).1.push_back(call);
+                self.slots
+                    .held_back
+                    .entry(queue.name)
+                    .or_insert((most, [].into()))
+                    .1
+                    .push_back(call);
             }
             _ => drop(self.acquire(Holder::Call(call), queue, claim)),
         }
@@ -190,7 +207,7 @@ impl Workflow {
     pub(super) fn release_step_slot(&mut self, call: CallNumber) {
         if self.history.tickets.of(Holder::Call(call)).is_some() {
             self.advance_ticket(Holder::Call(call), Stage::Released);
-            self.reservations.vacate(Holder::Call(call));
+            self.slots.reservations.vacate(Holder::Call(call));
             self.leave_queue(call, false);
         }
     }
@@ -219,8 +236,8 @@ impl Workflow {
         let are_calls_idle = self.open.are_all(&[Group::Delegated, Group::Parked, Group::Held]);
         let is_idle = match &self.function {
             Function::Parked { .. } => !self.open.has(Group::Working),
-            Function::Waiting(_) | Function::Evicted(_) => {
-                are_calls_idle && self.jobs.is_empty() && !self.is_timer_due(now)
+            Function::Waiting { .. } | Function::Evicted(_) => {
+                are_calls_idle && self.execution.jobs.is_empty() && !self.is_timer_due(now)
             }
             function => {
                 let is_ending = !function.is_busy() && self.may_work();
@@ -228,7 +245,7 @@ impl Workflow {
             }
         };
         if is_idle {
-            self.reservations.vacate(Holder::Run);
+            self.slots.reservations.vacate(Holder::Run);
             self.advance_ticket(Holder::Run, Stage::Paused);
             self.advance_ticket(Holder::Resumption, Stage::Released);
         }
@@ -236,7 +253,9 @@ impl Workflow {
 
     /// Handles a message from a queue. Returns false if it must wait for the outstanding reports.
     pub(super) fn noticed(&mut self, queue: &Text, number: TicketNumber, notice: &Notice) -> bool {
-        self.respond_by = None;
+        if self.respond_by().is_some() {
+            self.start = Start::Written;
+        }
         let known = self.history.tickets.get(number).map(|it| (it.stage, it.holder));
         match (notice, known) {
             (Notice::Granted { is_rated }, Some((Stage::Requested, holder))) => {
@@ -248,7 +267,7 @@ impl Workflow {
             }
             // The outstanding release may have preceded the request that was granted.
             (Notice::Granted { .. }, Some((Stage::Released, _))) => {
-                return self.reports.outstanding.is_empty();
+                return self.slots.reports.is_empty();
             }
             (Notice::Granted { .. }, None) => self.note(Entry::Ticket(Box::new(Ticket {
                 number,
@@ -260,7 +279,7 @@ impl Workflow {
             }))),
             (Notice::Joined(run), _) if self.is_queued() => {
                 // An earlier cancellation must not be forwarded to the later run.
-                let mut earlier = self.history.inbox[..self.scanned].iter();
+                let mut earlier = self.history.inbox[..self.reads.scanned].iter();
                 if !earlier.any(|it| matches!(it.body, MessageBody::Cancel { .. })) {
                     self.note(Entry::Joined(run.clone()));
                 }
@@ -273,10 +292,12 @@ impl Workflow {
     pub(super) fn report(&self, now: Timestamp, ticket: &Ticket, stage: Stage) -> Outgoing {
         let declared = match ticket.holder {
             Holder::Call(call) => self.policies.get(&call).and_then(|it| it.queue.as_ref()),
-            _ => self.declared_queue.as_ref(),
+            _ => self.slots.declared_queue.as_ref(),
         };
-        let declared =
-            declared.into_iter().chain(&self.step_queue).find(|it| it.name == ticket.queue.name);
+        let declared = declared
+            .into_iter()
+            .chain(&self.slots.step_queue)
+            .find(|it| it.name == ticket.queue.name);
         let report = Report {
             ticket: (self.assignment.request.id.clone(), ticket.number),
             stage,
@@ -290,25 +311,28 @@ impl Workflow {
 
     /// Sends the reports whose stages are in a record.
     pub(super) fn advance_reports(&mut self, now: Timestamp, effects: &mut Effects) {
-        self.reports.retry_at.take_if(|at| *at <= now);
-        let is_blocked = self.reports.retry_at.is_some() || !self.reports.outstanding.is_empty();
-        if is_blocked || self.phase != Phase::Active || self.has_news() {
+        if self.phase != Phase::Active {
+            return;
+        }
+        self.slots.retry_at.take_if(|at| *at <= now);
+        let is_blocked = self.slots.retry_at.is_some() || !self.slots.reports.is_empty();
+        if is_blocked || self.has_news() {
             return;
         }
         let tickets = self.history.tickets.unreported();
         let (outstanding, reports): (_, Vec<_>) =
             tickets.map(|it| ((it.number, it.stage), self.report(now, it, it.stage))).unzip();
-        self.reports.outstanding = outstanding;
+        self.slots.reports = outstanding;
         if !reports.is_empty() {
             effects.late.push(Effect::Run(RunEffect::Send(reports)));
         }
     }
 
     pub(super) fn reported(&mut self, now: Timestamp, results: &[Sent]) {
-        let outstanding = std::mem::take(&mut self.reports.outstanding);
+        let outstanding = std::mem::take(&mut self.slots.reports);
         for ((ticket, stage), result) in outstanding.into_iter().zip(results) {
             if *result != Sent::Recorded {
-                self.reports.retry_at = Some(now + PAUSE);
+                self.slots.retry_at = Some(now + PAUSE);
             } else if self.history.tickets.get(ticket).is_some_and(|it| it.stage == stage) {
                 self.note_lazily(Entry::TicketMoved { ticket, stage, is_reported: true });
             }
@@ -317,6 +341,6 @@ impl Workflow {
 
     /// Whether the queues know the stage of every ticket.
     pub(super) fn has_reported(&self) -> bool {
-        self.reports.outstanding.is_empty() && self.history.tickets.unreported().next().is_none()
+        self.slots.reports.is_empty() && self.history.tickets.unreported().next().is_none()
     }
 }

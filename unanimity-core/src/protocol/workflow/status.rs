@@ -65,9 +65,8 @@ impl Workflow {
             let (state, due) = (RunState::Queued, self.start_time());
             return RunStatus { state, due, queue, kept, ..RunStatus::default() };
         }
-        let is_settled = self.function.matches_history() && !self.is_catching_up;
         let is_decided = self.reason_to_hold().is_some() || self.history.abort_reason.is_some();
-        if !is_settled && !is_decided {
+        if !self.function.is_current() && !is_decided {
             // A replay does not change what the run is waiting for.
             let is_blocked = self.status.is_blocked && !self.has_news();
             let status = RunStatus { queue, is_blocked, ..(*self.status).clone() };
@@ -85,7 +84,7 @@ impl Workflow {
         RunStatus {
             is_blocked: state == RunState::Waiting
                 && waits_only_for_calls
-                && self.jobs.is_empty()
+                && self.execution.jobs.is_empty()
                 && !self.open.is_empty()
                 && !self.is_settling(),
             state,

@@ -126,7 +126,7 @@ impl Workflow {
             self.target_of(call).filter(|_| is_running && self.phase == Phase::Active)
         {
             self.note_lazily(self.publication(item, Some((call, target.name.clone(), attempt))));
-            self.value_writes.has_unwritten = true;
+            self.writes.values.has_unwritten = true;
         }
     }
 }

@@ -7,6 +7,8 @@ mod format;
 mod guards;
 mod storage;
 
+use std::collections::VecDeque;
+
 use super::*;
 use crate::model::history::{Completion, FUNCTION, Target};
 use crate::model::request::{CoordinationRequest, RequestParts};

@@ -6,6 +6,7 @@
 
 mod event_sourcing;
 mod lock_table;
+mod runs;
 mod steps;
 mod two_phase;
 
@@ -16,12 +17,22 @@ use std::path::{Path, PathBuf};
 
 use event_sourcing::EventSourcingRunner;
 use lock_table::LockTableRunner;
+pub(crate) use runs::OWN_RULES;
+use runs::RunsRunner;
 use steps::StepsRunner;
 use two_phase::{Runner, TwoPhaseRunner};
 
 /// The scenario folders, each with its minimum number of files.
-const FOLDERS: [(&str, usize); 5] =
-    [("two_phase", 25), ("lock_table", 20), ("event_sourcing", 14), ("saga", 25), ("eventual", 10)];
+const FOLDERS: [(&str, usize); 8] = [
+    ("two_phase", 25),
+    ("lock_table", 20),
+    ("event_sourcing", 14),
+    ("saga", 25),
+    ("eventual", 10),
+    ("workflow", 10),
+    ("queue", 5),
+    ("schedule", 5),
+];
 
 fn runner(folder: &str) -> Box<dyn Runner> {
     match folder {
@@ -30,6 +41,9 @@ fn runner(folder: &str) -> Box<dyn Runner> {
         "lock_table" => Box::new(LockTableRunner::new()),
         "saga" => Box::new(StepsRunner::saga()),
         "eventual" => Box::new(StepsRunner::eventual()),
+        "workflow" => Box::new(RunsRunner::default()),
+        "queue" => Box::new(RunsRunner::queue()),
+        "schedule" => Box::new(RunsRunner::schedule()),
         _ => panic!("no runner for the scenarios in {folder}"),
     }
 }

@@ -36,7 +36,7 @@ use self::registry::Registry;
 use super::boundary::{Outgoing, RunEffect, RunInput, Sent};
 use super::ending::WAKE_AT_MAX;
 use super::inbox::Reads;
-use super::{PAUSE, Phase, RunMachine, Settings, Suspension, batches, running_outcome};
+use super::{Lifecycle, PAUSE, Phase, RunMachine, Settings, Suspension, batches, running_outcome};
 use crate::model::dispatcher::{QUEUE, REGISTRY};
 use crate::model::history::{Entry, HISTORY_VERSION};
 use crate::model::ids::InstanceId;
@@ -77,6 +77,10 @@ trait Rules {
     }
     fn sent(&mut self, _time: Timestamp, _results: &[Sent]) {}
     fn status(&self) -> RunStatus;
+    /// The rules of its table that have been applied, as a bit set.
+    fn applied(&self) -> u64 {
+        0
+    }
     /// Whether more workers would change a decision.
     fn lacks_workers(&self, _roster: &Roster) -> bool {
         false
@@ -111,7 +115,7 @@ impl Kind {
 }
 
 /// What a dispatcher knows about the workers, and its requests for them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Workers {
     /// The roster with only this process.
     own: Arc<Roster>,
@@ -124,15 +128,23 @@ struct Workers {
     ask_at: Option<Timestamp>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sending {
+    Idle,
+    Outstanding,
+    /// A decision was not recorded, and is sent again at this time.
+    Failed(Timestamp),
+}
+
 /// The state machine of a queue or a schedule.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Dispatcher {
     assignment: Assignment,
     began_at: Timestamp,
     settings: Settings,
     kind: Kind,
     phase: Phase,
+    applied: u64,
     is_closing: bool,
     may_suspend: bool,
     reads: Reads,
@@ -143,8 +155,7 @@ pub struct Dispatcher {
     entries: usize,
     wants_snapshot: bool,
     status: Arc<RunStatus>,
-    is_sending: bool,
-    send_at: Option<Timestamp>,
+    sending: Sending,
     workers: Workers,
     idle_until: Option<Timestamp>,
 }
@@ -160,6 +171,16 @@ fn handled_in(log: &RunLog) -> usize {
 
 fn entries_of(log: &RunLog) -> impl DoubleEndedIterator<Item = &Entry> {
     log.batches.iter().flat_map(|batch| batch.iter())
+}
+
+/// The state in these records, including the messages that their owner has not read yet.
+fn restored<R: Rules + Default>(log: &RunLog) -> R {
+    let mut rules = R::default();
+    rules.load(&mut entries_of(log));
+    for message in log.messages.iter().skip(handled_in(log)) {
+        rules.receive(message.sent_at, message);
+    }
+    rules
 }
 
 impl Dispatcher {
@@ -182,6 +203,7 @@ impl Dispatcher {
             settings,
             kind,
             phase: Phase::New,
+            applied: 0,
             is_closing: false,
             may_suspend: false,
             reads: Reads::default(),
@@ -190,19 +212,20 @@ impl Dispatcher {
             entries: 0,
             wants_snapshot: false,
             status: Arc::default(),
-            is_sending: false,
-            send_at: None,
-            workers: Workers {
-                roster: Arc::clone(&own),
-                own,
-                expires_at: None,
-                has_new_declaration: false,
-                asked_at: None,
-                checking: None,
-                ask_at: None,
-            },
+            sending: Sending::Idle,
+            workers: Workers { roster: Arc::clone(&own), own, ..Workers::default() },
             idle_until: None,
         }
+    }
+
+    /// The rules of the lifecycle, and of tickets or the schedule, that have been applied.
+    pub fn rules_applied(&self) -> [u64; 2] {
+        [self.applied, self.kind.rules().applied()]
+    }
+
+    fn apply(&mut self, rule: Lifecycle) {
+        self.applied |= rule.bit();
+        self.phase = rule.after(self.phase);
     }
 
     fn rules(&mut self) -> &mut dyn Rules {
@@ -215,6 +238,10 @@ impl Dispatcher {
 
     fn run_time(&self, now: Timestamp) -> Timestamp {
         Timestamp(now.0.saturating_add(self.settings.clock_offset))
+    }
+
+    fn send_at(&self) -> Option<Timestamp> {
+        if let Sending::Failed(at) = self.sending { Some(at) } else { None }
     }
 
     fn handle(&mut self, now: Timestamp, input: RunInput) {
@@ -234,12 +261,13 @@ impl Dispatcher {
             RunInput::Sent(results) => {
                 let time = self.run_time(now);
                 self.rules().sent(time, &results);
-                self.is_sending = false;
-                self.send_at = results.contains(&Sent::Failed).then_some(now + PAUSE);
+                let has_failed = results.contains(&Sent::Failed);
+                self.sending =
+                    if has_failed { Sending::Failed(now + PAUSE) } else { Sending::Idle };
             }
             RunInput::FoundWorkers(roster) => self.found_workers(now, roster),
             RunInput::Outdated => {
-                self.phase = Phase::Active;
+                self.apply(Lifecycle::Outdated);
                 self.reads.expect_more();
             }
             RunInput::ClockMoved(offset) => self.settings.clock_offset = offset,
@@ -255,7 +283,8 @@ impl Dispatcher {
             self.rules().load(&mut entries_of(&log));
             (self.batches, self.status) = (log.summary.batches, Arc::clone(&log.summary.status));
             self.handled = self.status.kept.first_message + handled as u64;
-            (self.phase, self.entries) = (Phase::Active, entries_of(&log).count());
+            self.entries = entries_of(&log).count();
+            self.apply(Lifecycle::Loaded);
         }
         self.entries += log.messages.len();
         self.receive(time, log.messages.get(handled..).unwrap_or_default());
@@ -281,14 +310,12 @@ impl Dispatcher {
         if self.is_closing {
             return;
         }
-        self.send_at.take_if(|at| *at <= now);
-        if !self.is_sending && self.send_at.is_none() {
+        if self.sending == Sending::Idle || self.send_at().is_some_and(|at| at <= now) {
             let outgoing = self.rules().take_outgoing(time);
-            self.is_sending = !outgoing.is_empty();
-            out.extend(self.is_sending.then_some(Effect::Run(RunEffect::Send(outgoing))));
+            self.sending = if outgoing.is_empty() { Sending::Idle } else { Sending::Outstanding };
+            out.extend((!outgoing.is_empty()).then_some(Effect::Run(RunEffect::Send(outgoing))));
         }
-        let is_bookkeeping =
-            matches!(self.kind, Kind::Queue(_)) && !self.is_sending && self.send_at.is_none();
+        let is_bookkeeping = matches!(self.kind, Kind::Queue(_)) && self.sending == Sending::Idle;
         if let [Effect::Record { durability, .. }] = &mut out[..]
             && is_bookkeeping
             && self.settings.has_chains
@@ -400,7 +427,8 @@ impl Dispatcher {
         let due = self.next_due().map(|at| (at - self.settings.wake_lead_time).min(WAKE_AT_MAX));
         let wake_at = if is_stand_in { Some(READY) } else { due };
         let record = Record::Suspended { seen: self.handled, epoch: self.epoch() + 1, wake_at };
-        (self.phase, self.idle_until) = (Phase::Leaving, None);
+        self.idle_until = None;
+        self.apply(Lifecycle::Suspend);
         out.push(Effect::Record { record, durability: Durability::Accepted });
         out.push(Effect::Run(RunEffect::Leave));
     }
@@ -420,10 +448,7 @@ impl RunMachine for Dispatcher {
     }
 
     fn is_idle(&self) -> bool {
-        self.phase == Phase::Active
-            && !self.reads.is_active()
-            && !self.is_sending
-            && self.send_at.is_none()
+        self.phase == Phase::Active && !self.reads.is_active() && self.sending == Sending::Idle
     }
 
     fn is_outcome_current(&self) -> bool {
@@ -440,15 +465,12 @@ impl Machine for Dispatcher {
         let mut out = Vec::new();
         match (self.phase, input) {
             (Phase::New, Input::Started) => {
-                let Assignment { request, owner, epoch, .. } = self.assignment.clone();
-                let record =
-                    Record::Begin { request, owner, epoch, locks: Vec::new(), stores: Vec::new() };
-                out.push(Effect::Record { record, durability: Durability::Accepted });
+                out.push(batches::begin(&self.assignment, Durability::Accepted));
                 out.push(Effect::Answer(running_outcome()));
-                self.phase = Phase::Active;
+                self.apply(Lifecycle::Begin);
             }
             (Phase::New, Input::Resumed) => {
-                self.phase = Phase::Loading;
+                self.apply(Lifecycle::Resume);
                 self.reads.want_history();
             }
             (_, Input::Run(input)) => self.handle(now, input),
@@ -473,7 +495,7 @@ impl Machine for Dispatcher {
         let due = self.next_due().filter(|_| !self.reads.is_active());
         let due = due.map(|at| Timestamp(at.0.saturating_sub(self.settings.clock_offset)));
         let idle_until = self.idle_until.filter(|_| self.is_idle());
-        let own = [self.reads.retry_at(), self.send_at, self.workers.ask_at, idle_until];
+        let own = [self.reads.retry_at(), self.send_at(), self.workers.ask_at, idle_until];
         own.into_iter().flatten().chain(due).min()
     }
 

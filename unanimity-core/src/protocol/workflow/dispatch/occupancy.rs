@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Roster;
 use super::queue::Queue;
+use super::{Roster, restored};
 use crate::model::queue::{Limits, Stage, TicketId, TicketNumber};
 use crate::model::run::RunLog;
 use crate::model::value::Text;
@@ -36,7 +36,8 @@ impl Occupancy {
 
     /// Reads the records of a queue.
     pub(in super::super) fn of(log: &RunLog, roster: &Roster) -> Self {
-        let (queue, mut this, mut replaced) = (Queue::of(log), Self::default(), BTreeSet::new());
+        let (queue, mut this, mut replaced) =
+            (restored::<Queue>(log), Self::default(), BTreeSet::new());
         let workflows: BTreeSet<_> = queue.members().map(|(_, it)| &it.claim.workflow).collect();
         for (id, member) in queue.members() {
             let (claim, mut limits) = (&member.claim, Vec::new());

@@ -10,9 +10,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::boundary::{Outgoing, Sent};
+use super::super::rules::ticket::{Rule, State};
 use super::lanes::{Class, Lanes};
 use super::latest::LatestRuns;
-use super::{Roster, Rules, entries_of, handled_in};
+use super::{Roster, Rules, restored};
 use crate::model::history::Entry;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::queue::{
@@ -46,6 +47,17 @@ pub(super) struct Queue {
     /// The tickets whose runs must be notified, and the ticket of each outstanding notice.
     to_notify: VecDeque<TicketId>,
     outstanding: Vec<TicketId>,
+    applied: u64,
+}
+
+fn state_of(member: Option<&Member>) -> State {
+    match member.map(|it| it.stage) {
+        Some(Stage::Requested) => State::Requested,
+        Some(Stage::Granted) => State::Granted,
+        Some(Stage::Started) => State::Started,
+        Some(Stage::Paused) => State::Paused,
+        Some(Stage::Released) | None => State::Absent,
+    }
 }
 
 fn declared<'a>(all: impl IntoIterator<Item = &'a (InstanceId, Limits)>) -> QueueEntry {
@@ -55,7 +67,7 @@ fn declared<'a>(all: impl IntoIterator<Item = &'a (InstanceId, Limits)>) -> Queu
 /// The position at which a run waits in the queue with these records, starting at 1. It assumes
 /// that no other run arrives, and that no key or workflow is held back by a limit.
 pub fn position_in_queue(log: &RunLog, run: &CoordinationId) -> Option<usize> {
-    let mut lanes = Queue::of(log).lanes;
+    let mut lanes = restored::<Queue>(log).lanes;
     lanes.set_max_per_key(None);
     let mut position = 1;
     loop {
@@ -72,16 +84,6 @@ pub fn position_in_queue(log: &RunLog, run: &CoordinationId) -> Option<usize> {
 impl Queue {
     pub(super) fn new(name: Text) -> Self {
         Self { name, ..Self::default() }
-    }
-
-    /// The state of the queue with these records, once it has read its messages.
-    pub(super) fn of(log: &RunLog) -> Self {
-        let mut queue = Self::default();
-        queue.load(&mut entries_of(log));
-        for message in log.messages.iter().skip(handled_in(log)) {
-            queue.receive(message.sent_at, message);
-        }
-        queue
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = (&TicketId, &Member)> {
@@ -124,6 +126,14 @@ impl Queue {
     fn note(&mut self, entry: QueueEntry) {
         self.apply(&entry);
         self.changes.push(Entry::Queue(Box::new(entry)));
+    }
+
+    /// Changes a ticket. Nothing else does.
+    fn set(&mut self, rule: Rule, id: TicketId, member: Option<Member>) {
+        let before = || state_of(self.lanes.members().get(&id));
+        debug_assert_eq!(rule.after(before()), state_of(member.as_ref()), "{rule:?}");
+        self.applied |= rule.bit();
+        self.note(QueueEntry::Member(id, member));
     }
 
     fn lowest(&self, limit: impl Fn(&Limits) -> Option<usize>) -> Option<usize> {
@@ -171,14 +181,19 @@ impl Queue {
     }
 
     fn advance(&mut self, time: Timestamp, id: &TicketId, stage: Stage) {
-        let Some(member) = self.lanes.members().get(id).filter(|it| it.stage < stage).cloned()
-        else {
-            return;
+        let rule = match stage {
+            Stage::Started => Rule::Start,
+            Stage::Paused => Rule::Pause,
+            Stage::Released => Rule::Release,
+            Stage::Requested | Stage::Granted => Rule::Ignored,
         };
         // Only a delayed copy of a report says that a waiting ticket has started.
-        if member.stage == Stage::Requested && stage != Stage::Released {
+        let applies =
+            |it: &&Member| rule != Rule::Ignored && rule.row().from.contains(&state_of(Some(it)));
+        let Some(member) = self.lanes.members().get(id).filter(applies).cloned() else {
+            self.applied |= Rule::Ignored.bit();
             return;
-        }
+        };
         if member.is_rated {
             self.note(QueueEntry::Start(self.start_count, time));
         }
@@ -188,7 +203,7 @@ impl Queue {
             self.note(LatestRuns::entry(id.0.clone(), claim.key.clone(), claim.at.min(time)));
         }
         let member = Member { stage, is_rated: false, ..member };
-        self.note(QueueEntry::Member(id.clone(), (stage != Stage::Released).then_some(member)));
+        self.set(rule, id.clone(), (rule != Rule::Release).then_some(member));
     }
 
     fn admit(&mut self, id: &TicketId, claim: Claim, time: Timestamp) {
@@ -207,13 +222,13 @@ impl Queue {
                         new.first_at = rival.first_at.or(Some(rival.claim.at));
                     }
                     rival.successor = Some(id.0.clone());
-                    self.note(QueueEntry::Member(other.clone(), Some(rival)));
+                    self.set(Rule::Supersede, other.clone(), Some(rival));
                     self.to_notify.push_back(other);
                 }
             }
             self.to_notify.push_back(id.clone());
         }
-        self.note(QueueEntry::Member(id.clone(), Some(new)));
+        self.set(Rule::Admit, id.clone(), Some(new));
     }
 
     fn has_room(&self) -> bool {
@@ -320,7 +335,7 @@ impl Rules for Queue {
             let mut member = Member { stage: Stage::Granted, ..self.lanes.members()[&id].clone() };
             member.is_rated = !member.claim.is_resumption && self.rates().next().is_some();
             self.note(QueueEntry::Served(member.claim.key.clone()));
-            self.note(QueueEntry::Member(id.clone(), Some(member)));
+            self.set(Rule::Grant, id.clone(), Some(member));
             if self.to_notify.back() != Some(&id) {
                 self.to_notify.push_back(id);
             }
@@ -410,6 +425,10 @@ impl Rules for Queue {
                 Sent::Failed => self.to_notify.push_back(id),
             }
         }
+    }
+
+    fn applied(&self) -> u64 {
+        self.applied
     }
 
     fn status(&self) -> RunStatus {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rules, entries_of, handled_in};
+use super::{Rules, restored};
 use crate::model::history::Entry;
 use crate::model::ids::InstanceId;
 use crate::model::queue::{Declaration, QueueEntry, Signature};
@@ -41,12 +41,8 @@ impl Roster {
 
     /// Combines the registry's records with the instances that were alive afterwards.
     pub fn of(log: &RunLog, alive: impl IntoIterator<Item = InstanceId>) -> Self {
-        let mut registry = Registry::default();
-        registry.load(&mut entries_of(log));
-        for message in log.messages.iter().skip(handled_in(log)) {
-            registry.receive(message.sent_at, message);
-        }
-        let (mut workers, alive) = (registry.instances, BTreeSet::from_iter(alive));
+        let (mut workers, alive) =
+            (restored::<Registry>(log).instances, BTreeSet::from_iter(alive));
         let known = workers.values().flat_map(|it| &it.workflows).map(|it| it.name.clone());
         let known = known.collect();
         workers.retain(|instance, _| alive.contains(instance));

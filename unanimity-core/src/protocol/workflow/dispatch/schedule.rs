@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::super::boundary::{Outgoing, Sent};
+use super::super::rules::schedule::{Rule, State};
 use super::timetable::Timetable;
-use super::{Roster, Rules, entries_of, handled_in};
+use super::{Roster, Rules, restored};
 use crate::model::history::Entry;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::SCHEDULE_KEY;
@@ -32,8 +33,8 @@ pub struct Schedule {
     has_changed: bool,
     /// The run whose start is outstanding.
     outstanding: Option<CoordinationId>,
-    /// Whether a time is due, but no process is known that can run it.
-    is_blocked: bool,
+    phase: State,
+    applied: u64,
     /// Decisions as of an earlier time would overlook the times that were missed while blocked.
     decides_from: Timestamp,
     has_warned: bool,
@@ -67,12 +68,7 @@ pub fn run_of_schedule(
 impl Schedule {
     /// The schedule in these records, including the commands that its owner has not read yet.
     pub fn of(log: &RunLog) -> Self {
-        let mut schedule = Self::default();
-        schedule.load(&mut entries_of(log));
-        for message in log.messages.iter().skip(handled_in(log)) {
-            schedule.receive(message.sent_at, message);
-        }
-        schedule
+        restored(log)
     }
 
     /// The state.
@@ -87,6 +83,12 @@ impl Schedule {
 
     pub(super) fn decide_from(&mut self, time: Timestamp) {
         self.decides_from = time;
+    }
+
+    fn apply(&mut self, rule: Rule) {
+        self.applied |= rule.bit();
+        self.phase = rule.after(self.phase);
+        self.has_changed |= !matches!(rule, Rule::Block | Rule::Unblock);
     }
 
     fn set_definition(&mut self, definition: Option<Arc<ScheduleDefinition>>) {
@@ -115,6 +117,7 @@ impl Schedule {
     }
 
     fn run_ended(&mut self, at: Timestamp) {
+        self.apply(Rule::RunEnded);
         (self.state.is_running, self.state.starting) = (false, None);
         match &self.state.definition {
             Some(definition) if definition.plan.missed == Missed::None => self.advance_to(at),
@@ -130,6 +133,10 @@ impl Rules for Schedule {
             if let Entry::Schedule(state) = entry {
                 self.state = (**state).clone();
             }
+        }
+        if self.state.is_running {
+            self.phase =
+                if self.state.starting.is_some() { State::Starting } else { State::Running };
         }
         self.set_definition(self.state.definition.clone());
     }
@@ -151,11 +158,14 @@ impl Rules for Schedule {
             ScheduleCommand::RunEnded(run)
                 if state.is_running && state.last_run.as_ref() == Some(run) =>
             {
-                self.run_ended(at);
+                return self.run_ended(at);
             }
             ScheduleCommand::Resume | ScheduleCommand::RunEnded(_) => return,
         }
-        (self.has_changed, self.is_blocked) = (true, false);
+        self.apply(Rule::Command);
+        if self.phase == State::Blocked {
+            self.apply(Rule::Unblock);
+        }
     }
 
     fn decide(&mut self, time: Timestamp, roster: &Roster) {
@@ -166,8 +176,7 @@ impl Rules for Schedule {
             return;
         };
         if !roster.can_run(&definition) {
-            self.is_blocked = true;
-            return;
+            return self.apply(Rule::Block);
         }
         self.has_warned = false;
         let at = match definition.plan.missed {
@@ -175,29 +184,33 @@ impl Rules for Schedule {
             Missed::Last | Missed::None => timetable.latest(self.state.anchor, first, time),
         };
         self.advance_to(at);
-        self.has_changed = true;
         let tolerance = self.next.map_or(DELAY_MAX, |next| DELAY_MAX.min(next.since(at) / 2));
-        if definition.plan.missed != Missed::None || time.since(at) <= tolerance {
-            let state = &mut self.state;
-            (state.anchor, state.last_run, state.is_running) = (at, run_id(&definition, at), true);
-            state.starting = Some((definition, at));
+        if definition.plan.missed == Missed::None && time.since(at) > tolerance {
+            return self.apply(Rule::Skip);
         }
+        self.apply(Rule::Start);
+        let state = &mut self.state;
+        (state.anchor, state.last_run, state.is_running) = (at, run_id(&definition, at), true);
+        state.starting = Some((definition, at));
     }
 
     fn next_due(&self, _: &Roster) -> Option<Timestamp> {
-        self.next_time().filter(|_| !self.state.is_running && !self.is_blocked)
+        self.next_time().filter(|_| self.phase == State::Idle)
     }
 
     fn lacks_workers(&self, _: &Roster) -> bool {
-        self.is_blocked
+        self.phase == State::Blocked
     }
 
     fn found_workers(&mut self, _: &[InstanceId], roster: &Roster) {
-        let Some(definition) = self.state.definition.as_ref().filter(|_| self.is_blocked) else {
+        let Some(definition) =
+            self.state.definition.as_ref().filter(|_| self.phase == State::Blocked)
+        else {
             return;
         };
-        self.is_blocked = !roster.can_run(definition);
-        if self.is_blocked && !std::mem::replace(&mut self.has_warned, true) {
+        if roster.can_run(definition) {
+            self.apply(Rule::Unblock);
+        } else if !std::mem::replace(&mut self.has_warned, true) {
             self.warning = Some(format!(
                 "the schedule '{}' is due, but no live process has a workflow '{}' that accepts \
                  its arguments; start such a process, or define the schedule again",
@@ -228,15 +241,21 @@ impl Rules for Schedule {
     }
 
     fn sent(&mut self, _: Timestamp, results: &[Sent]) {
-        if self.outstanding.take() != self.state.last_run || self.state.starting.is_none() {
+        if self.outstanding.take() != self.state.last_run || self.phase != State::Starting {
             return;
         }
         match results {
-            [Sent::Recorded] => self.state.starting = None,
+            [Sent::Recorded] => {
+                self.state.starting = None;
+                self.apply(Rule::Started);
+            }
             [Sent::Closed] => self.run_ended(self.state.position),
-            _ => return,
+            _ => {}
         }
-        self.has_changed = true;
+    }
+
+    fn applied(&self) -> u64 {
+        self.applied
     }
 
     fn status(&self) -> RunStatus {

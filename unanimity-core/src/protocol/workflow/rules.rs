@@ -1,0 +1,179 @@
+//! The transition tables of runs, queues and schedules. `lifecycle` is for the machines of all
+//! three, `function` for the function of a run, and `ticket` for each request for a slot.
+//!
+//! Invariant: a rule is applied only in one of its `from` states. The rules of `function` and
+//! `ticket` apply to every step, so only builds with debug assertions check their results.
+
+/// How far a run, a queue or a schedule has come in its machine.
+pub mod lifecycle {
+    use crate::protocol::table::{states, transitions};
+
+    states! {
+        /// The state of the machine.
+        pub enum State {
+            /// No input has arrived yet.
+            New,
+            /// The history is being read or converted.
+            Loading,
+            /// It handles messages, and decides what runs next.
+            Active,
+            /// The run is sealed, and its parent, queues and schedule are being notified.
+            Reporting,
+            /// A suspension or a handover has been requested.
+            Leaving,
+            /// The end record has been requested.
+            Ended,
+        }
+    }
+
+    transitions! {
+        Begin: [New] "Started", "" => Active, "record BEGIN; respond";
+        Delegate: [New] "Started", "an older release has the journal open" => Leaving,
+            "record BEGIN; respond; hand the run over (forced)";
+        Resume: [New] "Resumed", "" => Loading, "read the history and the inbox";
+        Loaded: [Loading] "Read, Replied", "there is a history" => Active,
+            "reopen the calls; a queue or a schedule repeats its latest decisions";
+        Suspend: [Active] "any", "it has long been idle, or needs another process" => Leaving,
+            "record SUSPENDED (accepted); leave";
+        Seal: [Active] "any", "it has an outcome, and no open call or unread command" => Reporting,
+            "record SEALED; notify the parent, the queues and the schedule, if any";
+        ReportFailed: [Reporting] "Sent", "a message was not recorded" => same,
+            "send all again after a pause";
+        End: [Reporting] "any", "the messages are recorded, or precede the end in a chain" => Ended,
+            "record END (forced); publish; finish";
+        Outdated: [Active, Reporting, Leaving, Ended] "Outdated", "a message came first" => Active,
+            "read the inbox";
+    }
+}
+
+/// What the worker is doing with the function of a run.
+pub mod function {
+    use crate::protocol::table::{states, transitions};
+
+    states! {
+        /// The state of the function.
+        pub enum State {
+            /// It is not in the worker.
+            Absent,
+            /// It is repeating its history.
+            Replaying,
+            /// It is receiving new events.
+            Running,
+            /// It is idle.
+            Waiting,
+            /// It was idle, and was dropped.
+            Evicted,
+            /// This code cannot continue the run.
+            Parked,
+            /// It has asked to continue as new.
+            Continuing,
+            /// It has returned or raised an error.
+            Finished,
+        }
+    }
+
+    transitions! {
+        Call: [Absent, Running] "Started, IdChecked", "the run need not wait" => Running, "call it";
+        Convert: [Absent] "Read", "there is no history" => Replaying,
+            "convert the records of an earlier release";
+        Resolve: [Absent] "any", "it is a remote start" => Running, "ask for its options";
+        Prepared: [Replaying, Running] "Replied", "converted or resolved" => Absent,
+            "record the history or the options";
+        Replay: [Absent, Evicted, Parked] "any", "it has work, or its pause is over" => Replaying,
+            "call it again; a suspect waits until its crash count is on disk";
+        Deliver: [Waiting] "any", "it has a result, a message or a timer, and a slot" => Running,
+            "deliver them in order";
+        Wait: [Replaying, Running] "Replied", "it is idle" => Waiting,
+            "record its commands (forced); start its calls, after a replay once it has caught up";
+        Interrupted: [Replaying, Running] "Replied", "the worker has dropped it" => Absent,
+            "evict it; replay it after a pause";
+        Evict: [Waiting] "TimeReached", "it is costly, and the run cannot be suspended" => Evicted,
+            "evict it";
+        Park: [Absent, Replaying, Running, Waiting, Evicted, Parked, Continuing, Finished] "any",
+            "a bug, a mismatch, repeated crashes or a full history" => Parked,
+            "evict it; free its slots; alert";
+        Reset: [Absent, Evicted, Parked] "any", "Retry, or values must be read first" => Absent,
+            "replay it as soon as possible";
+        Continue: [Replaying, Running] "Replied", "it continues as new" => Continuing,
+            "settle the abandoned calls";
+        Renew: [Continuing] "any", "no call is open" => Absent, "replace the history (forced)";
+        Finish: [Replaying, Running] "Replied", "it has finished" => Finished,
+            "after an error, compensate the calls in reverse order";
+        Abort: [Absent, Replaying, Running, Waiting, Evicted, Parked, Continuing, Finished] "any",
+            "an abort, a deadlock, or a cancellation that it cannot receive" => Absent,
+            "evict it; stop the calls; compensate them unless a pivot has succeeded";
+    }
+}
+
+/// What a queue does with one ticket.
+pub mod ticket {
+    use crate::protocol::table::{states, transitions};
+
+    states! {
+        /// The stage of the ticket.
+        pub enum State {
+            /// It is not in the queue.
+            Absent,
+            /// It waits for a slot.
+            Requested,
+            /// It has a slot.
+            Granted,
+            /// Its work has started.
+            Started,
+            /// It counts for its key, but not for `max_running`.
+            Paused,
+        }
+    }
+
+    transitions! {
+        Admit: [Absent] "Report", "it has a claim" => Requested,
+            "with debounce or replace, notify its run, which a later one may have superseded";
+        Supersede: [Requested, Granted, Started, Paused] "Report of a later run",
+            "it is waiting, or the later run replaces it" => same,
+            "join a waiting run that is debounced; otherwise cancel the run";
+        Grant: [Requested] "any", "it is next, and the limits and the workers allow it" => Granted,
+            "record (accepted); notify its run";
+        Start: [Granted] "Report", "started" => Started, "begin its window of the rate limit";
+        Pause: [Granted, Started] "Report", "paused" => Paused, "free its slot of `max_running`";
+        Release: [Requested, Granted, Started, Paused] "Report, Sent",
+            "released, or its run is sealed" => Absent, "free its slots";
+        Ignored: [Absent, Requested, Granted, Started, Paused] "Report", "late or repeated" => same,
+            "nothing";
+    }
+}
+
+/// What a schedule does about its next time.
+pub mod schedule {
+    use crate::protocol::table::{states, transitions};
+
+    states! {
+        /// The state of the schedule.
+        #[derive(Default)]
+        pub enum State {
+            /// It has no open run.
+            #[default]
+            Idle,
+            /// A time is due, but no process is known that can run it.
+            Blocked,
+            /// Its run may not be in the journal yet.
+            Starting,
+            /// Its run is open.
+            Running,
+        }
+    }
+
+    transitions! {
+        Command: [Idle, Blocked, Starting, Running] "Define, Pause, Resume, Delete", "" => same,
+            "record (accepted); it takes effect as of the time when it was sent";
+        Block: [Idle] "any", "a time is due, and no worker fits" => Blocked,
+            "find workers; warn once";
+        Unblock: [Blocked] "FoundWorkers, a command", "a worker may fit" => Idle, "decide again";
+        Skip: [Idle] "any", "a time was missed, and missed times are dropped" => same,
+            "record the position (accepted)";
+        Start: [Idle] "any", "a time is due" => Starting,
+            "record the time and its run (accepted); start the run until that is recorded";
+        Started: [Starting] "Sent", "the run is recorded" => Running, "record (accepted)";
+        RunEnded: [Starting, Running] "RunEnded, Sent", "the run has finished" => Idle,
+            "record (accepted)";
+    }
+}
