@@ -13,14 +13,14 @@ use std::time::Duration;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::{Durability, Record};
 use crate::model::time::Timestamp;
+use crate::protocol::retry::{Backoff, Delays};
 use crate::protocol::workflow::RunMachine;
 
 use super::core::Core;
 use super::drive::EngineState;
 use super::table::SlotKey;
 
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Delays = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
 /// How long this process refrains from adopting after a handover, in recovery intervals.
 const ADOPTION_DELAY_INTERVALS: u32 = 3;
 /// The minimum time between two rounds of handovers, in recovery intervals.
@@ -43,7 +43,7 @@ struct Offer {
     /// The time of the next handover, or of the last one.
     at: Timestamp,
     is_due: bool,
-    pause: Duration,
+    delays: Delays,
 }
 
 impl Handover {
@@ -58,11 +58,10 @@ impl Handover {
             alert: String::new(),
             at: now,
             is_due: true,
-            pause: PAUSE_MIN,
+            delays: BACKOFF,
         });
-        offer.at = now + offer.pause;
+        offer.at = now + offer.delays.advance();
         offer.is_due = true;
-        offer.pause = PAUSE_MAX.min(offer.pause * 2);
         let is_new = offer.alert != alert;
         if is_new {
             alert.clone_into(&mut offer.alert);
@@ -96,7 +95,7 @@ impl EngineState {
             let offered = key.filter(|key| !is_alone && self.may_hand_over(core, *key));
             if let Some(offer) = self.handover.offers.get_mut(&id) {
                 offer.is_due = key.is_some() && offered.is_none();
-                offer.at = if offer.is_due { now + PAUSE_MIN } else { now };
+                offer.at = if offer.is_due { now + BACKOFF.peek() } else { now };
             }
             if let Some(key) = offered {
                 self.hand_over(core, key);

@@ -16,14 +16,15 @@ use crate::journal::StoredCoordination;
 use crate::model::outcome::{Acknowledgement, Decision, TransactionState};
 use crate::model::request::CoordinationRequest;
 use crate::participants::DeliveryCall;
+use crate::protocol::retry::{Backoff, Delays};
 
 use super::core::Core;
 use super::planted::Bug;
 
 /// The delay between polls for the decision.
 const QUERY_PAUSE: Duration = Duration::from_millis(200);
-/// The initial and maximum delay between deliveries.
-const DELIVERY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// The delays between deliveries.
+const BACKOFF: Delays = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(30));
 
 impl Core {
     /// Delivers the decision of a two-phase commit that another process now drives.
@@ -53,7 +54,7 @@ impl Core {
 /// Delivers the decision until the coordination has finished. An acknowledgement does not stop
 /// this, because a prepare from this process may complete after it.
 async fn deliver_until_ended(this: Weak<Core>, request: Arc<CoordinationRequest>) {
-    let mut delivery_pause = DELIVERY_PAUSE.0;
+    let mut delays = BACKOFF;
     loop {
         let Some(journal) = Core::running(&this).map(|core| Arc::clone(&core.ports.journal)) else {
             return;
@@ -71,8 +72,7 @@ async fn deliver_until_ended(this: Weak<Core>, request: Arc<CoordinationRequest>
                     return;
                 }
                 if stored.decision.is_some() {
-                    pause = delivery_pause;
-                    delivery_pause = DELIVERY_PAUSE.1.min(delivery_pause * 2);
+                    pause = delays.advance();
                 }
             }
             Err(error) => {

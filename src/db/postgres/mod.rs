@@ -23,4 +23,4 @@ pub use self::confirm::{confirm_visible_sql, test_write_sql};
 pub use self::connection::{Connection, ConnectionOptions, ServerError, SynchronousCommit};
 pub use self::own_session::check_own_session;
 pub use self::server::{Canceller, ConnectionDriver, DsnError, Server, describe, drive};
-pub use self::session::{NEW_SESSION_ID, Reconnection, Scope, Session};
+pub use self::session::{NEW_SESSION_ID, Scope, Session};

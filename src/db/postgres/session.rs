@@ -7,7 +7,6 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio_postgres::Notification;
 
@@ -16,8 +15,6 @@ use super::server::Server;
 
 /// An SQL expression for the id of a new session. A counter would repeat in other schemas.
 pub const NEW_SESSION_ID: &str = "(1::bigint << 40) + (random() * 2 ^ 52)::bigint";
-
-const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(20);
 
 /// Distinguishes the names of one schema from those of the others.
 #[derive(Clone, Debug, Default)]
@@ -78,31 +75,5 @@ impl<E: From<ServerError>> Session<E> {
             self.is_held = self.query(sql, &[&name]).await?.first().is_some_and(|row| row.get(0));
         }
         Ok(())
-    }
-}
-
-/// The growing delays between attempts to open a session.
-#[derive(Clone, Copy, Debug)]
-pub struct Reconnection {
-    delay: Duration,
-    delay_max: Duration,
-}
-
-impl Reconnection {
-    /// Starts with a short delay.
-    pub fn new(delay_max: Duration) -> Self {
-        Self { delay: RECONNECT_DELAY_MIN, delay_max }
-    }
-
-    /// Notes that a session has worked.
-    pub fn reset(&mut self) {
-        self.delay = RECONNECT_DELAY_MIN;
-    }
-
-    /// Waits for the next attempt. Returns false if `stopping` completes first.
-    pub async fn wait(&mut self, stopping: impl Future) -> bool {
-        let delay = self.delay;
-        self.delay = (delay * 2).min(self.delay_max);
-        tokio::time::timeout(delay, stopping).await.is_err()
     }
 }

@@ -16,6 +16,7 @@ use super::names::{Names, Source, consumer_name, decode};
 use super::progress::{Position, Progress, nanoseconds};
 use super::server::Server;
 use crate::model::value::Value;
+use crate::protocol::retry::{Backoff, Delays};
 
 /// How long a pull request stays open on the server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,8 +30,7 @@ const INACTIVE_THRESHOLD: Duration = Duration::from_secs(600);
 /// The maximum number of attempts to create a consumer, which several processes may do
 /// concurrently.
 const ATTEMPTS_MAX: u32 = 3;
-const PAUSE: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(2));
 
 /// A consumer with its configuration.
 pub(super) struct Pull {
@@ -107,7 +107,7 @@ pub(super) async fn open(
 pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
     let mut stopped = member.stopped.subscribe();
     let mut connected = member.server.connected.clone();
-    let mut pause = PAUSE;
+    let mut delays = BACKOFF;
     loop {
         connected.mark_unchanged();
         let fetched = tokio::select! {
@@ -117,10 +117,10 @@ pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
             fetched = fetch(&member, &pull) => fetched,
         };
         let Err(error) = fetched else {
-            pause = PAUSE;
+            delays.reset();
             continue;
         };
-        if pause == PAUSE {
+        if delays == BACKOFF {
             tracing::warn!(
                 "cannot fetch events for {:?} from the NATS server: {error}; retrying",
                 member.subscriber.group
@@ -129,7 +129,9 @@ pub(super) async fn run(member: Arc<Member>, mut pull: Pull) {
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => return,
             _ = connected.changed() => {}
-            () = tokio::time::sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
+            () = tokio::time::sleep(delays.peek()) => {
+                delays.advance();
+            }
         }
         // The consumer may have expired during a long outage, or been deleted.
         let (server, config) = (Arc::clone(&member.server), pull.config.clone());

@@ -13,19 +13,19 @@ use tokio_postgres::types::ToSql;
 use super::connection::{Connection, QueryError, Session, connect};
 use super::shared::{Publish, SharedBus};
 use crate::events::EventBusError;
+use crate::protocol::retry::{Backoff, Delays};
 
 const BATCH_MAX: usize = 1_000;
 /// PostgreSQL limits a message to 1 GB.
 const BATCH_BYTES_MAX: usize = 128 << 20;
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
 const PUBLISH: &str = "SELECT unanimity_bus_publish($1, $2, $3, $4)";
 
 /// Publishes until the bus is closed and the queue is empty.
 pub(super) async fn run(inner: Arc<SharedBus>) {
     let mut connection: Option<(Session, Statement)> = None;
-    let mut backoff = BACKOFF_MIN;
+    let mut delays = BACKOFF;
     loop {
         if !inner.has_publishes() {
             tokio::select! {
@@ -41,7 +41,7 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
             None => open(&inner).await.map(|opened| connection = Some(opened)),
         };
         let Err(error) = answer else {
-            backoff = BACKOFF_MIN;
+            delays.reset();
             continue;
         };
         connection = None;
@@ -49,8 +49,7 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
         if *inner.is_closing.borrow() {
             return;
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        tokio::time::sleep(delays.advance()).await;
     }
 }
 

@@ -17,10 +17,12 @@ use super::connection::{self, Connection, QueryError, connect};
 use super::poll;
 use super::request;
 use super::shared::SharedBus;
+use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
-use crate::db::postgres::{NEW_SESSION_ID, Reconnection};
 use crate::events::member::Member;
+use crate::protocol::retry::Backoff;
 
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// How often the session sends a heartbeat, checks other sessions, and deletes expired events.
@@ -78,7 +80,7 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
         cursor: 0,
         late_groups: PendingAddition::new(&LATE_GROUPS),
     };
-    let mut reconnection = Reconnection::new(BACKOFF_MAX);
+    let mut delays = Backoff::doubling(BACKOFF_MIN, BACKOFF_MAX);
     loop {
         let began = Instant::now();
         match session.serve_connection().await {
@@ -86,9 +88,9 @@ pub(super) async fn run(inner: Arc<SharedBus>) {
             Err(error) => inner.connection_failed(error),
         }
         if began.elapsed() > BACKOFF_MAX {
-            reconnection.reset();
+            delays.reset();
         }
-        if !reconnection.wait(inner.closing()).await {
+        if tokio::time::timeout(delays.advance(), inner.closing()).await.is_ok() {
             return;
         }
         session.release_if_expired();

@@ -33,18 +33,20 @@ use crate::journal::{
 };
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::record::Record;
+use crate::protocol::retry::{Backoff, Delays};
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(50);
 /// How many times a batch is retried after conflicts with concurrent writers, before its begins are
 /// assumed to have a permanent conflict.
 const CONFLICTS_MAX: u32 = 10;
-const CONFLICT_WAIT_MAX: Duration = Duration::from_millis(100);
+const CONFLICT_BACKOFF: Delays =
+    Backoff::doubling(Duration::from_millis(4), Duration::from_millis(100));
 
 /// The retry state while the journal cannot write.
-struct Backoff {
+struct Outage {
     error: JournalError,
     since: Instant,
-    wait: Duration,
+    delays: Delays,
     retry_at: Instant,
 }
 
@@ -70,7 +72,7 @@ pub(super) struct Writer<'a> {
     /// The global position of the last written event, if the listener has not been notified yet.
     appended: Option<u64>,
     requests: Vec<Request>,
-    backoff: Option<Backoff>,
+    backoff: Option<Outage>,
 }
 
 impl<'a> Writer<'a> {
@@ -226,7 +228,7 @@ impl<'a> Writer<'a> {
     /// Writes a batch in one commit, retrying if concurrent writers changed the same rows. Returns
     /// one response per record.
     async fn commit(&mut self, batch: &[&Pending]) -> Result<Vec<Answer>> {
-        let mut conflicts = 0;
+        let (mut conflicts, mut delays) = (0, CONFLICT_BACKOFF);
         loop {
             self.connect().await?;
             let is_locking = match self.load_rows(batch, conflicts).await {
@@ -301,8 +303,7 @@ impl<'a> Writer<'a> {
             }
             // After the first conflict, reload the rows and retry without a delay.
             if conflicts > 1 {
-                let wait = Duration::from_millis(1 << conflicts.min(10));
-                tokio::time::sleep(wait.min(CONFLICT_WAIT_MAX)).await;
+                tokio::time::sleep(delays.advance()).await;
             }
         }
     }
@@ -450,20 +451,19 @@ impl<'a> Writer<'a> {
         let error = error.at(self.inner.label());
         self.connection = None;
         let now = Instant::now();
-        let (since, wait) = match &self.backoff {
+        let (since, mut delays) = match &self.backoff {
             None => {
                 tracing::error!(%error, "cannot write to the journal");
                 self.inner.report_health(HealthSource::Writer, Some(error.clone()));
-                (now, RETRY_DELAY_INITIAL)
+                (now, Backoff::doubling(RETRY_DELAY_INITIAL, self.inner.options.retry_wait_max))
             }
-            Some(backoff) => {
-                (backoff.since, (backoff.wait * 2).min(self.inner.options.retry_wait_max))
-            }
+            Some(backoff) => (backoff.since, backoff.delays),
         };
         if now.duration_since(since) >= self.inner.options.patience {
             self.fail_pending(&error);
         }
-        self.backoff = Some(Backoff { error, since, wait, retry_at: now + wait });
+        let retry_at = now + delays.advance();
+        self.backoff = Some(Outage { error, since, delays, retry_at });
     }
 
     /// Fails the pending begins, messages and queries of callers.

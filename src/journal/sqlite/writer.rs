@@ -28,6 +28,7 @@ use crate::db::instance::Instances;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::journal::queue::Pending;
 use crate::journal::{Answer, Durability, JournalError};
+use crate::protocol::retry::{Backoff, Delays};
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(20);
 /// For this long after a write, the journal is assumed to be writable without a probe.
@@ -37,9 +38,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 type Answers = Vec<(u64, Answer)>;
 
 /// The retry state while the journal cannot write.
-pub(super) struct Backoff {
+pub(super) struct Outage {
     error: JournalError,
-    wait: Duration,
+    delays: Delays,
     pub(super) retry_at: Instant,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct Writer {
     /// The records that are being written or are waiting for a retry.
     pub(super) batch: Vec<Pending>,
     frames: Batch,
-    pub(super) backoff: Option<Backoff>,
+    pub(super) backoff: Option<Outage>,
     pub(super) worked_at: Instant,
     /// When the tables fell behind the log, or when the last table update started.
     pub(super) behind_since: Instant,
@@ -472,15 +473,16 @@ impl Writer {
             pending.is_retry = true;
             is_awaited || !pending.is_rejected
         });
-        let wait = match &self.backoff {
+        let mut delays = match &self.backoff {
             None => {
                 tracing::error!(%error, "cannot write to the journal");
                 self.queue.listener.health_changed(Some(error.clone()));
-                RETRY_DELAY_INITIAL
+                Backoff::doubling(RETRY_DELAY_INITIAL, self.options.retry_wait_max)
             }
-            Some(backoff) => (backoff.wait * 2).min(self.options.retry_wait_max),
+            Some(backoff) => backoff.delays,
         };
-        self.backoff = Some(Backoff { error, wait, retry_at: Instant::now() + wait });
+        let retry_at = Instant::now() + delays.advance();
+        self.backoff = Some(Outage { error, delays, retry_at });
         self.queue.listener.answer(answers);
     }
 

@@ -26,11 +26,10 @@ use crate::base::tasks::SpawnBoxed;
 use crate::db::lock_file::{self, LockFile};
 use crate::locks::{Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockRequest};
 use crate::model::lock::RequesterId;
+use crate::protocol::retry::{Backoff, Delays};
 
-/// The initial back-off between attempts to find a server. It is short because a server starts
-/// quickly.
-const BACKOFF_MIN: Duration = Duration::from_millis(2);
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The back-off between attempts to find a server. It is short because a server starts quickly.
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(100));
 /// The timeout for the server's first message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check for a dead server and for overdue operations.
@@ -481,7 +480,7 @@ async fn run(
     directory: LockDirectory,
     mut closing: watch::Receiver<bool>,
 ) {
-    let mut pause = BACKOFF_MIN;
+    let mut delays = BACKOFF;
     loop {
         // An error is ignored because the lock file may be accessible on the next attempt. The
         // socket shows whether there is a server.
@@ -497,14 +496,14 @@ async fn run(
                 () = is_set(&mut closing) => return,
             };
             if was_accepted {
-                pause = BACKOFF_MIN;
+                delays.reset();
             }
         }
         let Some(owner) = shared.upgrade() else { return };
         owner.fail_overdue();
         drop(owner);
         tokio::select! {
-            () = sleep(pause) => pause = (pause * 2).min(BACKOFF_MAX),
+            () = sleep(delays.advance()) => {}
             () = is_set(&mut closing) => return,
         }
     }

@@ -22,13 +22,14 @@ use super::shared::Inner;
 use super::state::{Effect, EndReason, Stage, State};
 use crate::base::sync::lock;
 use crate::db::DbError;
+use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::migration::{LOCK_FUNCTIONS, PendingAddition, migrate};
-use crate::db::postgres::{NEW_SESSION_ID, Reconnection};
 use crate::db::process;
 use crate::locks::{LockId, RequesterId};
+use crate::protocol::retry::{Backoff, Delays};
 
-/// Limits how long a request waits for the next attempt after an outage.
-const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The cap limits how long a request waits for the next attempt after an outage.
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(250));
 /// The cost of reconciliation grows with the number of rows, so the next run is delayed by this
 /// multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
@@ -41,17 +42,17 @@ const ROWS: &str = "SELECT 'g', d.wait_id, d.fencing_token, d.acquired_at, d.loc
 
 /// Maintains a session until the manager's tasks are stopped, then returns the connection, if any.
 pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
-    let mut reconnection = Reconnection::new(BACKOFF_MAX);
+    let mut delays = BACKOFF;
     let mut functions = PendingAddition::new(&LOCK_FUNCTIONS);
     loop {
-        match serve_connection(inner, &mut functions, &mut reconnection).await {
+        match serve_connection(inner, &mut functions, &mut delays).await {
             Ok(connection) => return Some(connection),
             Err(error) => {
                 inner.connection_failed(error, None);
                 inner.disconnected();
             }
         }
-        if !reconnection.wait(inner.stopping()).await {
+        if tokio::time::timeout(delays.advance(), inner.stopping()).await.is_ok() {
             return None;
         }
     }
@@ -61,7 +62,7 @@ pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
 async fn serve_connection(
     inner: &Arc<Inner>,
     functions: &mut PendingAddition,
-    reconnection: &mut Reconnection,
+    delays: &mut Delays,
 ) -> Result<Arc<Connection>, QueryError> {
     let (notifications, mut received) = unbounded_channel();
     let connecting = connect_to_listen(inner, move |notification| {
@@ -76,7 +77,7 @@ async fn serve_connection(
     };
     set_up(inner, functions, &connection).await?;
     let session = establish(inner, &connection).await?;
-    reconnection.reset();
+    delays.reset();
     let interval = inner.options.session_timeout / 5;
     let mut next_reconcile = Instant::now();
     loop {

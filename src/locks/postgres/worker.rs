@@ -20,6 +20,7 @@ use super::query;
 use super::response::Response;
 use super::shared::Inner;
 use crate::base::sync::lock;
+use crate::protocol::retry::{Backoff, Delays};
 
 const BATCH: &str = "SELECT * FROM unanimity_lock_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, \
      $11, $12, $13, $14, $15, $16, $17)";
@@ -31,8 +32,7 @@ const BATCH_MAX: usize = 64;
 /// A worker is busy once the round trips that ended with commands queued outnumber the others by
 /// this many.
 const BUSY_AT: u32 = 4;
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(500));
 
 /// The commands queued for one worker.
 #[derive(Default)]
@@ -139,7 +139,7 @@ async fn wait_until_ready(
     own: &mut Option<Arc<Connection>>,
     is_busy: bool,
 ) -> Option<(i64, Arc<Connection>)> {
-    let mut backoff = BACKOFF_MIN;
+    let mut delays = BACKOFF;
     loop {
         if own.as_ref().is_some_and(|connection| connection.client.is_closed()) {
             *own = None;
@@ -156,11 +156,10 @@ async fn wait_until_ready(
             return Some((session, open));
         }
         tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
+            () = tokio::time::sleep(delays.advance()) => {}
             () = inner.session_begins(), if session.is_none() => {}
             () = inner.stopping() => return None,
         }
-        backoff = (backoff * 2).min(BACKOFF_MAX);
         inner.fail_expired(queue);
         if queue.is_empty() {
             return None;

@@ -25,14 +25,14 @@ use zookeeper_client::{Client, Error, SessionState};
 use crate::base::tasks::SpawnBoxed;
 use crate::locks::heartbeat::{Heartbeats, describe_pause};
 use crate::model::lock::LockError;
+use crate::protocol::retry::{Backoff, Delays};
 
 use super::options::{self, Server};
 use super::session::{ErrorKind, Session, describe};
 use super::tunnel::{self, Tunnel};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Limits how long a request waits for the next attempt after an outage.
-const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The cap limits how long a request waits for the next attempt after an outage.
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(50), Duration::from_millis(250));
 /// How long a server has to respond before the driver tries another one, or retries the same one (a
 /// server that has just started may forget new clients). Shorter sessions use a lower limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -181,7 +181,7 @@ impl<O: SessionListener> SessionManager<O> {
     }
 
     async fn connect(self: Arc<Self>) {
-        let mut pause = BACKOFF_MIN;
+        let mut delays = BACKOFF;
         loop {
             match self.open().await {
                 Ok(session) => return self.start_session(session),
@@ -193,8 +193,7 @@ impl<O: SessionListener> SessionManager<O> {
                 self.set_state(ConnectionState::Idle);
                 return;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            sleep(delays.advance()).await;
         }
     }
 

@@ -28,6 +28,7 @@ use crate::base::tasks::SpawnBoxed;
 use crate::model::request::CoordinationRequest;
 use crate::model::value::Value;
 use crate::protocol::key_order::OrderingKey;
+use crate::protocol::retry::{Backoff, Delays};
 
 use super::batch::{Batch, PendingRow, keys_of};
 use super::table::{OutboxDatabase, OutboxSession, RowFilter, SCAN_INTERVAL, Settlement, WAITING};
@@ -43,10 +44,9 @@ const RETRY_MIN: Duration = Duration::from_millis(10);
 const IDLE_BATCHES_MAX: u32 = 10;
 /// How long to wait for a session to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The maximum delay between connection attempts. One attempt per second puts little load on a
-/// recovering server, and a longer delay would hold up rows.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The delays between connection attempts. One attempt per second puts little load on a recovering
+/// server, and a longer delay would hold up rows.
+const BACKOFF: Delays = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(1));
 
 /// A handle that keeps an outbox served until it is dropped.
 pub struct Outbox {
@@ -119,15 +119,17 @@ struct OutboxWorker<D> {
 
 impl<D: OutboxDatabase> OutboxWorker<D> {
     async fn serve(mut self) {
-        let mut pause = BACKOFF_MIN;
+        let mut delays = BACKOFF;
         while !self.is_stopped() {
             let mut has_worked = false;
             let Err(reason) = self.session(&mut has_worked).await else { return };
             let (store, server) = (self.database.store(), self.database.location());
             tracing::warn!(store, server, reason, "could not process the outbox; retrying");
-            pause = if has_worked { BACKOFF_MIN } else { (pause * 2).min(BACKOFF_MAX) };
+            if has_worked {
+                delays.reset();
+            }
             tokio::select! {
-                () = sleep(pause) => {}
+                () = sleep(delays.advance()) => {}
                 _ = self.stopped.changed() => {}
             }
         }
@@ -187,7 +189,7 @@ impl ScanState {
             self.fruitless_scans = 0;
             return SCAN_INTERVAL;
         }
-        (RETRY_MIN * 2_u32.saturating_pow(self.fruitless_scans.min(10))).min(SCAN_INTERVAL)
+        Backoff { base: RETRY_MIN, cap: SCAN_INTERVAL, seed: 0 }.bound(self.fruitless_scans)
     }
 }
 

@@ -14,6 +14,7 @@ use crate::model::outcome::{Decision, Vote};
 use crate::participants::PrepareCall;
 use crate::participants::last_resource::{DecideAnswer, DecideCall, RowCall};
 use crate::protocol::DecisionStatus;
+use crate::protocol::retry::{Backoff, Delays};
 
 use super::cancellation::run_until;
 use super::decision_row;
@@ -30,10 +31,9 @@ const ALREADY_DECIDED: &str =
 /// The maximum number of connections to try.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The initial and maximum back-off when other programs have taken all of the server's prepared
-/// transaction slots.
-const FULL_BACKOFF_MIN: Duration = Duration::from_millis(10);
-const FULL_BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The back-off when other programs have taken all of the server's prepared transaction slots.
+const FULL_BACKOFF: Delays =
+    Backoff::doubling(Duration::from_millis(10), Duration::from_millis(250));
 
 /// Why a coordination's statements were neither prepared nor committed.
 #[derive(Debug)]
@@ -204,7 +204,7 @@ impl<D: Dialect> Attempt<'_, D> {
     /// was used.
     async fn run(&self, row: Option<&str>) -> Result<Lease<D>, AttemptError> {
         let (mut tries, mut is_sequential) = (1, false);
-        let mut pause = FULL_BACKOFF_MIN;
+        let mut delays = FULL_BACKOFF;
         loop {
             let mut lease = self.lease().await.map_err(AttemptError::Disconnected)?;
             let key = Some(D::cancel_key(&mut lease));
@@ -228,13 +228,12 @@ impl<D: Dialect> Attempt<'_, D> {
                 }
                 Ok(Err(AttemptError::Outdated(_))) if !is_sequential => is_sequential = true,
                 Ok(Err(AttemptError::Blocked(_))) if !self.left().is_zero() => {}
-                Ok(Err(AttemptError::Full(_))) if self.left() > pause => {
+                Ok(Err(AttemptError::Full(_))) if self.left() > delays.peek() => {
                     drop(lease);
                     tokio::select! {
-                        () = sleep(pause) => {}
+                        () = sleep(delays.advance()) => {}
                         () = self.guard.cancelled() => {}
                     }
-                    pause = (2 * pause).min(FULL_BACKOFF_MAX);
                 }
                 Ok(Err(error)) => return Err(error),
                 Err(reason) => return Err(AttemptError::Unknown(reason)),

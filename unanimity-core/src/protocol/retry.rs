@@ -2,7 +2,8 @@
 //!
 //! Invariants: the same seed and attempt always yield the same delay. A delay is between 50% and
 //! 100% of `min(cap, base * 2^attempt)` ("equal jitter" in the AWS Architecture Blog's "Exponential
-//! Backoff And Jitter").
+//! Backoff And Jitter"). A single task that retries a connection needs no jitter, and uses
+//! [`Delays`].
 
 use std::time::Duration;
 
@@ -23,6 +24,11 @@ const TRANSIENT_CAP: Duration = Duration::from_secs(5);
 const PROBE_CAP: Duration = Duration::from_secs(1);
 
 impl Backoff {
+    /// The delays without jitter, which double from `base` up to `cap`.
+    pub const fn doubling(base: Duration, cap: Duration) -> Delays {
+        Delays { backoff: Self { base, cap, seed: 0 }, failures: 0 }
+    }
+
     /// A shorter back-off for transient failures, where a retry is cheap and many callers may be
     /// waiting for it.
     pub fn for_transient(self) -> Self {
@@ -37,9 +43,39 @@ impl Backoff {
 
     /// The delay after failure number `attempt`, counting from 0.
     pub fn delay(&self, attempt: u32) -> Duration {
-        let bound = self.base.saturating_mul(1_u32 << attempt.min(20)).min(self.cap);
-        let half = bound / 2;
+        let half = self.bound(attempt) / 2;
         half + jitter(half, self.seed ^ u64::from(attempt))
+    }
+
+    /// The longest delay after failure number `attempt`.
+    pub fn bound(&self, attempt: u32) -> Duration {
+        self.base.saturating_mul(1_u32 << attempt.min(20)).min(self.cap)
+    }
+}
+
+/// The state of a retry loop. See [`Backoff::doubling`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delays {
+    backoff: Backoff,
+    failures: u32,
+}
+
+impl Delays {
+    /// The delay after the next failure.
+    pub fn peek(&self) -> Duration {
+        self.backoff.bound(self.failures)
+    }
+
+    /// Counts a failure, and returns the delay after it.
+    pub fn advance(&mut self) -> Duration {
+        let delay = self.peek();
+        self.failures = self.failures.saturating_add(1);
+        delay
+    }
+
+    /// Starts again with the shortest delay.
+    pub fn reset(&mut self) {
+        self.failures = 0;
     }
 }
 
@@ -61,6 +97,14 @@ fn mix(seed: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delays_without_jitter_double_up_to_the_cap_until_they_are_reset() {
+        let mut delays = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(100));
+        assert_eq!([(); 5].map(|()| delays.advance().as_millis()), [20, 40, 80, 100, 100]);
+        delays.reset();
+        assert_eq!(delays.peek(), Duration::from_millis(20));
+    }
 
     #[test]
     fn delays_grow_to_the_cap_and_repeat_for_a_seed() {
