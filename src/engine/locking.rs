@@ -72,6 +72,8 @@ pub(super) struct HeldLocks {
     /// Whether the coordination lost a lock, which the manager may keep for the process that takes
     /// over.
     pub(super) has_lost: bool,
+    /// The locks that were lost before the manager's response arrived, with the reasons.
+    lost_early: Vec<(LockId, String)>,
 }
 
 /// The first start times of rejected coordinations. A retry keeps its original age, so that the
@@ -260,6 +262,17 @@ impl EngineState {
             return;
         };
         entry.locks.wait = None;
+        let lost_early = std::mem::take(&mut entry.locks.lost_early);
+        let result = result.and_then(|mut grants| {
+            let is_granted =
+                |(id, _): &&(LockId, String)| grants.iter().any(|it| it.lock_id == *id);
+            let Some((lock_id, reason)) = lost_early.iter().find(is_granted).cloned() else {
+                return Ok(grants);
+            };
+            grants.retain(|grant| lost_early.iter().all(|(id, _)| grant.lock_id != *id));
+            core.give_back(entry.id(), grants);
+            Err(LockError::Lost { lock_id, reason })
+        });
         match result {
             Ok(grants) => {
                 failpoint::hit("after_take", "locks");
@@ -304,6 +317,10 @@ impl EngineState {
         let Ok(id) = CoordinationId::new(requester.as_str()) else { return };
         let Some(key) = self.table.slot_of(&id) else { return };
         let Some(entry) = self.table.get_mut(key) else { return };
+        if entry.locks.wait.is_some() {
+            // The first locks of a request are held while it waits for the others.
+            entry.locks.lost_early.push((lock_id.clone(), reason.to_owned()));
+        }
         let count = entry.locks.grants.len();
         entry.locks.grants.retain(|grant| grant.lock_id != *lock_id);
         if entry.locks.grants.len() < count {

@@ -554,6 +554,23 @@ fn a_lock_lost_before_the_decision_aborts_and_the_other_locks_are_released() {
 }
 
 #[test]
+fn a_lock_lost_while_the_next_one_is_awaited_aborts_before_any_store_is_called() {
+    let shared = Arc::new(SharedManager::default());
+    let fixture = Fixture::with_port(&[], shared.inner.clone(), shared.clone());
+    fixture.acquire("client", "right/k", None).answer().unwrap();
+    let results = fixture.submit("c1", "strong", 30.0);
+    fixture.wait_for_waiter();
+    let infos = fixture.lock_infos();
+    let first = infos.into_iter().find(|info| info.resource.as_str() == "left/k").unwrap();
+    shared.revoke("c1", &first.lock_id.unwrap());
+    fixture.release_all("client");
+    let result = result(&results);
+    assert_eq!(kind_and_code(&result), (OutcomeKind::Aborted, "transaction.aborted.lock_lost"));
+    assert!(fixture.left.calls().is_empty());
+    fixture.wait_until_all_are_free();
+}
+
+#[test]
 fn a_lock_lost_after_the_decision_changes_nothing() {
     let (fixture, shared, results, lock_id) = fixture_with_locks(Store::hold_back);
     assert_eq!(result(&results).outcome.state, TransactionState::Committing);
