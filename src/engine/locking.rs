@@ -416,8 +416,11 @@ impl EngineState {
     /// Keeps a repeated request's locks until the open coordination with its id has finished. They
     /// may have replaced the locks that a dead process left behind for that coordination.
     pub(super) fn keep_locks_of_original(&mut self, core: &Core, key: SlotKey) {
-        let is_shared = core.ports.locks.as_ref().is_some_and(|manager| manager.is_shared());
-        if let Some(entry) = self.table.get_mut(key).filter(|_| is_shared) {
+        let (Some(entry), Some(manager)) = (self.table.get_mut(key), &core.ports.locks) else {
+            return;
+        };
+        let has_superseded = |grant: &Grant| manager.has_superseded(&grant.lock_id);
+        if manager.is_shared() || entry.locks.grants.iter().any(has_superseded) {
             let grants = std::mem::take(&mut entry.locks.grants);
             self.followers.keep_locks(entry.id(), grants);
         }

@@ -22,8 +22,9 @@
 //! 7. **A coordination's locks outlive its process.** When a session ends, the locks that it
 //!    acquired for a coordination ([`LockRequest::journal`]) are *orphaned*: the same requester
 //!    still holds them, and they are not granted to anyone else. This requester can be granted
-//!    the same lock again, in any session, and releasing that grant leaves the orphaned one in
-//!    place. It is freed by [`LockManager::release_all`] or [`LockManager::release_orphaned`].
+//!    the same lock again, in any session. Releasing that grant leaves the orphaned one in place,
+//!    unless [`LockManager::has_superseded`] says otherwise. An orphaned lock is freed by
+//!    [`LockManager::release_all`] or [`LockManager::release_orphaned`].
 //!    Until then, the manager repeatedly notifies the journal's engines through
 //!    [`LockListener::left`]. A manager whose table is lost with its process asks for the table's
 //!    locks through [`LockListener::table_lost`], and grants nothing new until
@@ -39,6 +40,9 @@ mod heartbeat;
 pub mod host;
 pub mod local;
 mod notification;
+#[cfg(test)]
+#[path = "../../tests/engine/support/orphan_contract.rs"]
+mod orphan_contract;
 pub mod postgres;
 pub mod replicated;
 mod shutdown;
@@ -183,8 +187,8 @@ pub trait LockManager: Send + Sync {
         false
     }
 
-    /// Whether this grant has replaced an orphaned lock, as the rules of a cluster require.
-    /// Releasing such a grant leaves an open coordination without its lock.
+    /// Whether this grant has replaced an orphaned lock, as in a cluster, or may do so, as when the
+    /// server of a host changes. Releasing it leaves an open coordination without its lock.
     fn has_superseded(&self, _lock_id: &LockId) -> bool {
         false
     }

@@ -13,6 +13,7 @@ use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 use crate::support::lock_caller::{
     ANSWER_MAX, Caller, call, eventually, immediate_request, request, requester,
 };
+use crate::support::orphan_contract;
 use crate::support::zookeeper::ZooKeeperServer;
 
 use LockMode::{Exclusive, IntentExclusive, IntentShared, Shared};
@@ -475,4 +476,11 @@ fn a_cancelled_request_stops_connecting_to_an_unreachable_server() {
     while connections.recv_timeout(Duration::from_secs(2)).is_ok() {
         assert!(std::time::Instant::now() < until, "it keeps connecting");
     }
+}
+
+#[test]
+fn an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
+    let server = ZooKeeperServer::start();
+    let (dying, survivor) = (Caller::at(&server.address()), Caller::at(&server.address()));
+    orphan_contract::check((&dying.manager, || dying.manager.close()), &survivor.manager, || ());
 }

@@ -135,6 +135,11 @@ impl SharedClient {
         }
     }
 
+    /// Whether another process has granted this lock to a coordination of this one.
+    pub(super) fn is_held_for_coordination(&self, lock_id: &LockId) -> bool {
+        self.lock().held.get(lock_id).is_some_and(|held| held.request.coordination.is_some())
+    }
+
     pub(super) fn server(&self) -> Option<Arc<LockServer>> {
         match &self.lock().role {
             Role::LockServer(server) => Some(Arc::clone(server)),

@@ -141,6 +141,16 @@ impl LockManager for HostLockManager {
         }
     }
 
+    fn keeps_orphaned(&self) -> bool {
+        true
+    }
+
+    /// A new server cannot tell a client's lock from the orphaned one that it has replaced, and the
+    /// server may change at any moment.
+    fn has_superseded(&self, lock_id: &LockId) -> bool {
+        self.shared.is_held_for_coordination(lock_id)
+    }
+
     fn restore(&self, held: Vec<OpenLock>) {
         if let Some(server) = self.shared.server() {
             server.restore(&held);

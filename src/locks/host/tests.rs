@@ -7,6 +7,7 @@ use tokio::runtime::Runtime;
 
 use super::*;
 use crate::base::reply::Reply;
+use crate::locks::orphan_contract;
 use crate::model::ids::CoordinationId;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -307,4 +308,25 @@ fn a_request_that_arrives_while_the_server_opens_does_not_overtake_earlier_ones(
     let second = second.recv_timeout(LONG).unwrap().unwrap();
     assert!(release(&manager, &second[0].lock_id, "second"));
     assert!(third.recv_timeout(LONG).unwrap().is_ok());
+}
+
+#[test]
+fn an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
+    let world = World::new();
+    let (server, dying) = (world.manager(), world.manager());
+    assert!(is_free(&server, "other"));
+    orphan_contract::check((&dying, || dying.close()), &server, || ());
+}
+
+#[test]
+fn an_open_coordination_keeps_its_lock_if_the_server_changes_while_its_request_is_repeated() {
+    let world = World::new();
+    let (server, dying, survivor) = (world.manager(), world.manager(), world.manager());
+    assert!(is_free(&server, "other"));
+    orphan_contract::check((&dying, || dying.close()), &survivor, || {
+        server.close();
+        assert!(is_free(&survivor, "other"));
+        let request = orphan_contract::open_request();
+        survivor.restore(vec![OpenLock { request, is_borrowed: false }]);
+    });
 }

@@ -13,6 +13,7 @@ use crate::base::reply::Reply;
 use crate::base::simulated;
 use crate::cluster::ReplicatedLog;
 use crate::cluster::memory::{LEASE, MemoryCluster, MemoryNode};
+use crate::locks::orphan_contract;
 use crate::locks::{
     Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockMode, LockRequest,
     RequesterId, ResourceId,
@@ -463,4 +464,11 @@ fn a_timeout_or_lease_beyond_the_range_of_the_clock_never_expires() {
     assert_eq!(receive(&a.events), "one lost: its lease expired");
     assert!(a.release(&held, "one"));
     assert!(receive(&waiting).is_ok());
+}
+
+#[test]
+fn an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
+    let world = World::new();
+    let (a, b) = (world.process("a"), world.process("b"));
+    orphan_contract::check((&*a.manager, || world.cluster.kill(&a.node)), &*b.manager, || ());
 }

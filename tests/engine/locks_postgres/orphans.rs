@@ -10,6 +10,7 @@ use unanimity::locks::{Deadlock, LockId, LockListener, LockManager, LockRequest,
 use unanimity::model::ids::ClusterId;
 
 use super::{PATIENCE, Process, TestDatabase, answer, request, requester};
+use crate::support::orphan_contract;
 
 fn journal() -> ClusterId {
     ClusterId::new("journal").unwrap()
@@ -76,4 +77,11 @@ fn locks_postgres_a_manager_without_a_session_finds_orphaned_locks_for_a_recover
 
     survivor.manager.find_orphaned();
     assert_eq!(answer(&notifications), [requester("dead")]);
+}
+
+#[test]
+fn locks_postgres_an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
+    let database = TestDatabase::open();
+    let (dying, survivor) = (database.manager(), database.manager());
+    orphan_contract::check((&dying.manager, || dying.manager.close()), &survivor.manager, || ());
 }

@@ -14,6 +14,7 @@ pub(crate) mod lock_caller;
 pub(crate) mod mariadb;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
+pub(crate) mod orphan_contract;
 pub(crate) mod pool;
 pub(crate) mod port;
 pub(crate) mod postgres;
