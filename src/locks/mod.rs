@@ -53,45 +53,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
 use crate::base::reply::{LOST, Lost, Reply};
-use crate::model::ids::{ClusterId, CoordinationId};
+use crate::model::ids::ClusterId;
 pub use crate::model::lock::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId, WaitId,
+    Deadlock, Grant, LockError, LockId, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
+    WaitId,
 };
-use crate::model::time::Timestamp;
 
 pub use self::shutdown::ShutdownSignal;
-
-/// A request for one lock.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LockRequest {
-    /// The resource to lock.
-    pub resource: ResourceId,
-    /// The lock mode.
-    pub mode: LockMode,
-    /// The requester that will hold the lock.
-    pub requester: RequesterId,
-    /// How long to wait. Zero acquires the lock only if it is available immediately, and `None`
-    /// waits indefinitely.
-    pub timeout: Option<Duration>,
-    /// How long the grant lasts without renewal. With `None`, it lasts until it is released or the
-    /// manager's session ends.
-    pub lease: Option<Duration>,
-    /// When the requester started its work, or `None` for now. The youngest requester in a deadlock
-    /// is chosen as the victim, so a retry should keep its original start time.
-    pub working_since: Option<Timestamp>,
-    /// Whether the requester must not be chosen as a deadlock victim, because its work is prepared
-    /// or decided and cannot be undone.
-    pub is_protected: bool,
-    /// The coordination that acquires the lock, for display.
-    pub coordination: Option<CoordinationId>,
-    /// The journal that records whether this coordination has finished. If set, the lock outlives
-    /// its session (see duty 7).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub journal: Option<ClusterId>,
-}
 
 /// Receives a lock manager's response.
 pub type LockReply<T> = Reply<Result<T, LockError>>;

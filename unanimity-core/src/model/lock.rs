@@ -7,10 +7,11 @@
 use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::IdError;
+use super::ids::{ClusterId, CoordinationId, IdError};
 use super::time::Timestamp;
 
 /// The maximum length of a resource name, in characters.
@@ -178,6 +179,35 @@ impl fmt::Display for LockId {
 /// Identifies a waiting lock request, so that it can be cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct WaitId(pub u64);
+
+/// A request for one lock.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LockRequest {
+    /// The resource to lock.
+    pub resource: ResourceId,
+    /// The lock mode.
+    pub mode: LockMode,
+    /// The requester that will hold the lock.
+    pub requester: RequesterId,
+    /// How long to wait. Zero acquires the lock only if it is available immediately, and `None`
+    /// waits indefinitely.
+    pub timeout: Option<Duration>,
+    /// How long the grant lasts without renewal. With `None`, it lasts until it is released or the
+    /// manager's session ends.
+    pub lease: Option<Duration>,
+    /// When the requester started its work, or `None` for now. The youngest requester in a deadlock
+    /// is chosen as the victim, so a retry should keep its original start time.
+    pub working_since: Option<Timestamp>,
+    /// Whether the requester must not be chosen as a deadlock victim, because its work is prepared
+    /// or decided and cannot be undone.
+    pub is_protected: bool,
+    /// The coordination that acquires the lock, for display.
+    pub coordination: Option<CoordinationId>,
+    /// The journal that records whether this coordination has finished. If set, the lock outlives
+    /// its session (duty 7 of a lock manager).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub journal: Option<ClusterId>,
+}
 
 /// A granted lock, as returned to its holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
