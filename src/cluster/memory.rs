@@ -20,6 +20,8 @@ use crate::protocol::replica::{
 /// it is kept short for tests that must wait for it.
 pub(crate) const LEASE: Duration = Duration::from_secs(2);
 
+type ProposalReply = Reply<Result<Vec<Answer>, ClusterError>>;
+
 #[derive(Default)]
 struct ClusterState {
     replica: Replica,
@@ -28,7 +30,7 @@ struct ClusterState {
     cut_off: BTreeSet<InstanceId>,
     answers_to_lose: usize,
     holds_next_answer: bool,
-    held_reply: Option<Reply<Result<Vec<Answer>, ClusterError>>>,
+    held_reply: Option<(ProposalReply, Vec<Answer>)>,
     has_old_member: bool,
     is_behind: bool,
     birth: Option<u64>,
@@ -105,8 +107,15 @@ impl MemoryCluster {
 
     /// Reports the response that was held back as lost.
     pub(crate) fn lose_held_answer(&self) {
-        let reply = lock(&self.0.state).held_reply.take().expect("a response is held back");
+        let (reply, _) = lock(&self.0.state).held_reply.take().expect("a response is held back");
         reply.send(Err(ClusterError::Unknown { message: "a test lost it".to_owned() }));
+    }
+
+    /// Sends the response that was held back.
+    pub(crate) fn send_held_answer(&self) {
+        let held = lock(&self.0.state).held_reply.take();
+        let (reply, answers) = held.expect("a response is held back");
+        reply.send(Ok(answers));
     }
 
     /// Sets whether a member runs version 0.1.0.
@@ -229,7 +238,7 @@ impl ReplicatedLog for MemoryNode {
         let answers = self.cluster.apply(&self.instance, commands);
         let mut state = lock(&self.cluster.0.state);
         if !is_keep_alive && std::mem::take(&mut state.holds_next_answer) {
-            state.held_reply = Some(reply);
+            state.held_reply = Some((reply, answers));
             return;
         }
         let is_lost = !is_keep_alive && state.answers_to_lose > 0;

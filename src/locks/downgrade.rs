@@ -8,10 +8,10 @@
 //! failed downgrade releases the weaker lock before it replies.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use super::acquire_many::SingleLocks;
-use super::{Grant, LockError, LockId, LockMode, LockReply, LockRequest, RequesterId};
+use super::client::Wire;
+use super::{Grant, LockError, LockId, LockMode, LockReply, RequesterId};
 use crate::base::reply::Reply;
 use crate::protocol::claim::covers;
 
@@ -28,20 +28,19 @@ pub(super) fn check(lock_id: &LockId, mode: LockMode) -> Result<(), LockError> {
     Err(LockError::Invalid { message })
 }
 
-/// Returns the request with the remaining lease time, or `None` if the lease has expired.
-pub(super) fn with_lease(request: LockRequest, until: Option<Instant>) -> Option<LockRequest> {
-    let lease = until.map(|until| until.saturating_duration_since(Instant::now()));
-    (lease != Some(Duration::ZERO)).then_some(LockRequest { lease, ..request })
-}
-
-/// Acquires the lock in `request`, which must not wait, then releases `lock_id`.
-pub(super) fn acquire_then_release(
-    manager: Arc<dyn SingleLocks>,
-    lock_id: LockId,
-    request: LockRequest,
+/// Acquires the lock in the weaker mode, then releases `lock_id`.
+pub(super) fn acquire_then_release<W: Wire>(
+    (wire, manager): (&W, Arc<dyn SingleLocks>),
+    (lock_id, requester): (&LockId, &RequesterId),
+    mode: LockMode,
     reply: LockReply<Option<Grant>>,
 ) {
-    let (taker, requester) = (manager.clone(), request.requester.clone());
+    if let Err(error) = check(lock_id, mode) {
+        return reply.send(Err(error));
+    }
+    let request = wire.state().client.in_mode(wire.now(), (lock_id, requester), mode);
+    let Some(request) = request else { return reply.send(Ok(None)) };
+    let (taker, lock_id, requester) = (manager.clone(), lock_id.clone(), requester.clone());
     taker.acquire_one(
         request,
         Reply::new(move |answer| match answer {

@@ -1,7 +1,9 @@
 //! Lock managers decide which requester may use a resource, in which mode and in which order.
 //!
 //! [`LockManager`] is the interface. The queueing rules are in `protocol/lock_table`, and the
-//! engine decides which locks a coordination acquires. An implementation has these duties:
+//! engine decides which locks a coordination acquires. A manager with a remote table keeps its
+//! process's requests and locks in `protocol/lock_client`, through [`client`]. An implementation
+//! has these duties:
 //!
 //! 1. All holders of a resource either have compatible modes or are the same requester. Requests
 //!    are granted in FIFO order. Adjacent compatible requests are granted together, and an upgrade
@@ -24,17 +26,18 @@
 //!    still holds them, and they are not granted to anyone else. This requester can be granted
 //!    the same lock again, in any session. Releasing that grant leaves the orphaned one in place,
 //!    unless [`LockManager::has_superseded`] says otherwise. An orphaned lock is freed by
-//!    [`LockManager::release_all`] or [`LockManager::release_orphaned`].
-//!    Until then, the manager repeatedly notifies the journal's engines through
-//!    [`LockListener::left`]. A manager whose table is lost with its process asks for the table's
-//!    locks through [`LockListener::table_lost`], and grants nothing new until
-//!    [`LockManager::restore`] is called.
+//!    [`LockManager::release_all`] or [`LockManager::release_orphaned`]. Until then, the manager
+//!    repeatedly notifies the journal's engines through [`LockListener::left`]. A manager whose
+//!    table is lost with its process asks for the table's locks through
+//!    [`LockListener::table_lost`], and grants nothing new until [`LockManager::restore`] is
+//!    called.
 //!
 //! Processes of older releases lose their locks with the session. In PostgreSQL they respect
 //! orphaned locks, because the rules are database functions; in a cluster the rule applies once
 //! every member supports it.
 
 pub mod acquire_many;
+pub mod client;
 mod downgrade;
 mod heartbeat;
 pub mod host;

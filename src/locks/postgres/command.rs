@@ -9,19 +9,22 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
 
-use super::state::{Stage, State};
-use crate::locks::{LockError, LockId, LockInfo, LockReply, RequesterId, ResourceId, WaitForGraph};
+use super::state::State;
+use crate::locks::{
+    LockError, LockId, LockInfo, LockReply, RequesterId, ResourceId, WaitForGraph, WaitId,
+};
 use crate::model::ids::ClusterId;
 use crate::model::time::Timestamp;
+use crate::protocol::lock_client::Stage;
 
 /// The longest duration sent to the server. It fits in an SQL interval.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
 pub(super) enum Command {
     /// Requests the lock for the wait with this number.
-    Acquire(u64),
+    Acquire(WaitId),
     /// Cancels the wait with this number.
-    Cancel(u64),
+    Cancel(WaitId),
     Release(Release),
     Query(Query),
 }
@@ -110,8 +113,8 @@ impl Command {
 /// Commands that are sent together, and the parameter arrays of their statement.
 #[derive(Default)]
 pub(super) struct Batch {
-    pub(super) requests: Vec<u64>,
-    pub(super) cancels: Vec<u64>,
+    pub(super) requests: Vec<WaitId>,
+    pub(super) cancels: Vec<WaitId>,
     pub(super) releases: Vec<Release>,
     pub(super) columns: Columns,
 }
@@ -163,12 +166,12 @@ impl Batch {
     /// `requested` says for each resource in the batch whether all its requests are intent locks.
     fn add_request(
         &mut self,
-        number: u64,
+        number: WaitId,
         state: &mut State,
         instance: &str,
         requested: &mut HashMap<ResourceId, bool>,
     ) {
-        let Some(wait) = state.waits.get_mut(&number) else { return };
+        let Some(wait) = state.client.wait(number) else { return };
         if wait.stage != Stage::Queued {
             return;
         }
@@ -176,7 +179,6 @@ impl Batch {
             // An earlier attempt may have left a row on the server.
             return self.add_cancel(number, state, instance);
         }
-        wait.stage = Stage::Sent;
         let request = &wait.request;
         let columns = &mut self.columns;
         columns.waits.push(wait_name(instance, number, request.journal.as_ref()));
@@ -196,10 +198,11 @@ impl Batch {
         columns.are_fast.push(only_intents.unwrap_or(true) && !wait.is_resent);
         columns.are_resent.push(wait.is_resent);
         self.requests.push(number);
+        state.client.sent(number);
     }
 
-    fn add_cancel(&mut self, number: u64, state: &State, instance: &str) {
-        let Some(wait) = state.waits.get(&number) else { return };
+    fn add_cancel(&mut self, number: WaitId, state: &State, instance: &str) {
+        let Some(wait) = state.client.wait(number) else { return };
         let journal = wait.request.journal.as_ref();
         self.columns.cancels.push(wait_name(instance, number, journal));
         self.columns.cancel_resources.push(wait.request.resource.as_str().to_owned());
@@ -223,19 +226,18 @@ impl Batch {
         });
         let mut commands: Vec<Command> = releases.collect();
         commands.extend(self.cancels.into_iter().map(Command::Cancel));
-        for number in self.requests {
-            if let Some(wait) = state.waits.get_mut(&number) {
-                wait.stage = Stage::Queued;
-                wait.is_resent = true;
-                commands.push(Command::Acquire(number));
-            }
-        }
+        let requests = self.requests.into_iter().filter(|number| state.client.requeue(*number));
+        commands.extend(requests.map(Command::Acquire));
         commands
     }
 }
 
 /// The name of a wait on the server. If it includes a journal, the lock outlives the session.
-pub(super) fn wait_name(instance: &str, number: u64, journal: Option<&ClusterId>) -> String {
+pub(super) fn wait_name(
+    instance: &str,
+    WaitId(number): WaitId,
+    journal: Option<&ClusterId>,
+) -> String {
     match journal {
         Some(journal) => format!("{instance}:{number}@{}", journal_tag(journal)),
         None => format!("{instance}:{number}"),
@@ -243,9 +245,9 @@ pub(super) fn wait_name(instance: &str, number: u64, journal: Option<&ClusterId>
 }
 
 /// Extracts the number from a wait's name, if the wait belongs to this instance.
-pub(super) fn wait_number(instance: &str, name: &str) -> Option<u64> {
+pub(super) fn wait_number(instance: &str, name: &str) -> Option<WaitId> {
     let number = name.strip_prefix(instance)?.strip_prefix(':')?;
-    number.split('@').next()?.parse().ok()
+    number.split('@').next()?.parse().ok().map(WaitId)
 }
 
 /// A short tag that identifies a journal and contains no spaces.

@@ -66,13 +66,11 @@ async fn send_next(
     }
 }
 
-/// Builds the session from an acknowledged heartbeat that was sent at `sent`. Allows for up to 5%
-/// of clock drift between client and server.
+/// Builds the session from an acknowledged heartbeat that was sent at `sent`.
 pub(super) fn valid_session(inner: &Inner, row: &Row, sent: Instant) -> Session {
     Session {
         id: row.get(0),
-        valid_until: sent + inner.options.session_timeout * 19 / 20,
-        local_time: sent,
+        local_time: inner.driver.time_of(sent),
         server_time: timestamp(row.get(1)),
     }
 }

@@ -17,6 +17,7 @@ use super::connection::{Connection, QueryError, connect};
 use super::shared::Inner;
 use super::{query, response};
 use crate::db::process;
+use crate::locks::client::Wire;
 use crate::locks::{Deadlock, RequesterId};
 
 /// Coalesces a burst of new waits into one search.
@@ -67,7 +68,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
         pause = inner.options.detection_interval;
         let Some(session) = inner.session_id() else { continue };
         own = own.filter(|connection| !connection.client.is_closed());
-        if own.is_none() && inner.state().has_waiting() {
+        if own.is_none() && inner.state().client.has_waiting() {
             own = connect(&inner).await.ok().map(Arc::new);
         }
         let may_detect = own.is_some();
@@ -87,7 +88,7 @@ async fn run_due(
     schedule: &mut Schedule,
 ) -> Result<Duration, QueryError> {
     let interval = inner.options.detection_interval;
-    let has_waiting = inner.state().has_waiting();
+    let has_waiting = inner.state().client.has_waiting();
     let full_interval = inner.options.session_timeout / 2;
     let is_full = is_due(schedule.swept_fully, full_interval);
     let next_lease = if has_waiting { next_lease(connection).await? } else { None };
@@ -102,8 +103,8 @@ async fn run_due(
         schedule.swept = Some(Instant::now());
         schedule.swept_fully = if is_full { schedule.swept } else { schedule.swept_fully };
     }
-    let candidates = if may_detect { inner.state().take_candidates() } else { Vec::new() };
-    if inner.options.detects && may_detect {
+    let candidates = may_detect.then(|| std::mem::take(&mut inner.state().wire.candidates));
+    if let Some(candidates) = candidates.filter(|_| inner.options.detects) {
         // The cost of a full search grows with the number of waiters, so it is limited to a small
         // fraction of the time. It finds cycles that the per-wait checks miss.
         let pause = interval.max(schedule.search_time * PAUSE_FACTOR);
@@ -171,7 +172,7 @@ async fn notify_orphaned(inner: &Arc<Inner>, connection: &Connection) -> Result<
     }
     let rows = connection.query(ORPHANED, &[]).await?;
     let mut has_orphaned = false;
-    for listener in inner.listeners().iter().filter(|_| !rows.is_empty()) {
+    for listener in inner.driver.listeners().iter().filter(|_| !rows.is_empty()) {
         let Some(tag) = listener.journal().map(|journal| journal_tag(&journal)) else { continue };
         let own = rows.iter().filter(|row| row.get::<_, &str>(1) == tag);
         let left: Vec<RequesterId> =
@@ -209,7 +210,7 @@ async fn detect(
         let (refused, granted): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_refused);
         inner.apply(&granted, (session, None));
         if !refused.is_empty() {
-            inner.notify_deadlock(deadlock);
+            inner.step(|state| state.client.record_deadlock(deadlock, true));
         }
     }
     Ok(())

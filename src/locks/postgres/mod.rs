@@ -1,9 +1,9 @@
 //! Locks in a PostgreSQL database, shared by all processes that use it.
 //!
 //! The locking rules run in the database, next to the data (`db/migrations/postgres`): the
-//! transaction that unblocks a waiting request also grants it. `state` is this process's view of
-//! its own requests and locks. Each `worker` sends `command`s on one connection, `response` applies
-//! the results, and `query` performs reads. `session` receives grant notifications, and `heartbeat`
+//! transaction that unblocks a waiting request also grants it. `state` ties this process's requests
+//! and locks to a session. Each `worker` sends `command`s on one connection, `response` applies the
+//! results, and `query` performs reads. `session` receives grant notifications, and `heartbeat`
 //! keeps the session alive. `maintenance` cleans up dead sessions and detects deadlocks.
 //! `connection` opens connections, which must go directly to the server or through a pooler in
 //! session mode.
@@ -27,15 +27,15 @@ mod worker;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::command::{Command, QueryKind, Renewal};
 use self::shared::Inner;
-use self::state::EndReason;
 use super::acquire_many::{AcquireMany, ParallelAttempt, SingleLocks};
+use super::client::{Wire, run_timer};
 use super::downgrade;
 use super::heartbeat::Heartbeats;
 use super::shutdown::{Shutdown, ShutdownSignal};
@@ -46,6 +46,7 @@ use super::{
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::db::postgres::Server;
+use crate::protocol::lock_client::{EndReason, Standing};
 
 /// The manager's name in error messages.
 const NAME: &str = "the PostgreSQL lock manager";
@@ -130,9 +131,7 @@ impl PostgresLockManager {
     fn begin_shutdown(&self) {
         let Some(guard) = self.shutdown.begin() else { return };
         let inner = self.inner.clone();
-        let mut out = Vec::new();
-        inner.state().close(&mut out);
-        inner.apply_effects(out);
+        inner.step(|state| state.client.close());
         inner.is_closing.send_replace(true);
         let running = lock(&self.running).take();
         self.handle.spawn_boxed(async move {
@@ -150,7 +149,7 @@ impl PostgresLockManager {
         }
         self.start();
         let index = resource.map_or(0, |resource| self.inner.queue_index(resource));
-        self.inner.send(index, Command::query(kind));
+        self.inner.enqueue(index, Command::query(kind));
     }
 }
 
@@ -158,7 +157,7 @@ impl PostgresLockManager {
 /// connections.
 async fn run(inner: Arc<Inner>) {
     let mut timer = JoinSet::new();
-    timer.spawn_boxed(run_timer(inner.clone()));
+    timer.spawn_boxed(run_timer(Arc::downgrade(&inner)));
     while !inner.is_closing() {
         inner.used().await;
         if !inner.is_closing() {
@@ -195,13 +194,13 @@ async fn run_session(inner: &Arc<Inner>) {
             .into_iter()
             .for_each(|id| inner.lose_session(id, "the session was idle"));
     }
-    let mut sessions = inner.state().ended_sessions.clone();
+    let mut sessions = inner.state().wire.ended.clone();
     sessions.extend(inner.session_id());
     for id in sessions {
         // If this fails, other processes clean up the session.
         let ended = tokio::time::timeout(CLOSE_TIMEOUT, session::end(&connection, id)).await;
         if matches!(ended, Ok(Ok(()))) {
-            inner.state().ended_sessions.retain(|other| *other != id);
+            inner.state().wire.ended.retain(|other| *other != id);
         }
     }
 }
@@ -213,28 +212,13 @@ async fn stop_when_idle(inner: Arc<Inner>) {
     }
 }
 
-/// Expires waits, leases and the session at their deadlines.
-async fn run_timer(inner: Arc<Inner>) {
-    while !inner.is_closing() {
-        let mut out = Vec::new();
-        let next = inner.state().tick(Instant::now(), &mut out);
-        inner.apply_effects(out);
-        let next = next.unwrap_or_else(|| Instant::now() + Duration::from_secs(3_600));
-        tokio::select! {
-            () = tokio::time::sleep_until(next.into()) => {}
-            () = inner.timer_wake.notified() => {}
-            () = inner.closing() => return,
-        }
-    }
-}
-
 impl LockManager for PostgresLockManager {
     fn is_shared(&self) -> bool {
         true
     }
 
     fn listen(&self, listener: Arc<dyn LockListener>) {
-        lock(&self.inner.listeners).push(listener);
+        self.inner.driver.listen(listener);
         if self.inner.session_id().is_some() {
             // The listener has missed the session's first sweep.
             self.find_orphaned();
@@ -263,23 +247,14 @@ impl LockManager for PostgresLockManager {
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
-        let inner = &self.inner;
-        let numbers: Vec<u64> = {
-            let mut state = inner.state();
-            let claims = state.claims_of(requester);
-            let locks: Vec<LockId> =
-                claims.into_iter().flat_map(|claims| &claims.locks).cloned().collect();
-            let waits = claims.into_iter().flat_map(|claims| &claims.waits).copied().collect();
-            for lock_id in &locks {
-                if let Some(held) = state.held.get_mut(lock_id) {
-                    held.is_releasing = true;
-                }
+        self.inner.step(|state| {
+            for lock_id in state.client.locks_of(requester) {
+                state.client.begin_release(&lock_id, requester);
             }
-            waits
-        };
-        for number in numbers {
-            inner.end(number, EndReason::Abandoned);
-        }
+            for wait in state.client.waits_of(requester) {
+                state.client.end(self.inner.now(), wait, EndReason::Abandoned);
+            }
+        });
         self.query(QueryKind::ReleaseAll(requester.clone(), reply), None);
     }
 
@@ -297,11 +272,10 @@ impl LockManager for PostgresLockManager {
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
-        let Some((resource, ..)) = LockId::parse(lock_id.as_str()) else {
-            return reply.send(Ok(false));
-        };
-        let was_held = self.inner.state().held.contains_key(lock_id);
-        let renewal = Renewal { lock_id: lock_id.clone(), lease, was_held };
+        let standing = self.inner.state().client.standing(lock_id);
+        let parts = LockId::parse(lock_id.as_str()).filter(|_| standing != Some(Standing::Lost));
+        let Some((resource, ..)) = parts else { return reply.send(Ok(false)) };
+        let renewal = Renewal { lock_id: lock_id.clone(), lease, was_held: standing.is_some() };
         self.query(QueryKind::Renew(renewal, reply), Some(&resource));
     }
 
@@ -312,25 +286,8 @@ impl LockManager for PostgresLockManager {
         mode: LockMode,
         reply: LockReply<Option<Grant>>,
     ) {
-        if let Err(error) = downgrade::check(lock_id, mode) {
-            return reply.send(Err(error));
-        }
-        let request = {
-            let state = self.inner.state();
-            let held = state.held.get(lock_id).filter(|held| held.request.requester == *requester);
-            held.and_then(|held| held.in_mode(mode))
-        };
-        match request {
-            Some(request) => {
-                downgrade::acquire_then_release(
-                    self.inner.clone(),
-                    lock_id.clone(),
-                    request,
-                    reply,
-                );
-            }
-            None => reply.send(Ok(None)),
-        }
+        let manager = (&*self.inner, self.inner.clone() as _);
+        downgrade::acquire_then_release(manager, (lock_id, requester), mode, reply);
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {
@@ -343,7 +300,7 @@ impl LockManager for PostgresLockManager {
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {
-        lock(&self.inner.deadlocks).iter().cloned().collect()
+        self.inner.state().client.deadlocks()
     }
 
     fn close(&self) {

@@ -3,6 +3,7 @@
 //!
 //! Invariant: both tables are read in a single snapshot, so any cycle found really existed.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -11,8 +12,11 @@ use tokio_postgres::Row;
 use super::command::{Query, QueryKind, Renewal, micros, timestamp};
 use super::connection::{Connection, QueryError};
 use super::shared::Inner;
+use super::state::State;
+use crate::locks::client::Wire;
 use crate::locks::{LockId, LockInfo, LockMode, RequesterId, ResourceId};
 use crate::protocol::claim::Claim;
+use crate::protocol::lock_client::Standing;
 use crate::protocol::snapshot::Snapshot;
 
 const RENEW: &str = "UPDATE distributed_locks SET renewed_at = clock_timestamp(), \
@@ -84,21 +88,14 @@ pub(super) async fn answer(
     match query.kind {
         QueryKind::ReleaseAll(requester, reply) => {
             let released = inner.apply(&rows, (session, None));
-            for lock_id in &released {
-                inner.state().remove_held(lock_id, &requester);
-            }
+            inner.forget_released(&requester, &released);
             reply.send(Ok(released.len()));
         }
         QueryKind::ReleaseOrphaned(_) => drop(inner.apply(&rows, (session, None))),
         QueryKind::Renew(Renewal { lock_id, lease, was_held }, reply) => {
-            let mut is_renewed = !rows.is_empty();
-            if is_renewed {
-                let mut out = Vec::new();
-                let is_held = inner.state().renewed(&lock_id, sent, lease, &mut out);
-                inner.apply_effects(out);
-                is_renewed = is_held || !was_held;
-            }
-            reply.send(Ok(is_renewed));
+            let from = inner.driver.time_of(sent);
+            let renew = |state: &mut State| state.client.renewed(&lock_id, from, lease).is_some();
+            reply.send(Ok(!rows.is_empty() && (inner.step(renew) || !was_held)));
         }
         QueryKind::Status(_, reply) => {
             let infos = rows.iter().filter_map(lock_row).map(|row| row.info);
@@ -107,6 +104,19 @@ pub(super) async fn answer(
         QueryKind::Graph(reply) => reply.send(Ok(snapshot(&rows).edges())),
     }
     Ok(())
+}
+
+impl Inner {
+    /// Forgets a requester's locks after [`QueryKind::ReleaseAll`]. `released` lacks those that an
+    /// earlier attempt has released.
+    pub(super) fn forget_released(&self, requester: &RequesterId, released: &HashSet<LockId>) {
+        let client = &mut self.state().client;
+        for lock_id in client.locks_of(requester) {
+            if released.contains(&lock_id) || client.standing(&lock_id) != Some(Standing::Held) {
+                client.forget(&lock_id, requester);
+            }
+        }
+    }
 }
 
 /// The claims on all resources that have waiters.

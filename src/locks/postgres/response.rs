@@ -12,9 +12,10 @@ use tokio_postgres::Row;
 
 use super::command::{timestamp, wait_number};
 use super::shared::Inner;
-use super::state::{EndReason, Stage};
-use crate::locks::{Deadlock, LockId, RequesterId, ResourceId};
+use crate::locks::client::Wire;
+use crate::locks::{Deadlock, LockError, LockId, RequesterId, ResourceId};
 use crate::model::time::Timestamp;
+use crate::protocol::lock_client::{EndReason, Stage};
 
 /// A deadlock, as stored in the victim's row.
 #[derive(Serialize, Deserialize)]
@@ -101,7 +102,6 @@ impl Inner {
         from: (i64, Option<Instant>),
     ) -> HashSet<LockId> {
         let mut released = HashSet::new();
-        let mut out = Vec::new();
         let mut state = self.state();
         for Outcome { kind, id, grant, detail } in outcomes {
             // A result without an id only signals that there is more to remove.
@@ -117,30 +117,25 @@ impl Inner {
                     // Only for the response to the request itself is the send time a lower bound on
                     // the grant time.
                     let is_own_answer =
-                        state.waits.get(&number).is_some_and(|wait| wait.stage == Stage::Sent);
+                        state.client.wait(number).is_some_and(|wait| wait.stage == Stage::Sent);
                     let sent = from.1.filter(|_| is_own_answer);
-                    state.granted(number, grant, (from.0, sent), &mut out);
+                    self.granted(&mut state, number, grant, (from.0, sent));
                 }
-                "w" => state.waiting(number, from.0, &mut out),
-                "d" => {
-                    let deadlock = detail.and_then(decode_deadlock);
-                    state.finish(number, deadlock.map(Ok), &mut out);
-                }
-                _ => {
-                    let blockers = detail.map(str::to_owned);
-                    state.finish(number, blockers.map(Err), &mut out);
-                }
+                "w" => self.waiting(&mut state, number, from.0),
+                "d" => match detail.and_then(decode_deadlock) {
+                    Some(found) => state.client.fail(number, LockError::Deadlock(Box::new(found))),
+                    None => state.client.withdrawn(self.now(), number, None),
+                },
+                _ => state.client.withdrawn(self.now(), number, detail.map(str::to_owned)),
             }
         }
-        drop(state);
-        self.apply_effects(out);
+        self.flush(state);
         released
     }
 
     /// Applies a notification: `granted <wait> <token> <microseconds>` or `deadlock <wait>`.
     pub(super) fn notified(&self, session: i64, text: &str) {
         let parts: Vec<&str> = text.split(' ').collect();
-        let mut out = Vec::new();
         match parts[..] {
             ["granted", wait, token, at] => {
                 let number = wait_number(&self.instance, wait);
@@ -148,15 +143,14 @@ impl Inner {
                     return;
                 };
                 let grant = (token, Timestamp(at));
-                self.state().granted(number, grant, (session, None), &mut out);
+                self.step(|state| self.granted(state, number, grant, (session, None)));
             }
             ["deadlock", wait] => {
                 let Some(number) = wait_number(&self.instance, wait) else { return };
-                self.state().end(number, EndReason::Deadlock, Instant::now(), &mut out);
+                self.step(|state| state.client.end(self.now(), number, EndReason::Deadlock));
             }
             _ => {}
         }
-        self.apply_effects(out);
     }
 }
 

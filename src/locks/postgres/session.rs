@@ -15,17 +15,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_postgres::Row;
 
-use super::command::{Command, micros, timestamp, wait_number};
+use super::command::{micros, timestamp, wait_number};
 use super::connection::{Connection, QueryError, Session, connect_to_listen};
 use super::heartbeat;
 use super::shared::Inner;
-use super::state::{Effect, EndReason, Stage, State};
+use super::state::State;
 use crate::base::sync::lock;
 use crate::db::DbError;
 use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::migration::{LOCK_FUNCTIONS, PendingAddition, migrate};
 use crate::db::process;
-use crate::locks::{LockId, RequesterId};
+use crate::locks::client::Wire;
+use crate::locks::{LockId, RequesterId, WaitId};
+use crate::protocol::lock_client::{Command, EndReason, Stage, Standing};
 use crate::protocol::retry::{Backoff, Delays};
 
 /// The cap limits how long a request waits for the next attempt after an outage.
@@ -49,7 +51,7 @@ pub(super) async fn run(inner: &Arc<Inner>) -> Option<Arc<Connection>> {
             Ok(connection) => return Some(connection),
             Err(error) => {
                 inner.connection_failed(error, None);
-                inner.disconnected();
+                inner.step(|state| state.client.disconnect());
             }
         }
         if tokio::time::timeout(delays.advance(), inner.stopping()).await.is_ok() {
@@ -141,10 +143,10 @@ async fn establish(inner: &Arc<Inner>, connection: &Session) -> Result<i64, Quer
             return Ok(session);
         }
     }
-    let ended_sessions = inner.state().ended_sessions.clone();
+    let ended_sessions = inner.state().wire.ended.clone();
     for session in ended_sessions {
         end(connection, session).await?;
-        inner.state().ended_sessions.retain(|other| *other != session);
+        inner.state().wire.ended.retain(|other| *other != session);
     }
     let sent = Instant::now();
     let timeout = micros(inner.options.session_timeout);
@@ -181,93 +183,77 @@ async fn reconcile(
 ) -> Result<(), QueryError> {
     let before = KnownState::of(&inner.state());
     let rows = connection.query(ROWS, &[&session]).await?;
-    let mut out = Vec::new();
-    {
-        let mut state = inner.state();
-        let (mut locks, mut waits) = (HashSet::new(), HashSet::new());
-        for row in &rows {
-            let Some(number) = wait_number(&inner.instance, row.get(1)) else { continue };
-            waits.insert(number);
-            match row.get::<_, &str>(0) {
-                "g" => {
-                    locks.insert(LockId::from_text(row.get(4)));
-                    before.reconcile_lock(row, number, session, &mut state, &mut out);
+    let mut state = inner.state();
+    let (mut locks, mut waits, mut stray) = (HashSet::new(), HashSet::new(), Vec::new());
+    for row in &rows {
+        let Some(number) = wait_number(&inner.instance, row.get(1)) else { continue };
+        waits.insert(number);
+        match row.get::<_, &str>(0) {
+            "g" => {
+                let lock_id = LockId::from_text(row.get(4));
+                if state.client.wait(number).is_some() {
+                    let token = u64::try_from(row.get::<_, i64>(2)).unwrap_or(0);
+                    let grant = (token, timestamp(row.get(3)));
+                    inner.granted(&mut state, number, grant, (session, None));
+                } else if !before.knows(&lock_id, number) && state.client.lock(&lock_id).is_none() {
+                    stray.push((lock_id.clone(), RequesterId::new(row.get(5))));
                 }
-                "d" => state.end(number, EndReason::Deadlock, Instant::now(), &mut out),
-                _ => {}
+                locks.insert(lock_id);
             }
+            "d" => state.client.end(inner.now(), number, EndReason::Deadlock),
+            _ => {}
         }
-        before.reconcile_missing(&locks, &waits, &mut state, &mut out);
     }
-    inner.apply_effects(out);
+    before.reconcile_missing(&locks, &waits, &mut state);
+    inner.flush(state);
+    // No local request wants these locks: either the response to a grant was lost, or a server
+    // crash undid a release.
+    for (lock_id, holder) in stray {
+        if let (Some((resource, ..)), Ok(holder)) = (LockId::parse(lock_id.as_str()), holder) {
+            inner.send(&resource, Command::Release(lock_id, holder));
+        }
+    }
     Ok(())
 }
 
 /// The state before the rows were read. Later changes are not compared with the rows.
 struct KnownState {
     held: HashSet<LockId>,
-    waiting: Vec<u64>,
-    known: HashSet<u64>,
-    next_wait: u64,
+    waiting: Vec<WaitId>,
+    known: HashSet<WaitId>,
+    next_wait: WaitId,
 }
 
 impl KnownState {
-    fn of(state: &State) -> Self {
-        let is_waiting = |number: &&u64| state.waits[*number].stage == Stage::Waiting;
+    fn of(State { client, .. }: &State) -> Self {
         Self {
-            held: state.held.keys().cloned().collect(),
-            waiting: state.waits.keys().filter(is_waiting).copied().collect(),
-            known: state.waits.keys().copied().collect(),
-            next_wait: state.next_wait(),
+            held: client.locks().map(|(lock_id, _)| lock_id.clone()).collect(),
+            waiting: client.waits_in(Stage::Waiting),
+            known: client.waits().map(|(number, _)| number).collect(),
+            next_wait: client.next_wait(),
         }
     }
 
-    fn reconcile_lock(
-        &self,
-        row: &Row,
-        number: u64,
-        session: i64,
-        state: &mut State,
-        out: &mut Vec<Effect>,
-    ) {
-        let lock_id = LockId::from_text(row.get(4));
-        if state.waits.contains_key(&number) {
-            let token = u64::try_from(row.get::<_, i64>(2)).unwrap_or(0);
-            state.granted(number, (token, timestamp(row.get(3))), (session, None), out);
-            return;
-        }
-        let is_known = self.held.contains(&lock_id) || self.known.contains(&number);
-        if is_known || number >= self.next_wait || state.held.contains_key(&lock_id) {
-            return;
-        }
-        // No local request wants this lock: either the response to its grant was lost, or a server
-        // crash undid its release.
-        let parts = LockId::parse(lock_id.as_str());
-        if let (Some((resource, ..)), Ok(holder)) = (parts, RequesterId::new(row.get(5))) {
-            out.push(Effect::Send(resource, Command::release(lock_id, holder, None)));
-        }
+    /// Whether a lock or its request existed before the rows were read, or began later.
+    fn knows(&self, lock_id: &LockId, number: WaitId) -> bool {
+        self.held.contains(lock_id) || self.known.contains(&number) || number >= self.next_wait
     }
 
     fn reconcile_missing(
         &self,
         locks: &HashSet<LockId>,
-        waits: &HashSet<u64>,
-        state: &mut State,
-        out: &mut Vec<Effect>,
+        waits: &HashSet<WaitId>,
+        State { client, .. }: &mut State,
     ) {
         for lock_id in self.held.difference(locks) {
-            if state.held.get(lock_id).is_some_and(|held| !held.is_releasing) {
-                state.lose(
-                    lock_id,
-                    "it was released by another process, or its lease expired",
-                    out,
-                );
+            if client.standing(lock_id) == Some(Standing::Held) {
+                client.lose(lock_id, "it was released by another process, or its lease expired");
             }
         }
         for number in self.waiting.iter().filter(|number| !waits.contains(number)) {
-            let wait = state.waits.get(number);
+            let wait = client.wait(*number);
             if wait.is_some_and(|wait| wait.stage == Stage::Waiting && wait.end_reason.is_none()) {
-                state.resend(*number, out);
+                client.resend(*number);
             }
         }
     }

@@ -1,12 +1,8 @@
-//! State shared by a manager's tasks.
-//!
-//! Invariants: the effects of a change are applied after the state is unlocked, so replies and
-//! listeners may call back into the manager. The effects of one change are applied in order.
+//! State shared by a manager's tasks, and the queueing of commands for its workers.
 
-use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
@@ -14,17 +10,19 @@ use tokio::sync::{Notify, watch};
 use super::PostgresLockOptions;
 use super::command::Command;
 use super::connection::{Connection, QueryError};
-use super::state::{Effect, EndReason, Session, State};
+use super::state::Sessions;
 use super::worker::CommandQueue;
 use crate::base::sync::lock;
 use crate::db::postgres::Server;
 use crate::locks::acquire_many::SingleLocks;
+use crate::locks::client::{Driver, NO_WAIT, Wire};
+use crate::locks::heartbeat::describe_pause;
 use crate::locks::{
-    Deadlock, Grant, LockError, LockId, LockListener, LockReply, LockRequest, RequesterId,
-    ResourceId, WaitId,
+    Grant, LockError, LockId, LockReply, LockRequest, RequesterId, ResourceId, WaitId,
 };
+use crate::model::time::Timestamp;
+use crate::protocol::lock_client::{self, EndReason, Stage, Timeouts};
 
-const DEADLOCKS_MAX: usize = 100;
 /// The reason reported when the server has ended a session.
 pub(super) const SESSION_EXPIRED: &str = "its session expired after missing heartbeats";
 
@@ -33,10 +31,8 @@ pub(super) struct Inner {
     pub(super) options: PostgresLockOptions,
     /// The prefix of this manager's wait names.
     pub(super) instance: String,
-    pub(super) state: Mutex<State>,
+    pub(super) driver: Driver<Self>,
     pub(super) queues: Vec<CommandQueue>,
-    pub(super) listeners: Mutex<Vec<Arc<dyn LockListener>>>,
-    pub(super) deadlocks: Mutex<VecDeque<Deadlock>>,
     /// The id of the current session.
     pub(super) session: watch::Sender<Option<i64>>,
     pub(super) is_closing: watch::Sender<bool>,
@@ -48,8 +44,6 @@ pub(super) struct Inner {
     commands: AtomicU64,
     /// Wakes an idle manager.
     is_used: Notify,
-    /// Wakes the timer when there is an earlier deadline.
-    pub(super) timer_wake: Notify,
     /// Wakes the deadlock detector.
     pub(super) wait_began: Notify,
     /// Whether this release's lock functions are installed in the database.
@@ -64,29 +58,23 @@ impl Inner {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|error| error.to_string())?;
         let name = format!("PostgreSQL at {}", server.label);
+        let timeouts = Timeouts::Client { queue_within: options.session_timeout };
         Ok(Self {
             server,
             options,
             instance: format!("{:016x}", u64::from_ne_bytes(random)),
-            state: Mutex::new(State::new(name, options.session_timeout)),
+            driver: Driver::new(name, timeouts, WaitId(1), Sessions::default()),
             queues: (0..options.connections).map(|_| CommandQueue::default()).collect(),
-            listeners: Mutex::default(),
-            deadlocks: Mutex::default(),
             session: watch::Sender::new(None),
             is_closing: watch::Sender::new(false),
             is_idle: watch::Sender::new(false),
             session_connection: Mutex::default(),
             commands: AtomicU64::new(0),
             is_used: Notify::new(),
-            timer_wake: Notify::new(),
             wait_began: Notify::new(),
             has_functions: AtomicBool::new(false),
             has_orphaned: AtomicBool::new(false),
         })
-    }
-
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
     }
 
     pub(super) fn session_id(&self) -> Option<i64> {
@@ -127,8 +115,7 @@ impl Inner {
     /// report.
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state();
-        let has_claims = !state.waits.is_empty() || !state.held.is_empty();
-        !has_claims
+        state.client.is_idle()
             && !self.has_orphaned.load(Ordering::Relaxed)
             && self.queues.iter().all(CommandQueue::is_empty)
     }
@@ -167,7 +154,7 @@ impl Inner {
     }
 
     /// Queues a command.
-    pub(super) fn send(&self, queue: usize, command: Command) {
+    pub(super) fn enqueue(&self, queue: usize, command: Command) {
         self.queues[queue].push(command);
         self.commands.fetch_add(1, Ordering::Relaxed);
         self.is_used.notify_one();
@@ -180,42 +167,6 @@ impl Inner {
         usize::try_from(hasher.finish() % queues).unwrap_or(0)
     }
 
-    pub(super) fn begin_session(&self, session: Session) {
-        let mut out = Vec::new();
-        {
-            // Hold the mutex, so that the end of this session cannot be published before its start.
-            let mut state = self.state();
-            state.begin_session(session, &mut out);
-            self.session.send_replace(Some(session.id));
-        }
-        self.apply_effects(out);
-    }
-
-    pub(super) fn renew_session(&self, session: Session) -> bool {
-        let mut out = Vec::new();
-        let is_current = self.state().renew_session(session, &mut out);
-        self.apply_effects(out);
-        is_current
-    }
-
-    pub(super) fn lose_session(&self, session: i64, reason: &str) {
-        let mut out = Vec::new();
-        {
-            let mut state = self.state();
-            if state.session.is_some_and(|current| current.id == session) {
-                state.lose_session(reason, &mut out);
-            }
-        }
-        self.apply_effects(out);
-    }
-
-    /// Called when the notification connection is lost.
-    pub(super) fn disconnected(&self) {
-        let mut out = Vec::new();
-        self.state().disconnect(&mut out);
-        self.apply_effects(out);
-    }
-
     /// Records why a statement failed. `session` is the session that the statement used, if any.
     pub(super) fn connection_failed(&self, error: QueryError, session: Option<i64>) {
         let message = match error {
@@ -223,51 +174,20 @@ impl Inner {
                 return session.into_iter().for_each(|id| self.lose_session(id, SESSION_EXPIRED));
             }
             QueryError::Unavailable(message) => {
-                self.state().last_error = Some(message);
+                self.state().client.last_error = Some(message);
                 return;
             }
             QueryError::Refused(message) => message,
         };
-        let mut out = Vec::new();
-        {
-            let mut state = self.state();
-            state.last_error = Some(message);
-            state.fail_all_requests(&mut out);
-        }
-        self.apply_effects(out);
+        self.step(|state| {
+            state.client.last_error = Some(message);
+            // No queued request can succeed, because the server rejects this user.
+            for wait in state.client.waits_in(Stage::Queued) {
+                state.client.abandon(wait);
+            }
+        });
         for queue in &self.queues {
             self.fail(queue.take_all(|command| command.began().is_some()));
-        }
-    }
-
-    pub(super) fn apply_effects(&self, effects: Vec<Effect>) {
-        for effect in effects {
-            match effect {
-                Effect::Answer(reply, answer) => reply.send(answer),
-                Effect::Send(resource, command) => {
-                    self.send(self.queue_index(&resource), command);
-                }
-                Effect::Lost(lock_id, requester, reason) => {
-                    for listener in self.listeners() {
-                        listener.lost(&lock_id, &requester, &reason);
-                    }
-                }
-                Effect::Suspended(lock_id, requester, until) => {
-                    for listener in self.listeners() {
-                        listener.suspended(&lock_id, &requester, until);
-                    }
-                }
-                Effect::Resumed(lock_id, requester) => {
-                    for listener in self.listeners() {
-                        listener.resumed(&lock_id, &requester);
-                    }
-                }
-                Effect::WaitBegan => self.wait_began.notify_one(),
-                Effect::Reschedule => self.timer_wake.notify_one(),
-                Effect::SessionEnded(ended) => {
-                    self.session.send_if_modified(|id| id.take_if(|id| *id == ended).is_some());
-                }
-            }
         }
     }
 
@@ -277,65 +197,63 @@ impl Inner {
             command.fail(LockError::Closed);
         }
     }
+}
 
-    pub(super) fn listeners(&self) -> Vec<Arc<dyn LockListener>> {
-        lock(&self.listeners).clone()
+impl Wire for Inner {
+    type Granted = Grant;
+    type Data = ();
+    type State = Sessions;
+
+    fn driver(&self) -> &Driver<Self> {
+        &self.driver
     }
 
-    pub(super) fn notify_deadlock(&self, deadlock: Deadlock) {
-        for listener in self.listeners() {
-            listener.deadlock(&deadlock);
-        }
-        let mut deadlocks = lock(&self.deadlocks);
-        deadlocks.push_front(deadlock);
-        deadlocks.truncate(DEADLOCKS_MAX);
+    fn send(&self, resource: &ResourceId, command: lock_client::Command) {
+        let command = match command {
+            lock_client::Command::Acquire(wait) => Command::Acquire(wait),
+            lock_client::Command::Cancel(wait) => Command::Cancel(wait),
+            lock_client::Command::Release(id, requester) => Command::release(id, requester, None),
+        };
+        self.enqueue(self.queue_index(resource), command);
     }
 
-    pub(super) fn end(&self, number: u64, end_reason: EndReason) {
-        let mut out = Vec::new();
-        self.state().end(number, end_reason, Instant::now(), &mut out);
-        self.apply_effects(out);
+    fn tick(&self) -> Option<Timestamp> {
+        self.step(|state| {
+            let now = self.now();
+            if !state.client.is_session_valid(now) {
+                let due = state.client.timer_at().and_then(|at| self.driver.instant_of(at));
+                self.end_session(state, || {
+                    let server = format!("PostgreSQL at {}", self.server.label);
+                    let silence = "did not acknowledge a heartbeat in time, so the session expired";
+                    describe_pause(&server, due, Instant::now())
+                        .unwrap_or_else(|| format!("{server} {silence}"))
+                });
+            }
+            state.client.tick(now)
+        })
     }
 }
 
 impl SingleLocks for Inner {
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        if request.lease.is_some_and(|lease| lease.is_zero()) {
-            let message = "lease must be greater than zero, or omitted".into();
-            reply.send(Err(LockError::Invalid { message }));
-            return WaitId(0);
-        }
-        let mut out = Vec::new();
-        let number = {
-            let mut state = self.state();
-            if state.is_closed {
-                out.push(Effect::Answer(reply, Err(LockError::Closed)));
-                0
-            } else {
-                state.begin(request, reply, Instant::now(), &mut out)
-            }
-        };
-        self.apply_effects(out);
-        WaitId(number)
+        let queue = self.queue_index(&request.resource);
+        let wait = self.step(|state| state.client.begin(self.now(), request, reply));
+        wait.inspect(|wait| self.enqueue(queue, Command::Acquire(*wait))).unwrap_or(NO_WAIT)
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
         if self.is_closing() {
             return reply.send(Err(LockError::Closed));
         }
-        let Some((resource, ..)) = LockId::parse(lock_id.as_str()) else {
+        let may_be_held = self.state().client.begin_release(lock_id, requester);
+        let Some((resource, ..)) = LockId::parse(lock_id.as_str()).filter(|_| may_be_held) else {
             return reply.send(Ok(false));
         };
-        if let Some(held) = self.state().held.get_mut(lock_id)
-            && held.request.requester == *requester
-        {
-            held.is_releasing = true;
-        }
         let command = Command::release(lock_id.clone(), requester.clone(), Some(reply));
-        self.send(self.queue_index(&resource), command);
+        self.enqueue(self.queue_index(&resource), command);
     }
 
     fn cancel_one(&self, wait: WaitId) {
-        self.end(wait.0, EndReason::Cancelled);
+        self.step(|state| state.client.end(self.now(), wait, EndReason::Cancelled));
     }
 }

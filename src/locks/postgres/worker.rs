@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_postgres::types::ToSql;
 
-use super::command::{Batch, Columns, Command, Query};
+use super::command::{Batch, Columns, Command, Query, QueryKind};
 use super::connection::{Connection, QueryError, connect};
 use super::query;
 use super::response::Response;
 use super::shared::Inner;
 use crate::base::sync::lock;
+use crate::locks::client::Wire;
 use crate::protocol::retry::{Backoff, Delays};
 
 const BATCH: &str = "SELECT * FROM unanimity_lock_batch($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, \
@@ -190,9 +191,9 @@ async fn send(
     };
     let released = inner.apply_response(&response, (session, Some(sent)));
     for release in batch.releases {
-        let was_held = inner.state().remove_held(&release.lock_id, &release.requester);
-        // If the release was sent twice, the first attempt may have succeeded.
-        let is_done = released.contains(&release.lock_id) || release.is_resent && was_held;
+        let lock = (&release.lock_id, &release.requester);
+        let is_released = released.contains(&release.lock_id);
+        let is_done = inner.state().client.released(lock, is_released, release.is_resent);
         if let Some(reply) = release.reply {
             reply.send(Ok(is_done));
         }
@@ -269,10 +270,17 @@ impl Inner {
         if commands.is_empty() {
             return;
         }
-        let error = self.state().unavailable();
+        let error = self.state().client.unavailable();
         for command in commands {
-            if let Command::Release(release) = &command {
-                self.state().remove_held(&release.lock_id, &release.requester);
+            // Reconciliation releases the locks that are forgotten here.
+            match &command {
+                Command::Release(release) => {
+                    self.state().client.forget(&release.lock_id, &release.requester);
+                }
+                Command::Query(Query { kind: QueryKind::ReleaseAll(requester, _), .. }) => {
+                    self.forget_released(requester, &HashSet::new());
+                }
+                _ => {}
             }
             command.fail(error.clone());
         }

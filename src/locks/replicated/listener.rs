@@ -8,7 +8,9 @@ use std::sync::Weak;
 use super::shared::{SESSION_ENDED, Shared};
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicaListener;
+use crate::locks::client::Wire;
 use crate::locks::{LockError, LockId, WaitId};
+use crate::protocol::lock_client::{Stage, Standing};
 use crate::protocol::replica::{Effect, Replica};
 
 /// Receives cluster events on behalf of a manager.
@@ -34,7 +36,7 @@ impl Shared {
         let session_ended = Effect::SessionEnded { instance: own.clone() };
         let has_session_ended = effects.contains(&session_ended);
         let mut granted_late = Vec::new();
-        let mut state = self.lock();
+        let mut state = self.state();
         for (at, effect) in effects.iter().enumerate() {
             match effect {
                 Effect::Granted { wait, grants, .. } if self.is_own(*wait) => {
@@ -44,23 +46,23 @@ impl Shared {
                     // When a session ends, its waits are cancelled.
                     let is_cancelled_by_end = has_session_ended && *error == LockError::Cancelled;
                     let error = if is_cancelled_by_end { self.ended() } else { error.clone() };
-                    state.refuse(*wait, error);
+                    state.client.fail(*wait, error);
                 }
                 Effect::Lost { instance, lock_id, reason, .. } if instance == own => {
-                    state.lose(lock_id, reason);
+                    state.client.lose(lock_id, reason);
                 }
                 Effect::Deadlock(deadlock) => {
                     // The next effect rejects the victim's request. Only the victim's process
                     // reports the deadlock.
                     let is_ours = matches!(effects.get(at + 1),
                         Some(Effect::Refused { instance, .. }) if instance == own);
-                    state.record_deadlock(deadlock, is_ours);
+                    state.client.record_deadlock(deadlock.clone(), is_ours);
                 }
                 Effect::SessionEnded { .. } => self.session_ended.notify_one(),
                 _ => {}
             }
         }
-        self.notify(state);
+        self.flush(state);
         for (wait, grants) in granted_late {
             self.confirm_grant(wait, grants);
         }
@@ -75,19 +77,19 @@ impl Shared {
     fn snapshot_installed(&self, replica: &Replica) {
         let own = self.log.instance();
         let mut granted_late = Vec::new();
-        let mut state = self.lock();
-        let gone: Vec<LockId> = state.held.keys().cloned().collect();
+        let mut state = self.state();
+        let held = state.client.locks().filter(|(_, held)| held.standing == Standing::Held);
+        let gone: Vec<LockId> = held.map(|(id, _)| id.clone()).collect();
         for lock_id in gone.iter().filter(|id| replica.holder_of(id) != Some(own)) {
-            state.lose(lock_id, SESSION_ENDED);
+            state.client.lose(lock_id, SESSION_ENDED);
         }
-        let waiting = state.waits.iter().filter(|(_, wait)| wait.is_waiting);
-        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+        for id in state.client.waits_in(Stage::Waiting) {
             if replica.is_waiting(own, id) {
                 continue;
             }
             let grants = replica.grants_of(own, id);
             if grants.is_empty() {
-                state.refuse(id, self.ended());
+                state.client.fail(id, self.ended());
             } else {
                 granted_late.push((id, grants));
             }
@@ -97,7 +99,7 @@ impl Shared {
         let itself = self.itself.clone();
         self.handle.spawn_boxed(async move {
             let Some(shared) = itself.upgrade() else { return };
-            shared.notify(shared.lock());
+            shared.flush(shared.state());
             for (wait, grants) in granted_late {
                 shared.confirm_grant(wait, grants);
             }

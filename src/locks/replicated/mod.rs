@@ -1,7 +1,7 @@
 //! Locks in a cluster whose nodes replicate a single lock table (`protocol/replica`).
 //!
 //! `shared` proposes requests, and retries releases until they are applied. `listener` receives the
-//! cluster's events, `state` holds this process's waits and locks, and `session_clock` keeps the
+//! cluster's events, `state` holds the pending commands, and `session_clock` keeps the
 //! session alive. Each request is a single proposal, regardless of how many locks it covers.
 //! `crate::cluster` is the interface to the cluster.
 //!
@@ -23,7 +23,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use self::shared::Shared;
-use self::state::{GrantReply, PendingCommand};
+use self::state::PendingCommand;
+use super::client::{Wire, run_timer};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownSignal};
 use super::{
@@ -34,6 +35,7 @@ use crate::base::reply::Lost;
 use crate::base::tasks::SpawnBoxed;
 use crate::cluster::ReplicatedLog;
 use crate::model::lock::LockMode;
+use crate::protocol::lock_client::Standing;
 use crate::protocol::replica::{Answer, Command, Replica};
 
 /// How long closing waits for the cluster. After that, the locks are released when the session
@@ -53,7 +55,7 @@ impl ReplicatedLockManager {
     pub fn new(log: Arc<dyn ReplicatedLog>, handle: Handle) -> Self {
         let shared = Shared::new(log, handle);
         shared.log.listen(Arc::new(listener::Listener(Arc::downgrade(&shared))));
-        session_clock::start(&shared);
+        shared.handle.spawn_boxed(run_timer(Arc::downgrade(&shared)));
         shared.handle.spawn_boxed(remind_of_orphaned(Arc::downgrade(&shared)));
         Self { shared, shutdown: Shutdown::new() }
     }
@@ -90,7 +92,7 @@ impl ReplicatedLockManager {
 /// Notifies the engines of orphaned locks when a session ends, and periodically after that.
 async fn remind_of_orphaned(shared: Weak<Shared>) {
     loop {
-        let Some(owner) = shared.upgrade().filter(|shared| !shared.lock().is_closed) else {
+        let Some(owner) = shared.upgrade().filter(|it| !it.state().client.is_closed()) else {
             return;
         };
         owner.notify_orphaned();
@@ -106,15 +108,28 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn listen(&self, listener: Arc<dyn LockListener>) {
-        self.shared.lock().listeners.push(listener);
+        self.shared.driver().listen(listener);
     }
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        self.shared.acquire(vec![request], GrantReply::One(reply))
+        let first =
+            |granted: Result<Vec<Grant>, LockError>| granted?.pop().ok_or(LockError::Cancelled);
+        self.shared.acquire(&[request], &[0], reply.from_answer(first))
     }
 
     fn acquire_many(&self, requests: Vec<LockRequest>, reply: LockReply<Vec<Grant>>) -> WaitId {
-        self.shared.acquire(requests, GrantReply::Many(reply))
+        let mut order: Vec<usize> = (0..requests.len()).collect();
+        order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
+        if order.is_sorted() {
+            return self.shared.acquire(&requests, &order, reply);
+        }
+        let indexes = order.clone();
+        let in_request_order = move |granted: Result<Vec<Grant>, LockError>| {
+            let mut numbered: Vec<(usize, Grant)> = indexes.into_iter().zip(granted?).collect();
+            numbered.sort_by_key(|(at, _)| *at);
+            Ok(numbered.into_iter().map(|(_, grant)| grant).collect())
+        };
+        self.shared.acquire(&requests, &order, reply.from_answer(in_request_order))
     }
 
     fn cancel(&self, wait: WaitId) {
@@ -122,7 +137,7 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn release(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        if self.shared.is_lost(lock_id) {
+        if !self.shared.state().client.begin_release(lock_id, requester) {
             return reply.send(Ok(false));
         }
         let (lock_id, requester) = (lock_id.clone(), requester.clone());
@@ -143,7 +158,7 @@ impl LockManager for ReplicatedLockManager {
 
     fn has_superseded(&self, lock_id: &LockId) -> bool {
         // A lock that was just lost is no longer known, so assume that it has.
-        self.shared.lock().held.get(lock_id).is_none_or(|held| held.has_superseded)
+        self.shared.state().client.lock(lock_id).is_none_or(|held| held.data)
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
@@ -160,7 +175,8 @@ impl LockManager for ReplicatedLockManager {
         if let Err(error) = downgrade::check(lock_id, mode) {
             return reply.send(Err(error));
         }
-        if self.shared.is_lost(lock_id) {
+        let standing = self.shared.state().client.standing(lock_id);
+        if standing == Some(Standing::Lost) {
             return reply.send(Ok(None));
         }
         let (lock_id, requester) = (lock_id.clone(), requester.clone());
@@ -172,8 +188,13 @@ impl LockManager for ReplicatedLockManager {
                 Some(Answer::Granted(mut grants)) => grants.pop(),
                 _ => None,
             });
-            if let Ok(Some(grant)) = &changed {
-                shared.lock().replace_held(&lock_id, grant);
+            if let Ok(Some(grant)) = &changed
+                && !shared.step(|state| state.client.downgraded(&lock_id, grant))
+                && standing.is_some()
+            {
+                // The lock was reported as lost in the meantime.
+                shared.release_unwanted(shared.state(), grant.as_ref());
+                return reply.send(Ok(None));
             }
             reply.send(changed);
         });
@@ -188,7 +209,7 @@ impl LockManager for ReplicatedLockManager {
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {
-        self.shared.lock().deadlocks.iter().cloned().collect()
+        self.shared.state().client.deadlocks()
     }
 
     fn close(&self) {

@@ -5,20 +5,23 @@
 //! except for grants that superseded orphaned locks, which are treated as orphaned themselves.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, MutexGuard, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::super::{Grant, LockError, LockId, LockReply, LockRequest, RequesterId, WaitId};
+use super::super::{
+    Grant, LockError, LockId, LockReply, LockRequest, RequesterId, ResourceId, WaitId,
+};
 use super::session_clock::PAUSE;
-use super::state::{GrantReply, Notification, PendingCommand, State, Wait};
-use crate::base::clock::monotonic;
+use super::state::{PendingCommand, Proposals};
 use crate::base::reply::Reply;
-use crate::base::sync::lock;
 use crate::cluster::{ClusterError, ReplicatedLog};
+use crate::locks::client::{Driver, NO_WAIT, State, Wire};
 use crate::model::ids::ClusterId;
+use crate::model::time::Timestamp;
+use crate::protocol::lock_client::{self, Standing, Timeouts, Verdict};
 use crate::protocol::replica::{Answer, Command};
 
 pub(super) const SESSION_ENDED: &str =
@@ -32,10 +35,34 @@ pub(super) struct Shared {
     pub(super) lease: Duration,
     /// Wakes the task that notifies the engines of orphaned locks.
     pub(super) session_ended: Arc<Notify>,
-    /// Wakes the session clock.
-    pub(super) clock_wake: Arc<Notify>,
     pub(super) manager_id: u64,
-    state: Mutex<State>,
+    driver: Driver<Self>,
+}
+
+impl Wire for Shared {
+    type Granted = Vec<Grant>;
+    /// Whether the grant superseded an orphaned lock.
+    type Data = bool;
+    type State = Proposals;
+
+    const ORDERS_REPLIES: bool = true;
+
+    fn driver(&self) -> &Driver<Self> {
+        &self.driver
+    }
+
+    fn send(&self, _: &ResourceId, command: lock_client::Command) {
+        self.enqueue(vec![match command {
+            lock_client::Command::Cancel(wait) => PendingCommand::cancel_wait(wait),
+            lock_client::Command::Release(id, holder) => PendingCommand::release(id, holder, None),
+            // A request whose response is lost is cancelled, never resent.
+            lock_client::Command::Acquire(_) => return,
+        }]);
+    }
+
+    fn tick(&self) -> Option<Timestamp> {
+        self.run_clock()
+    }
 }
 
 /// Converts a cluster error into a lock error.
@@ -58,34 +85,18 @@ impl Shared {
             u64::from(since.subsec_nanos()) << 32
         };
         let first = getrandom::fill(&mut bytes).map_or_else(clock, |()| u64::from_le_bytes(bytes));
+        let (timeouts, first_wait) = (Timeouts::Server { grace: log.lease() }, first >> 32 << 32);
+        let driver =
+            Driver::new(log.location(), timeouts, WaitId(first_wait + 1), Proposals::default());
         Arc::new_cyclic(|itself| Self {
             itself: itself.clone(),
             lease: log.lease(),
             log,
             handle,
             session_ended: Arc::default(),
-            clock_wake: Arc::default(),
             manager_id: first >> 32,
-            state: Mutex::new(State::new(first >> 32 << 32)),
+            driver,
         })
-    }
-
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
-    /// Releases the mutex and delivers the notifications in order, on one thread at a time.
-    pub(super) fn notify<'s>(&'s self, mut state: MutexGuard<'s, State>) {
-        if std::mem::replace(&mut state.is_notifying, true) {
-            return;
-        }
-        while let Some(notification) = state.notifications.pop_front() {
-            let listeners = state.listeners.clone();
-            drop(state);
-            notification.notify(&listeners);
-            state = self.lock();
-        }
-        state.is_notifying = false;
     }
 
     /// Proposes commands, preceded by a session renewal.
@@ -104,70 +115,78 @@ impl Shared {
     pub(super) fn propose_raw(
         &self,
         commands: Vec<Command>,
-        then: impl FnOnce(Result<Vec<Answer>, ClusterError>, Instant) + Send + 'static,
+        then: impl FnOnce(Result<Vec<Answer>, ClusterError>, Timestamp) + Send + 'static,
     ) {
-        let sent = monotonic();
+        let sent = self.now();
         let mut all = Vec::with_capacity(commands.len() + 1);
         all.push(Command::KeepAlive { lease: self.lease });
         all.extend(commands);
-        let mut state = self.lock();
-        state.renewal_sent_at = Some(sent);
-        state.silent_since.get_or_insert(sent);
+        let mut state = self.state();
+        state.wire.renewal_sent_at = Some(sent);
+        state.wire.silent_since.get_or_insert(sent);
         drop(state);
         let itself = self.itself.clone();
         let reply = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
             let answers = answers.map(|mut answers| answers.split_off(1.min(answers.len())));
             if let (Ok(_), Some(shared)) = (&answers, itself.upgrade()) {
-                let mut state = shared.lock();
-                state.record_renewal(sent);
-                shared.notify(state);
+                shared.record_renewal(sent);
             }
             then(answers, sent);
         });
         self.log.propose(all, reply);
     }
 
-    pub(super) fn acquire(&self, requests: Vec<LockRequest>, reply: GrantReply) -> WaitId {
-        let mut order: Vec<usize> = (0..requests.len()).collect();
-        order.sort_by_key(|at| (&requests[*at].resource, requests[*at].mode));
-        let requested_at = monotonic();
-        let has_journal = requests.first().is_some_and(|request| request.journal.is_some());
-        let outlives_session = has_journal && self.log.keeps_orphaned_locks();
-        let is_waiting = false;
-        let wait = Wait { reply, requests, order, requested_at, is_waiting, outlives_session };
-        let mut state = self.lock();
-        state.next_wait += 1;
-        let id = WaitId(state.next_wait);
-        if wait.requests.is_empty() || state.is_closed {
-            let notification = if wait.requests.is_empty() {
-                Notification::Granted(wait, Vec::new())
-            } else {
-                Notification::Refused(wait, LockError::Closed)
-            };
-            state.notifications.push_back(notification);
-            self.notify(state);
-            return id;
-        }
-        let command = acquire_command(id, &wait);
-        state.waits.insert(id, wait);
-        drop(state);
+    /// Requests locks that are granted together. `order` has the indexes of `requests` in the
+    /// canonical order, which is also that of the grants.
+    pub(super) fn acquire(
+        &self,
+        requests: &[LockRequest],
+        order: &[usize],
+        reply: LockReply<Vec<Grant>>,
+    ) -> WaitId {
+        let Some(first) = requests.first() else {
+            reply.send(Ok(Vec::new()));
+            return NO_WAIT;
+        };
+        let request = LockRequest {
+            timeout: requests.iter().filter_map(|request| request.timeout).min(),
+            lease: requests.iter().filter_map(|request| request.lease).min(),
+            working_since: requests.iter().filter_map(|request| request.working_since).min(),
+            is_protected: requests.iter().any(|request| request.is_protected),
+            journal: first.journal.clone().filter(|_| self.log.keeps_orphaned_locks()),
+            ..first.clone()
+        };
+        let begun = self.step(|state| state.client.begin(self.now(), request.clone(), reply));
+        let Some(id) = begun else { return NO_WAIT };
+        let command = Command::Acquire {
+            wait: id,
+            requester: request.requester,
+            wanted: order
+                .iter()
+                .map(|at| (requests[*at].resource.clone(), requests[*at].mode))
+                .collect(),
+            timeout: request.timeout,
+            lease: request.lease,
+            working_since: request.working_since,
+            is_protected: request.is_protected,
+            coordination: request.coordination,
+            journal: request.journal,
+        };
         let itself = self.itself.clone();
         self.propose_raw(vec![command], move |answers, sent| {
             if let Some(shared) = itself.upgrade() {
                 shared.answered(id, answers, sent);
             }
         });
-        self.clock_wake.notify_one();
+        self.driver.wake_timer();
         id
     }
 
-    fn answered(&self, id: WaitId, answers: Result<Vec<Answer>, ClusterError>, sent: Instant) {
+    fn answered(&self, id: WaitId, answers: Result<Vec<Answer>, ClusterError>, sent: Timestamp) {
         let error = match answers.map(|mut answers| answers.pop()) {
             Ok(Some(Answer::Granted(grants))) => return self.granted(id, grants, sent),
             Ok(Some(Answer::Waits)) => {
-                if let Some(wait) = self.lock().waits.get_mut(&id) {
-                    wait.is_waiting = true;
-                }
+                self.step(|state| state.client.waiting(id));
                 return;
             }
             Ok(Some(Answer::Refused(error))) => error,
@@ -175,9 +194,7 @@ impl Shared {
             Err(ClusterError::Unknown { message }) => return self.cancel_unknown(id, message),
             Err(error) => lock_error(self.log.location(), &error),
         };
-        let mut state = self.lock();
-        state.refuse(id, error);
-        self.notify(state);
+        self.step(|state| state.client.fail(id, error));
     }
 
     pub(super) fn ended(&self) -> LockError {
@@ -186,34 +203,35 @@ impl Shared {
 
     /// Reports a grant. The session was valid at some log entry after the proposal that was sent at
     /// `sent`.
-    fn granted(&self, id: WaitId, grants: Vec<Grant>, sent: Instant) {
+    fn granted(&self, id: WaitId, grants: Vec<Grant>, sent: Timestamp) {
         // The same entry may have ended the session after the grant.
         let (own, mut are_held, mut has_superseded) = (self.log.instance(), false, false);
         self.log.read_local(&mut |replica| {
             are_held = grants.iter().all(|grant| replica.holder_of(&grant.lock_id) == Some(own));
             has_superseded = grants.iter().any(|grant| replica.has_superseded(&grant.lock_id));
         });
-        let mut state = self.lock();
-        if are_held {
-            let lease = state.waits.get(&id).and_then(Wait::lease);
-            let until = lease.and_then(|lease| sent.checked_add(lease));
-            if !state.grant(id, grants.clone(), until, has_superseded) {
-                return self.release_unwanted(state, &grants);
-            }
-        } else {
-            state.refuse(id, self.ended());
+        if !are_held {
+            return self.step(|state| state.client.fail(id, self.ended()));
         }
-        self.notify(state);
-        // The lease may expire before the clock's next tick.
-        self.clock_wake.notify_one();
+        let mut state = self.state();
+        match state.client.granted(self.now(), id, (grants, has_superseded), sent) {
+            Verdict::Accepted => self.flush(state),
+            Verdict::Unknown(grants) => self.release_unwanted(state, &grants),
+            Verdict::Unproven(grants) => {
+                drop(state);
+                self.confirm_grant(id, grants);
+            }
+        }
     }
 
     /// Reports the grant of a waiting request, once a later response proves that the session is
     /// valid.
     pub(super) fn confirm_grant(&self, id: WaitId, grants: Vec<Grant>) {
-        let state = self.lock();
-        let Some(wait) = state.waits.get(&id) else { return self.release_unwanted(state, &grants) };
-        let renewals = wait.lease().map_or_else(Vec::new, |lease| {
+        let state = self.state();
+        let Some(wait) = state.client.wait(id) else {
+            return self.release_unwanted(state, &grants);
+        };
+        let renewals = wait.request.lease.map_or_else(Vec::new, |lease| {
             let renew = |grant: &Grant| Command::Renew { lock_id: grant.lock_id.clone(), lease };
             grants.iter().map(renew).collect()
         });
@@ -224,8 +242,8 @@ impl Shared {
             match answers {
                 Ok(_) => shared.granted(id, grants, sent),
                 Err(error) => {
-                    let mut state = shared.lock();
-                    state.refuse(id, lock_error(shared.log.location(), &error));
+                    let mut state = shared.state();
+                    state.client.fail(id, lock_error(shared.log.location(), &error));
                     shared.release_unwanted(state, &grants);
                 }
             }
@@ -242,20 +260,20 @@ impl Shared {
             shared.log.read_local(&mut |replica| {
                 grants = replica.grants_of(shared.log.instance(), id);
             });
-            let mut state = shared.lock();
+            let mut state = shared.state();
             let error = ClusterError::Unknown { message };
-            state.refuse(id, lock_error(shared.log.location(), &error));
+            state.client.fail(id, lock_error(shared.log.location(), &error));
             if answers.is_err() {
-                state.pending.push(PendingCommand::cancel_wait(id));
-                state.retry_at = Some(monotonic() + super::session_clock::PAUSE);
+                state.wire.pending.push(PendingCommand::cancel_wait(id));
+                state.wire.retry_at = Some(shared.now() + PAUSE);
             }
             shared.release_unwanted(state, &grants);
-            shared.clock_wake.notify_one();
+            shared.driver.wake_timer();
         });
     }
 
     pub(super) fn cancel(&self, id: WaitId) {
-        if !self.lock().waits.contains_key(&id) {
+        if self.state().client.wait(id).is_none() {
             return;
         }
         let itself = self.itself.clone();
@@ -264,11 +282,11 @@ impl Shared {
             // If the cancellation was applied, either its effect has completed the request or a
             // grant is in flight.
             if answers.is_err() {
-                let mut state = shared.lock();
-                state.refuse(id, LockError::Cancelled);
-                state.pending.push(PendingCommand::cancel_wait(id));
-                shared.notify(state);
-                shared.clock_wake.notify_one();
+                let mut state = shared.state();
+                state.client.fail(id, LockError::Cancelled);
+                state.wire.pending.push(PendingCommand::cancel_wait(id));
+                shared.flush(state);
+                shared.driver.wake_timer();
             }
         });
     }
@@ -279,7 +297,10 @@ impl Shared {
         let command = Command::ReleaseAll { requester: requester.clone() };
         self.propose(vec![command], move |answers| {
             if let (Ok(_), Some(shared)) = (&answers, itself.upgrade()) {
-                shared.lock().held.retain(|_, held| held.requester != requester);
+                let client = &mut shared.state().client;
+                for lock_id in client.locks_of(&requester) {
+                    client.forget(&lock_id, &requester);
+                }
             }
             reply.send(answers.map(|mut answers| match answers.pop() {
                 Some(Answer::Count(count)) => usize::try_from(count).unwrap_or(usize::MAX),
@@ -288,24 +309,21 @@ impl Shared {
         });
     }
 
-    /// Whether the lock was reported to its holder as lost, although the cluster may still have it.
-    pub(super) fn is_lost(&self, lock_id: &LockId) -> bool {
-        self.lock().lost.contains(lock_id)
-    }
-
     pub(super) fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
-        if self.is_lost(lock_id) {
+        let standing = self.state().client.standing(lock_id);
+        if standing == Some(Standing::Lost) {
             return reply.send(Ok(false));
         }
         let (itself, id, server) = (self.itself.clone(), lock_id.clone(), self.log.location());
         let command = Command::Renew { lock_id: lock_id.clone(), lease };
         self.propose_raw(vec![command], move |answers, sent| {
-            let is_held = answers.map(|mut answers| answers.pop() == Some(Answer::Yes));
-            if let (Ok(true), Some(shared)) = (&is_held, itself.upgrade())
-                && let Some(held) = shared.lock().held.get_mut(&id)
-            {
-                held.until = sent.checked_add(lease);
-            }
+            let is_held = answers.map(|mut answers| {
+                let renew =
+                    |state: &mut State<Self>| state.client.renewed(&id, sent, lease).is_some();
+                // A lock of this process may have been reported as lost in the meantime.
+                answers.pop() == Some(Answer::Yes)
+                    && (itself.upgrade().is_some_and(|it| it.step(renew)) || standing.is_none())
+            });
             reply.send(is_held.map_err(|error| lock_error(server, &error)));
         });
     }
@@ -320,7 +338,7 @@ impl Shared {
     /// The locks of a journal's coordinations that expired sessions left behind, or that this
     /// manager has disowned.
     fn orphaned(&self, journal: &ClusterId) -> Vec<(RequesterId, LockId)> {
-        let disowned = self.lock().disowned.clone();
+        let disowned = self.state().wire.disowned.clone();
         let (mut orphaned, mut gone) = (Vec::new(), BTreeSet::new());
         self.log.read_local(&mut |replica| {
             orphaned = replica.left_locks(journal);
@@ -332,19 +350,18 @@ impl Shared {
                 }
             }
         });
-        self.lock().disowned.retain(|id| !gone.contains(id));
+        self.state().wire.disowned.retain(|id| !gone.contains(id));
         orphaned
     }
 
     /// The journals of the engines that use this manager.
     fn journals(&self) -> BTreeSet<ClusterId> {
-        self.lock().listeners.iter().filter_map(|listener| listener.journal()).collect()
+        self.driver.listeners().iter().filter_map(|listener| listener.journal()).collect()
     }
 
     /// Notifies the engines of the coordinations in their journals that hold orphaned locks.
     pub(super) fn notify_orphaned(&self) {
-        let listeners = self.lock().listeners.clone();
-        for listener in listeners {
+        for listener in self.driver.listeners() {
             let Some(journal) = listener.journal() else { continue };
             let left: BTreeSet<_> =
                 self.orphaned(&journal).into_iter().map(|(holder, _)| holder).collect();
@@ -356,52 +373,34 @@ impl Shared {
 
     /// Fails all waits and removes all locks. Returns the commands that still need to be proposed.
     pub(super) fn close(&self) -> Vec<PendingCommand> {
-        let mut state = self.lock();
-        state.is_closed = true;
-        let waits: Vec<WaitId> = state.waits.keys().copied().collect();
-        let mut pending = std::mem::take(&mut state.pending);
-        for wait in waits {
-            pending.push(PendingCommand::cancel_wait(wait));
-            state.refuse(wait, LockError::Closed);
-        }
+        let mut state = self.state();
+        let (waits, held) = state.client.close();
+        let mut pending = std::mem::take(&mut state.wire.pending);
+        self.flush(state);
+        pending.extend(waits.into_iter().map(PendingCommand::cancel_wait));
         // The locks of open coordinations are not released here. They end with the node's session,
         // or are taken over.
-        let held = std::mem::take(&mut state.held).into_iter();
-        let held = held.filter(|(_, held)| !held.outlives_session);
-        pending.extend(held.map(|(id, held)| PendingCommand::release(id, held.requester, None)));
+        let held = held.into_iter().filter(|(_, held)| held.request.journal.is_none());
+        pending
+            .extend(held.map(|(id, it)| PendingCommand::release(id, it.request.requester, None)));
         for reply in pending.iter_mut().filter_map(|pending| pending.reply.take()) {
-            state.notifications.push_back(Notification::Released(reply, Err(LockError::Closed)));
+            reply.send(Err(LockError::Closed));
         }
-        self.notify(state);
-        self.clock_wake.notify_one();
         pending
     }
-}
 
-fn acquire_command(id: WaitId, wait: &Wait) -> Command {
-    let first = &wait.requests[0];
-    Command::Acquire {
-        wait: id,
-        requester: first.requester.clone(),
-        wanted: wait.wanted(),
-        timeout: wait.timeout(),
-        lease: wait.lease(),
-        working_since: wait.requests.iter().filter_map(|request| request.working_since).min(),
-        is_protected: wait.requests.iter().any(|request| request.is_protected),
-        coordination: first.coordination.clone(),
-        journal: first.journal.clone().filter(|_| wait.outlives_session),
-    }
-}
-
-impl Shared {
     /// Releases grants that no request is waiting for. The mutex must be released before the
     /// replica is read, because the thread that installs a snapshot holds the replica's lock and
     /// needs the mutex.
-    pub(super) fn release_unwanted<'s>(&'s self, state: MutexGuard<'s, State>, grants: &[Grant]) {
+    pub(super) fn release_unwanted<'s>(
+        &'s self,
+        state: MutexGuard<'s, State<Self>>,
+        grants: &[Grant],
+    ) {
         // A waiting request can be granted and reported while its lost response is being cancelled.
-        let is_unwanted = |grant: &&Grant| !state.held.contains_key(&grant.lock_id);
+        let is_unwanted = |grant: &&Grant| state.client.lock(&grant.lock_id).is_none();
         let grants: Vec<_> = grants.iter().filter(is_unwanted).collect();
-        self.notify(state);
+        self.flush(state);
         if grants.is_empty() {
             return;
         }
@@ -420,24 +419,24 @@ impl Shared {
                 }
             }
         });
-        self.lock().disowned.extend(disowned);
+        self.state().wire.disowned.extend(disowned);
         self.enqueue(pending);
     }
 
     pub(super) fn enqueue(&self, pending: Vec<PendingCommand>) {
-        self.lock().pending.extend(pending);
+        self.state().wire.pending.extend(pending);
         self.send_pending();
     }
 
     /// Proposes the pending commands, unless a proposal is in flight.
     pub(super) fn send_pending(&self) {
-        let mut state = self.lock();
-        if state.is_sending || state.pending.is_empty() {
+        let mut state = self.state();
+        if state.wire.is_sending || state.wire.pending.is_empty() {
             return;
         }
-        state.is_sending = true;
-        state.retry_at = None;
-        let pending = std::mem::take(&mut state.pending);
+        state.wire.is_sending = true;
+        state.wire.retry_at = None;
+        let pending = std::mem::take(&mut state.wire.pending);
         drop(state);
         let commands = pending.iter().map(PendingCommand::command).collect();
         let itself = self.itself.clone();
@@ -461,26 +460,23 @@ impl Shared {
                 late = waits.flat_map(|it| replica.grants_of(self.log.instance(), it)).collect();
             });
         }
-        let mut state = self.lock();
-        state.is_sending = false;
+        let (mut state, mut replies) = (self.state(), Vec::new());
+        state.wire.is_sending = false;
         match answers {
             Ok(answers) => {
                 for (pending, answer) in pending.into_iter().zip(answers) {
-                    if let Some((lock_id, requester)) = pending.released() {
-                        state.remove_held(lock_id, requester);
-                        state.lost.remove(lock_id);
-                    }
-                    let is_done = answer == Answer::Yes || pending.may_be_applied;
-                    if let Some(reply) = pending.reply {
-                        state.notifications.push_back(Notification::Released(reply, Ok(is_done)));
-                    }
+                    let Some(lock) = pending.released() else { continue };
+                    let is_done =
+                        state.client.released(lock, answer == Answer::Yes, pending.may_be_applied);
+                    replies.extend(pending.reply.map(|reply| (reply, Ok(is_done))));
                 }
             }
             Err(ClusterError::Closed | ClusterError::Stopped { .. }) => {
-                for reply in pending.into_iter().filter_map(|pending| pending.reply) {
-                    state
-                        .notifications
-                        .push_back(Notification::Released(reply, Err(LockError::Closed)));
+                for pending in pending {
+                    if let Some((lock_id, requester)) = pending.released() {
+                        state.client.forget(lock_id, requester);
+                    }
+                    replies.extend(pending.reply.map(|reply| (reply, Err(LockError::Closed))));
                 }
             }
             Err(error) => {
@@ -489,16 +485,19 @@ impl Shared {
                     pending.may_be_applied |= may_be_applied;
                     pending
                 });
-                let later = std::mem::take(&mut state.pending);
-                state.pending = again.chain(later).collect();
-                state.retry_at = Some(monotonic() + PAUSE);
+                let later = std::mem::take(&mut state.wire.pending);
+                state.wire.pending = again.chain(later).collect();
+                state.wire.retry_at = Some(self.now() + PAUSE);
             }
         }
-        let is_due = !state.pending.is_empty() && state.retry_at.is_none();
+        let is_due = !state.wire.pending.is_empty() && state.wire.retry_at.is_none();
         self.release_unwanted(state, &late);
         if is_due {
             self.send_pending();
         }
-        self.clock_wake.notify_one();
+        self.driver.wake_timer();
+        for (reply, result) in replies {
+            reply.send(result);
+        }
     }
 }

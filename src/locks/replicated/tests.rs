@@ -472,3 +472,79 @@ fn an_open_coordination_keeps_its_lock_if_its_request_is_repeated() {
     let (a, b) = (world.process("a"), world.process("b"));
     orphan_contract::check((&*a.manager, || world.cluster.kill(&a.node)), &*b.manager, || ());
 }
+
+impl Process {
+    fn take_for(&self, lease: Duration) -> Grant {
+        let request = LockRequest { lease: Some(lease), ..lock_request("r", "one", None) };
+        receive(&self.acquire(request)).unwrap()
+    }
+
+    fn begin_renewal(&self, grant: &Grant, lease: Duration) -> Receiver<Result<bool, LockError>> {
+        let (sender, renewed) = channel();
+        self.manager.renew(&grant.lock_id, lease, Reply::new(move |it| sender.send(it).unwrap()));
+        renewed
+    }
+}
+
+fn sleep(time: Duration) {
+    PAUSED.with(|runtime| runtime.block_on(async { tokio::time::sleep(time).await }));
+}
+
+#[test]
+fn a_lease_that_a_renewal_has_shortened_is_reported_as_lost_when_it_expires() {
+    let world = World::new();
+    let a = world.process("a");
+    let held = a.take_for(LEASE * 10);
+    sleep(LEASE / 100);
+    assert!(receive(&a.begin_renewal(&held, LEASE / 100)).unwrap());
+    sleep(LEASE / 50);
+    assert_eq!(a.events.try_recv().as_deref(), Ok("one lost: its lease expired"));
+}
+
+#[test]
+fn a_renewal_that_is_confirmed_after_the_loss_was_reported_has_failed() {
+    let world = World::new();
+    let a = world.process("a");
+    let held = a.take_for(LEASE / 10);
+    world.cluster.hold_next_answer();
+    let renewed = a.begin_renewal(&held, LEASE);
+    assert_eq!(receive(&a.events), "one lost: its lease expired");
+    world.cluster.send_held_answer();
+    assert_eq!(receive(&renewed), Ok(false));
+}
+
+#[test]
+fn a_downgrade_that_is_confirmed_after_the_loss_was_reported_leaves_no_lock() {
+    let world = World::new();
+    let a = world.process("a");
+    let held = a.take_for(LEASE / 10);
+    world.cluster.hold_next_answer();
+    let (sender, changed) = channel();
+    let reply = Reply::new(move |it| sender.send(it).unwrap());
+    a.manager.downgrade(&held.lock_id, &requester("one"), LockMode::Shared, reply);
+    assert_eq!(receive(&a.events), "one lost: its lease expired");
+    world.cluster.send_held_answer();
+    assert_eq!(receive(&changed), Ok(None));
+    assert!(a.states("r").is_empty());
+}
+
+#[test]
+fn a_repeated_release_by_another_requester_has_released_nothing() {
+    let world = World::new();
+    let a = world.process("a");
+    let held = a.take("r", "one").unwrap();
+    world.cluster.lose_answers(1);
+    assert!(!a.release(&held, "two"));
+}
+
+#[test]
+fn a_grant_that_arrives_after_its_session_has_expired_is_not_reported() {
+    let world = World::new();
+    let a = world.process("a");
+    world.cluster.hold_next_answer();
+    let waiting = a.wait("r", "one");
+    world.cluster.cut_off("a", true);
+    sleep(LEASE * 2);
+    world.cluster.send_held_answer();
+    assert!(matches!(receive(&waiting), Err(LockError::Unavailable { .. })));
+}

@@ -14,6 +14,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::base::clock;
 use crate::base::tasks::SpawnBoxed;
+use crate::locks::client::Wire;
 use crate::locks::{LockRequest, WaitId};
 use crate::model::lock::{Grant, LockError, LockId};
 
@@ -64,7 +65,7 @@ impl Acquisition {
     pub(super) async fn run(
         self,
         mut cancelled: oneshot::Receiver<LockError>,
-    ) -> Result<Grant, LockError> {
+    ) -> Result<(), LockError> {
         loop {
             let session = tokio::select! {
                 biased;
@@ -76,11 +77,13 @@ impl Acquisition {
             let mut node = LockNode::new(server, &self.details, self.request.mode, tag);
             let outcome = self.attempt(&mut node, &session, &mut cancelled).await;
             let error = match outcome {
-                Outcome::Granted(granted) => match self.grant(&node, &session, granted) {
-                    Some(grant) => return Ok(grant),
+                Outcome::Granted(granted) => {
+                    if self.grant(&node, &session, granted) {
+                        return Ok(());
+                    }
                     // The request was cancelled just now, or the session ended.
-                    None => cancelled.try_recv().ok(),
-                },
+                    cancelled.try_recv().ok()
+                }
                 Outcome::Failed(AttemptError::Blocked) | Outcome::TimedOut => {
                     Some(self.timeout_error(&node, &session).await)
                 }
@@ -107,7 +110,7 @@ impl Acquisition {
         session: &Session,
         cancelled: &mut oneshot::Receiver<LockError>,
     ) -> Outcome {
-        self.shared.table.add_tag(&node.tag);
+        self.shared.state().wire.tags.insert(node.tag.clone());
         let is_blocked = node.is_blocked.subscribe();
         let tag = node.tag.clone();
         let may_wait = self.request.timeout.is_none_or(|timeout| !timeout.is_zero());
@@ -155,8 +158,8 @@ impl Acquisition {
         }
     }
 
-    fn grant(&self, node: &LockNode, session: &Arc<Session>, granted: Granted) -> Option<Grant> {
-        let LockRequest { resource, mode, requester, lease, .. } = &self.request;
+    fn grant(&self, node: &LockNode, session: &Arc<Session>, granted: Granted) -> bool {
+        let LockRequest { resource, mode, .. } = &self.request;
         let id = LockId::new(resource, *mode, granted.token);
         let grant = Grant {
             lock_id: id.clone(),
@@ -167,24 +170,18 @@ impl Acquisition {
             zk_path: Some(granted.path.clone()),
         };
         let held = HeldLock {
-            grant: grant.clone(),
+            grant,
             details: self.details.clone(),
             path: granted.path,
             persistent: node.persistent.clone(),
             tag: node.tag.clone(),
             session: session.clone(),
-            lease_until: lease.and_then(|lease| Instant::now().checked_add(lease)),
-            is_suspended: false,
         };
-        let is_leased = held.lease_until.is_some();
-        self.shared.table.grant(self.wait, &id, held).ok()?;
-        if is_leased {
-            self.shared.schedule_leases();
+        let is_granted = self.shared.grant(self.wait, held);
+        if let Some(watch) = granted.own_watch.filter(|_| is_granted) {
+            self.shared.watch_node(id, session.clone(), watch);
         }
-        if let Some(watch) = granted.own_watch {
-            self.shared.watch_node(id.clone(), requester.clone(), session.clone(), watch);
-        }
-        Some(grant)
+        is_granted
     }
 
     async fn timeout_error(&self, node: &LockNode, session: &Session) -> LockError {
@@ -210,7 +207,7 @@ impl Acquisition {
                 () = node.delete(&session) => {}
                 _ = session.ended() => {}
             }
-            shared.table.remove_tag(&tag);
+            shared.state().wire.tags.remove(&tag);
         });
         // If this times out, the deletion continues in the background.
         let _ = timeout(DELETE_TIMEOUT, deleting).await;

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use zookeeper_client::Error;
 
 use crate::base::clock;
+use crate::locks::client::Wire;
 use crate::model::lock::{Deadlock, LockError};
 
 use super::session::Session;
@@ -37,10 +38,10 @@ pub(super) async fn run(weak: Weak<SharedManager>, interval: Duration) {
             sleep(BATCH_DELAY).await;
         }
         let Some(shared) = weak.upgrade() else { return };
-        if shared.table.is_closed() {
+        if shared.state().client.is_closed() {
             return;
         }
-        if !shared.table.has_waits() {
+        if !shared.has_waits() {
             continue;
         }
         let started = Instant::now();
@@ -81,23 +82,22 @@ fn victims(
 ) -> Vec<Deadlock> {
     let now = clock::now();
     let cycles = snapshot::graph(snapshots, confirmed).resolve().into_iter();
-    let is_here = |deadlock: &Deadlock| {
-        !shared.table.waits_of(&deadlock.victim, &deadlock.resource).is_empty()
-    };
+    let is_here =
+        |deadlock: &Deadlock| !shared.waits_of(&deadlock.victim, &deadlock.resource).is_empty();
     cycles.filter_map(|cycle| cycle.deadlock(now)).filter(is_here).collect()
 }
 
 fn refuse(shared: &SharedManager, snapshots: &[QueueSnapshot], deadlock: Deadlock) {
-    let waits = shared.table.waits_of(&deadlock.victim, &deadlock.resource);
+    let waits = shared.waits_of(&deadlock.victim, &deadlock.resource);
     let mut is_refused = false;
     for (wait, tag) in waits {
         // A request that started after the snapshot is not part of this cycle.
         if snapshot::is_waiting(snapshots, &deadlock.victim, &tag) {
             let error = LockError::Deadlock(Box::new(deadlock.clone()));
-            is_refused |= shared.table.cancel(wait, error);
+            is_refused |= shared.state().wire.cancel(wait, error);
         }
     }
     if is_refused {
-        shared.record_deadlock(deadlock);
+        shared.step(|state| state.client.record_deadlock(deadlock, true));
     }
 }

@@ -3,7 +3,7 @@
 //! A request creates an ephemeral sequential node in its resource's container. `queue` determines
 //! from the node names which nodes hold the lock. `acquisition` drives a request to completion,
 //! `lock_node` manages its node, `grant` waits until that node is granted, and `queue_reads` lets
-//! requests share reads of a queue. `table` holds this process's locks and requests, and `shared`
+//! requests share reads of a queue. `table` has the nodes of this process's locks, and `shared`
 //! handles their release and loss. `session_manager` opens each `session` and detects when it ends,
 //! and `tunnel` encrypts its connections. `snapshot` reads all queues for status queries, and
 //! `detector` searches them for deadlocks. The driver's lock recipe is not used, because it leaks
@@ -35,12 +35,15 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::base::clock;
 use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::model::lock::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId,
 };
+use crate::protocol::lock_client::Standing;
 
 use self::acquisition::Acquisition;
 use self::node_data::as_millis_u64;
@@ -50,6 +53,7 @@ use self::session::{ErrorKind, describe};
 use self::shared::SharedManager;
 use self::snapshot::QueueSnapshot;
 use super::acquire_many::{AcquireMany, ParallelAttempt, SingleLocks};
+use super::client::{NO_WAIT, Wire};
 use super::downgrade;
 use super::shutdown::{Shutdown, ShutdownGuard, ShutdownSignal};
 use super::{LockListener, LockManager, LockReply, LockRequest, WaitForGraph, WaitId};
@@ -91,10 +95,12 @@ impl ZooKeeperLockManager {
     /// Fails all requests and starts closing the session.
     fn begin_shutdown(&self) {
         let Some(guard) = self.shutdown.begin() else { return };
-        self.shared.table.close();
-        self.shared.table.cancel_all(&LockError::Closed);
-        drop(self.shared.table.take_all(|_, _| true));
-        self.shared.wake_tasks();
+        self.shared.step(|state| {
+            // A task treats a dropped sender as the manager's closing.
+            state.wire.cancellations.clear();
+            state.client.close();
+        });
+        self.shared.wait_began.notify_one();
         if self.shared.releasing.load(Ordering::Acquire) == 0 {
             return self.shared.close_session(guard);
         }
@@ -190,30 +196,33 @@ impl SharedManager {
 struct SingleLockClient(Arc<SharedManager>);
 
 impl SingleLocks for SingleLockClient {
-    fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
-        let table = &self.0.table;
-        let wait = table.next_wait_id();
-        let Some(cancelled) = table.enter(wait, &request.resource, &request.requester) else {
-            reply.send(Err(LockError::Closed));
-            return wait;
-        };
+    fn acquire_one(&self, mut request: LockRequest, reply: LockReply<Grant>) -> WaitId {
+        request.working_since.get_or_insert_with(clock::now);
+        let (cancellation, cancelled) = oneshot::channel();
+        let begun = self.0.step(|state| {
+            let wait = state.client.begin(self.0.now(), request.clone(), reply)?;
+            state.wire.cancellations.insert(wait, cancellation);
+            Some(wait)
+        });
+        let Some(wait) = begun else { return NO_WAIT };
+        self.0.start_timer();
         let shared = self.0.clone();
         self.0.start(async move {
-            let answer = Acquisition::new(shared.clone(), wait, request).run(cancelled).await;
-            if answer.is_err() {
-                shared.table.leave(wait);
-            }
-            reply.send(answer);
-            // If the lock was granted while its session was suspended, report it as suspended too.
-            if let Some(session) = shared.sessions.live() {
-                session.wake_if_suspended();
-            }
+            let result = Acquisition::new(shared.clone(), wait, request).run(cancelled).await;
+            shared.step(|state| {
+                state.wire.cancellations.remove(&wait);
+                state.wire.blocked.remove(&wait);
+                if let Err(error) = result {
+                    state.client.fail(wait, error);
+                }
+            });
         });
         wait
     }
 
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
-        let Some(held) = self.0.table.take(lock_id, requester) else {
+        let held = table::take(&mut self.0.state(), lock_id, requester);
+        let Some(held) = held else {
             return reply.send(Ok(false));
         };
         let (shared, lock_id) = (self.0.clone(), lock_id.clone());
@@ -233,7 +242,7 @@ impl SingleLocks for SingleLockClient {
     }
 
     fn cancel_one(&self, wait: WaitId) {
-        self.0.table.cancel(wait, LockError::Cancelled);
+        self.0.state().wire.cancel(wait, LockError::Cancelled);
     }
 }
 
@@ -243,7 +252,7 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn listen(&self, listener: Arc<dyn LockListener>) {
-        self.shared.listen(listener);
+        self.shared.driver().listen(listener);
     }
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
@@ -265,14 +274,20 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn release_all(&self, requester: &RequesterId, reply: LockReply<usize>) {
-        let held = self.shared.table.take_all_of(requester, &LockError::Cancelled);
+        let held: Vec<_> = self.shared.step(|state| {
+            for wait in state.client.waits_of(requester) {
+                state.wire.cancel(wait, LockError::Cancelled);
+            }
+            let locks = state.client.locks_of(requester);
+            locks.iter().filter_map(|id| table::take(state, id, requester)).collect()
+        });
         self.shared.release_orphaned(requester);
         let shared = self.shared.clone();
         self.shared.handle.spawn_boxed(async move {
             let count = held.len();
             let releases: Vec<_> = held
                 .into_iter()
-                .map(|(_, held)| {
+                .map(|held| {
                     let (shared, release) = (shared.clone(), shared.begin_release(&held));
                     spawn_boxed(async move {
                         let deleted = shared.delete_node(&held).await;
@@ -300,11 +315,13 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn renew(&self, lock_id: &LockId, lease: Duration, reply: LockReply<bool>) {
-        let until = Instant::now().checked_add(lease);
-        let renewed =
-            until.and_then(|until| self.shared.table.renew(lock_id, until, as_millis_u64(lease)));
+        let renewed = self.shared.step(|state| {
+            state.client.lock(lock_id).filter(|held| held.data.session.is_alive())?;
+            let held = state.client.renewed(lock_id, self.shared.now(), lease)?;
+            held.details.lease_ms = Some(as_millis_u64(lease));
+            Some((held.session.clone(), held.path.clone(), held.details.clone()))
+        });
         let Some((session, path, mut details)) = renewed else { return reply.send(Ok(false)) };
-        self.shared.schedule_leases();
         details.token = LockId::parse(lock_id.as_str()).map(|(_, _, token)| token);
         let (shared, lock_id) = (self.shared.clone(), lock_id.clone());
         self.shared.handle.spawn_boxed(async move {
@@ -315,7 +332,9 @@ impl LockManager for ZooKeeperLockManager {
             };
             reply.send(match written {
                 // The lock may have been lost or released in the meantime.
-                Ok(is_there) => Ok(is_there && shared.table.is_held(&lock_id)),
+                Ok(is_there) => {
+                    Ok(is_there && shared.state().client.standing(&lock_id) == Some(Standing::Held))
+                }
                 Err(error) => Err(shared.sessions.server.unavailable(&describe(&error))),
             });
         });
@@ -328,22 +347,10 @@ impl LockManager for ZooKeeperLockManager {
         mode: LockMode,
         reply: LockReply<Option<Grant>>,
     ) {
-        if let Err(error) = downgrade::check(lock_id, mode) {
-            return reply.send(Err(error));
-        }
         // A multi-op transaction cannot be used, because it does not return the transaction id that
         // serves as the token.
-        match self.shared.table.downgrade_request(lock_id, requester, mode) {
-            Some(request) => {
-                downgrade::acquire_then_release(
-                    self.single.clone(),
-                    lock_id.clone(),
-                    request,
-                    reply,
-                );
-            }
-            None => reply.send(Ok(None)),
-        }
+        let manager = (&*self.shared, self.single.clone() as _);
+        downgrade::acquire_then_release(manager, (lock_id, requester), mode, reply);
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {
@@ -365,11 +372,13 @@ impl LockManager for ZooKeeperLockManager {
     }
 
     fn held_here(&self) -> Vec<(Grant, RequesterId)> {
-        self.shared.table.grants()
+        let state = self.shared.state();
+        let held = state.client.locks().filter(|(_, held)| held.standing == Standing::Held);
+        held.map(|(_, held)| (held.data.grant.clone(), held.request.requester.clone())).collect()
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {
-        self.shared.deadlocks()
+        self.shared.state().client.deadlocks()
     }
 
     fn close(&self) {

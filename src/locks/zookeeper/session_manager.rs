@@ -10,8 +10,7 @@
 //! cannot cause the session to expire. Notifications and the audit run on the shared runtime.
 //!
 //! Invariants: at most one session is in use. The listener is notified of a session's end exactly
-//! once, after the session has stopped granting locks. A single task reports suspension and
-//! resumption, in order.
+//! once, after the session has stopped granting locks. A single task suspends and resumes it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -45,11 +44,8 @@ pub(super) trait SessionListener: Send + Sync + 'static {
     /// The session ended, and its locks are lost.
     fn session_ended(&self, session: &Session, reason: &str);
 
-    /// The session was suspended, or granted a lock while suspended.
-    fn session_suspended(&self, session: &Session);
-
-    /// The session is valid again.
-    fn session_resumed(&self, session: &Session);
+    /// The session was suspended, or is valid again.
+    fn suspension_changed(&self, session: &Session);
 
     /// Compares the session's nodes on the server with the expected ones.
     fn audit(&self, session: &Arc<Session>) -> impl Future<Output = ()> + Send;
@@ -339,8 +335,6 @@ async fn watch_session<O: SessionListener>(manager: &Weak<SessionManager<O>>, se
                 let is_connected = states.peek_state() == SessionState::SyncConnected;
                 if is_connected && Instant::now() < session.suspend_at() {
                     resume(manager, session);
-                } else {
-                    notify_listener(manager, |listener| listener.session_suspended(session));
                 }
             }
             () = sleep_until(wake_at.into()) => {
@@ -371,13 +365,13 @@ fn notify_listener<O: SessionListener>(manager: &Weak<SessionManager<O>>, notify
 fn suspend<O: SessionListener>(manager: &Weak<SessionManager<O>>, session: &Session, why: &str) {
     tracing::warn!(why, "the ZooKeeper session is suspended");
     session.suspend(true);
-    notify_listener(manager, |listener| listener.session_suspended(session));
+    notify_listener(manager, |listener| listener.suspension_changed(session));
 }
 
 fn resume<O: SessionListener>(manager: &Weak<SessionManager<O>>, session: &Session) {
     tracing::info!("the ZooKeeper session has resumed");
     session.suspend(false);
-    notify_listener(manager, |listener| listener.session_resumed(session));
+    notify_listener(manager, |listener| listener.suspension_changed(session));
 }
 
 /// Waits for any response from the server. A permission error counts as a response.

@@ -1,25 +1,25 @@
-//! State shared by a manager's tasks, and the handling of held locks: release, loss, lease expiry
-//! and the audit.
+//! State shared by a manager's tasks, and the handling of held locks: release, loss and the audit.
 //!
 //! Invariants: a lock is removed from the table before its node is touched, so it is ended by
-//! exactly one of release, loss and lease expiry. No mutex is held while listeners are called.
+//! exactly one of release, loss and lease expiry.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::sleep_until;
 use zookeeper_client::EventType;
 
 use super::path::ChildName;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::locks::{LockListener, WaitId};
+use crate::locks::WaitId;
+use crate::locks::client::{Driver, State, Wire, run_timer};
 use crate::model::ids::ClusterId;
-use crate::model::lock::{Deadlock, LockError, LockId, RequesterId};
+use crate::model::lock::{Grant, LockError, LockId, RequesterId, ResourceId};
+use crate::protocol::lock_client::{Command, Standing, Timeouts};
 
 use super::detector;
 use super::grant::Watch;
@@ -29,16 +29,12 @@ use super::session_manager::{SessionListener, SessionManager};
 use super::snapshot;
 use super::table::{HeldLock, Table};
 
-const DEADLOCKS_MAX: usize = 100;
-
 pub(super) struct SharedManager {
     pub(super) sessions: Arc<SessionManager<SharedManager>>,
-    pub(super) table: Table,
+    driver: Driver<Self>,
+    itself: Weak<Self>,
     pub(super) handle: Handle,
     pub(super) wait_began: Arc<Notify>,
-    leases_changed: Arc<Notify>,
-    listeners: RwLock<Vec<Arc<dyn LockListener>>>,
-    deadlocks: Mutex<VecDeque<Deadlock>>,
     /// The prefix of all of this manager's tags.
     instance: String,
     tags: AtomicU64,
@@ -47,7 +43,7 @@ pub(super) struct SharedManager {
     /// The number of persistent node deletions that the server has not acknowledged yet.
     pub(super) releasing: AtomicUsize,
     has_detector: AtomicBool,
-    has_lease_task: AtomicBool,
+    has_timer: AtomicBool,
 }
 
 /// Tracks the release of a persistent node, which closing the session would not delete.
@@ -66,19 +62,17 @@ impl SharedManager {
             message: format!("could not generate a random id for the lock manager: {error}"),
         })?;
         Ok(Arc::new_cyclic(|weak: &Weak<Self>| Self {
+            driver: Driver::new(server.label(), Timeouts::Adapter, WaitId(1), Table::default()),
+            itself: weak.clone(),
             sessions: Arc::new(SessionManager::new(server, handle.clone(), weak.clone())),
-            table: Table::default(),
             handle,
             wait_began: Arc::default(),
-            leases_changed: Arc::default(),
-            listeners: RwLock::default(),
-            deadlocks: Mutex::default(),
             instance: format!("{instance:016x}"),
             tags: AtomicU64::new(0),
             left: Mutex::default(),
             releasing: AtomicUsize::new(0),
             has_detector: AtomicBool::new(false),
-            has_lease_task: AtomicBool::new(false),
+            has_timer: AtomicBool::new(false),
         }))
     }
 
@@ -86,14 +80,10 @@ impl SharedManager {
         format!("{}{:x}", self.instance, self.tags.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(super) fn listen(&self, listener: Arc<dyn LockListener>) {
-        self.listeners.write().unwrap_or_else(PoisonError::into_inner).push(listener);
-    }
-
-    fn notify(&self, notify: impl Fn(&dyn LockListener)) {
-        let listeners = self.listeners.read().unwrap_or_else(PoisonError::into_inner).clone();
-        for listener in listeners {
-            notify(listener.as_ref());
+    /// Starts the timer on first use.
+    pub(super) fn start_timer(&self) {
+        if !self.has_timer.swap(true, Ordering::AcqRel) {
+            self.handle.spawn_boxed(run_timer(self.itself.clone()));
         }
     }
 
@@ -106,22 +96,11 @@ impl SharedManager {
             let interval = options.detection_interval;
             self.handle.spawn_boxed(detector::run(Arc::downgrade(self), interval));
         }
-        if self.table.note_waiting(wait, tag) {
+        let State { client, wire, .. } = &mut *self.state();
+        wire.blocked.insert(wait, tag.to_owned());
+        if client.wait(wait).is_some_and(|it| !client.locks_of(&it.request.requester).is_empty()) {
             self.wait_began.notify_one();
         }
-    }
-
-    /// Records a deadlock whose victim was rejected in this process, and notifies the listeners.
-    pub(super) fn record_deadlock(&self, deadlock: Deadlock) {
-        self.notify(|listener| listener.deadlock(&deadlock));
-        let mut deadlocks = lock(&self.deadlocks);
-        deadlocks.truncate(DEADLOCKS_MAX - 1);
-        deadlocks.push_front(deadlock);
-    }
-
-    pub(super) fn deadlocks(&self) -> Vec<Deadlock> {
-        let deadlocks = lock(&self.deadlocks);
-        deadlocks.iter().cloned().collect()
     }
 
     /// Deletes the node of a released lock. Returns true once the server has acknowledged it, or
@@ -141,7 +120,7 @@ impl SharedManager {
             self.remember_orphaned(held);
             self.release_orphaned(&held.details.requester);
         }
-        self.table.remove_tag(&held.tag);
+        self.state().wire.tags.remove(&held.tag);
         deleted.map_err(|error| self.sessions.server.unavailable(&describe(&error)))
     }
 
@@ -190,27 +169,25 @@ impl SharedManager {
             by_journal.entry(journal).or_default().insert(details.requester.clone());
             lock(&self.left).entry(details.requester).or_default().insert(path);
         }
-        self.notify(|listener| {
+        for listener in self.driver.listeners() {
             if let Some(left) = listener.journal().and_then(|journal| by_journal.get(&journal)) {
                 listener.left(&left.iter().cloned().collect::<Vec<_>>());
             }
-        });
+        }
     }
 
-    fn notify_lost(&self, id: &LockId, held: &HeldLock, reason: &str) {
-        self.remember_orphaned(held);
-        self.table.remove_tag(&held.tag);
-        self.notify(|listener| listener.lost(id, &held.details.requester, reason));
+    /// Reports a lock whose node is gone. One whose lease has expired is being released already.
+    fn lose(&self, state: &mut State<Self>, id: &LockId, reason: &str) {
+        if state.client.standing(id) == Some(Standing::Held)
+            && let Some(held) = state.client.lose(id, reason)
+        {
+            self.remember_orphaned(&held.data);
+            state.wire.tags.remove(&held.data.tag);
+        }
     }
 
     /// Watches the node of a held lock. A watch exists only if the request had to wait.
-    pub(super) fn watch_node(
-        self: &Arc<Self>,
-        id: LockId,
-        requester: RequesterId,
-        session: Arc<Session>,
-        watch: Watch,
-    ) {
+    pub(super) fn watch_node(self: &Arc<Self>, id: LockId, session: Arc<Session>, watch: Watch) {
         let shared = Arc::downgrade(self);
         self.handle.spawn_boxed(async move {
             tokio::select! {
@@ -220,111 +197,66 @@ impl SharedManager {
                 // The task that ended the session reports all of its locks as lost.
                 _ = session.ended() => return,
             }
-            if let Some(shared) = shared.upgrade()
-                && let Some(held) = shared.table.take(&id, &requester)
-            {
-                shared.notify_lost(&id, &held, "its node was deleted");
+            if let Some(shared) = shared.upgrade() {
+                shared.step(|state| shared.lose(state, &id, "its node was deleted"));
             }
         });
     }
-
-    /// Ensures that a new or renewed lease expires on time.
-    pub(super) fn schedule_leases(self: &Arc<Self>) {
-        if !self.has_lease_task.swap(true, Ordering::AcqRel) {
-            self.handle
-                .spawn_boxed(expire_leases(Arc::downgrade(self), self.leases_changed.clone()));
-        }
-        self.leases_changed.notify_one();
-    }
-
-    fn end_expired_leases(self: &Arc<Self>) {
-        for (id, held) in self.table.take_expired_leases(Instant::now()) {
-            // Report the loss before deleting the node, and so before another requester can be
-            // granted the lock.
-            self.notify(|listener| {
-                listener.lost(&id, &held.details.requester, "its lease expired");
-            });
-            let shared = self.clone();
-            self.handle.spawn_boxed(async move {
-                if let Err(error) = shared.delete_node(&held).await {
-                    tracing::warn!(
-                        %error,
-                        "could not delete the ZooKeeper node of a lock whose lease expired"
-                    );
-                }
-            });
-        }
-    }
-
-    /// Wakes waiting tasks, so that they notice the shutdown.
-    pub(super) fn wake_tasks(&self) {
-        self.wait_began.notify_one();
-        self.leases_changed.notify_one();
-    }
 }
 
-async fn expire_leases(weak: Weak<SharedManager>, changed: Arc<Notify>) {
-    loop {
-        let Some(shared) = weak.upgrade() else { return };
-        if shared.table.is_closed() {
-            return;
-        }
-        let next = shared.table.next_lease_expiry();
-        drop(shared);
-        match next {
-            Some(until) => tokio::select! {
-                () = changed.notified() => {}
-                () = sleep_until(until.into()) => {}
-            },
-            None => changed.notified().await,
-        }
-        if let Some(shared) = weak.upgrade() {
-            shared.end_expired_leases();
-        }
+impl Wire for SharedManager {
+    type Granted = Grant;
+    type Data = HeldLock;
+    type State = Table;
+
+    fn driver(&self) -> &Driver<Self> {
+        &self.driver
+    }
+
+    /// The task of a request sends and withdraws it, so this only releases expired leases.
+    fn send(&self, _: &ResourceId, command: Command) {
+        let Command::Release(id, requester) = command else { return };
+        let held = self.state().client.forget(&id, &requester);
+        let (Some(held), Some(shared)) = (held, self.itself.upgrade()) else { return };
+        self.handle.spawn_boxed(async move {
+            if let Err(error) = shared.delete_node(&held.data).await {
+                tracing::warn!(
+                    %error,
+                    "could not delete the ZooKeeper node of a lock whose lease expired"
+                );
+            }
+        });
     }
 }
 
 impl SessionListener for SharedManager {
     fn session_ended(&self, session: &Session, reason: &str) {
-        let lost = self.table.take_all(|_, held| held.session.number == session.number);
-        for (id, held) in lost {
-            self.notify_lost(&id, &held, reason);
-        }
+        let lost = self.held_paths(session);
+        self.step(|state| lost.iter().for_each(|(id, _)| self.lose(state, id, reason)));
     }
 
-    fn session_suspended(&self, session: &Session) {
-        for (id, requester, until) in self.table.set_suspended(session, true) {
-            self.notify(|listener| listener.suspended(&id, &requester, until));
-        }
-    }
-
-    fn session_resumed(&self, session: &Session) {
-        for (id, requester, _) in self.table.set_suspended(session, false) {
-            self.notify(|listener| listener.resumed(&id, &requester));
-        }
+    fn suspension_changed(&self, session: &Session) {
+        self.step(|state| {
+            self.update_validity(state, session);
+            state.client.notify_suspension(self.now());
+        });
     }
 
     async fn audit(&self, session: &Arc<Session>) {
-        if self.table.has_waits() {
+        if self.has_waits() {
             self.notify_orphaned(session).await;
         }
-        let held = self.table.held_paths(session);
+        let held = self.held_paths(session);
         let root = &self.sessions.server.root;
         let Ok(existing) = session.client.list_ephemerals(root).await else { return };
         let existing: std::collections::HashSet<String> = existing.into_iter().collect();
-        for (id, path) in held {
-            if existing.contains(&path) {
-                continue;
-            }
-            let gone = self.table.take_all(|other, held| *other == id && held.path == path);
-            for (id, held) in gone {
-                self.notify_lost(&id, &held, "its node no longer exists");
-            }
+        for (id, _) in held.iter().filter(|(_, path)| !existing.contains(path)) {
+            self.step(|state| self.lose(state, id, "its node no longer exists"));
         }
         for path in existing {
             let name = path.rsplit('/').next().and_then(ChildName::parse);
             let is_orphan = name.is_some_and(|name| {
-                name.tag.starts_with(&self.instance) && !self.table.has_tag(&name.tag)
+                name.tag.starts_with(&self.instance) && !self.state().wire.tags.contains(&name.tag)
             });
             // No need to retry: the next audit finds the node again.
             if is_orphan && session.client.delete(&path, None).await.is_ok() {

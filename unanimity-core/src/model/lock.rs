@@ -17,6 +17,10 @@ use super::time::Timestamp;
 /// The maximum length of a resource name, in characters.
 pub const RESOURCE_CHARACTERS_MAX: usize = 256;
 
+/// The message for a request with a lease of zero.
+pub(crate) const ZERO_LEASE: &str =
+    "a lease must be longer than zero; use None for a lock that never expires";
+
 /// The mode of a lock.
 ///
 /// The compatibility matrix is from Gray, Lorie, Putzolu and Traiger, "Granularity of Locks and
@@ -224,6 +228,12 @@ pub struct Grant {
     pub fencing_token: u64,
     /// The path of the ZooKeeper node, if any.
     pub zk_path: Option<String>,
+}
+
+impl AsRef<[Self]> for Grant {
+    fn as_ref(&self) -> &[Self] {
+        std::slice::from_ref(self)
+    }
 }
 
 /// Proof of holding a lock. The holder passes it to a store, so that the store can reject writes

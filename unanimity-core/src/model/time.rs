@@ -19,6 +19,8 @@ pub struct Timestamp(pub i64);
 impl Timestamp {
     /// The earliest possible time, for a deadline that has always passed.
     pub const PAST: Self = Self(i64::MIN);
+    /// The latest possible time, for a deadline that never passes.
+    pub const NEVER: Self = Self(i64::MAX);
 
     /// The time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Self) -> Duration {

@@ -62,6 +62,7 @@ pub mod footprint;
 mod input;
 pub mod key_order;
 mod lifecycle;
+pub mod lock_client;
 pub mod lock_plan;
 pub mod lock_table;
 pub mod replica;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::queue::{Holder, OwnLock, Rank, Waiter};
 use super::registry::Slot;
 use super::{AcquireRequest, Answer, Effect, LockTable, Rule, State, Timer};
-use crate::model::lock::{Grant, LockError, LockId, LockMode, WaitId};
+use crate::model::lock::{Grant, LockError, LockId, LockMode, WaitId, ZERO_LEASE};
 use crate::model::time::Timestamp;
 
 /// The result of checking a request against the queue.
@@ -251,8 +251,7 @@ impl LockTable {
 
 fn check(request: &AcquireRequest<'_>) -> Result<(), LockError> {
     if request.lease == Some(Duration::ZERO) {
-        let message = "a lease must be longer than zero; use None for a lock that never expires";
-        return Err(LockError::Invalid { message: message.to_owned() });
+        return Err(LockError::Invalid { message: ZERO_LEASE.to_owned() });
     }
     Ok(())
 }
