@@ -1,23 +1,23 @@
 //! Adapts a user's own lock manager. Only the three methods of the interface are called.
 //!
-//! The adapter tracks what the interface cannot report: the locks held through it, cancelled
-//! requests and known deadlocks. Invariants: every request gets exactly one reply. A lock is
-//! released if it is granted after its request was cancelled, or together with one that was not
+//! `protocol::lock_client` tracks what the interface cannot report: the locks held through it,
+//! cancelled requests and known deadlocks. Invariants: every request gets exactly one reply. A lock
+//! is released if it is granted after its request was cancelled, or together with one that was not
 //! granted.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use pyo3::prelude::*;
+use unanimity::base::clock;
 use unanimity::base::reply::Reply;
 use unanimity::locks::acquire_many::{AcquireMany, SingleLocks};
+use unanimity::locks::client::{Driver, NO_WAIT, Wire};
 use unanimity::locks::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockRequest,
-    RequesterId, ResourceId, WaitForGraph, WaitId,
+    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockReply,
+    LockRequest, RequesterId, ResourceId, WaitForGraph, WaitId,
 };
-use unanimity::model::time::Timestamp;
+use unanimity::protocol::lock_client::{Command, Timeouts, Validity, Verdict};
 
 use super::interface;
 use crate::bridge::{Item, Shared};
@@ -30,7 +30,6 @@ const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 const GRACE: Duration = Duration::from_secs(2);
 /// The timeout for a release or a status query.
 const SHORT_WAIT: Duration = Duration::from_secs(30);
-const DEADLOCKS_MAX: usize = 100;
 
 pub(crate) struct PythonLocks {
     inner: Arc<SharedLocks>,
@@ -43,20 +42,7 @@ struct SharedLocks {
     release: Arc<Method>,
     status: Arc<Method>,
     own: Weak<SharedLocks>,
-    waits: Mutex<HashMap<u64, Reply<Result<Grant, LockError>>>>,
-    next_wait: AtomicU64,
-    held: Mutex<BTreeMap<LockId, RequesterId>>,
-    found: Mutex<VecDeque<Deadlock>>,
-    listeners: Mutex<Vec<Arc<dyn LockListener>>>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
+    driver: Driver<Self>,
 }
 
 impl PythonLocks {
@@ -71,12 +57,9 @@ impl PythonLocks {
             release,
             status,
             own: Weak::clone(own),
-            waits: Mutex::default(),
-            next_wait: AtomicU64::new(0),
-            held: Mutex::default(),
-            found: Mutex::default(),
-            listeners: Mutex::default(),
+            driver: Driver::new(owner.to_owned(), Timeouts::Adapter, WaitId(1), ()),
         });
+        inner.step(|state| state.client.renew_session(Validity::FOREVER));
         Ok(Self { inner, many: AcquireMany::default() })
     }
 }
@@ -88,55 +71,82 @@ impl SharedLocks {
         self.bridge.push(Item::Call(Call { method, argument, attachment, timeout, reply }));
     }
 
-    fn request(&self, request: LockRequest, reply: Reply<Result<Grant, LockError>>) -> WaitId {
-        let id = self.next_wait.fetch_add(1, Ordering::Relaxed);
-        locked(&self.waits).insert(id, reply);
-        let wait = request.timeout.unwrap_or(NO_TIMEOUT);
-        let (names, own) = (request.clone(), Weak::clone(&self.own));
-        let pending = PendingAcquire { own, id, request: Some(request), started_at: now() };
+    fn finish(&self, id: WaitId, requester: &RequesterId, answer: Result<Grant, LockError>) {
+        let verdict = self.step(|state| match answer {
+            Ok(grant) => state.client.granted(self.now(), id, (grant, ()), self.now()),
+            Err(error) => {
+                if let LockError::Deadlock(deadlock) = &error {
+                    state.client.record_deadlock((**deadlock).clone(), true);
+                }
+                state.client.fail(id, error);
+                Verdict::Accepted
+            }
+        });
+        // The request was cancelled in the meantime.
+        if let Verdict::Unknown(grant) = verdict {
+            self.release_unused(&grant.lock_id, requester);
+        }
+    }
+
+    fn release_unused(&self, lock_id: &LockId, requester: &RequesterId) {
+        let shown = lock_id.clone();
+        let callback = Reply::new(move |answer: Result<bool, LockError>| {
+            if let Err(error) = answer {
+                tracing::warn!("could not release lock {shown}: {error}");
+            }
+        });
+        self.release_one(lock_id, requester, callback);
+    }
+}
+
+impl Wire for SharedLocks {
+    type Granted = Grant;
+    type Data = ();
+    type State = ();
+
+    fn driver(&self) -> &Driver<Self> {
+        &self.driver
+    }
+
+    /// The interface can neither repeat nor cancel a request.
+    fn send(&self, _: &ResourceId, command: Command) {
+        if let Command::Release(lock_id, requester) = command {
+            self.release_unused(&lock_id, &requester);
+        }
+    }
+}
+
+impl SingleLocks for SharedLocks {
+    fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
+        // The interface has no leases.
+        let request = LockRequest { lease: None, ..request };
+        let begun = self.step(|state| state.client.begin(self.now(), request.clone(), reply));
+        let Some(id) = begun else { return NO_WAIT };
+        let (wait, started_at) = (request.timeout.unwrap_or(NO_TIMEOUT), clock::now());
+        let (names, own, requester) =
+            (request.clone(), self.own.clone(), request.requester.clone());
+        // If the call is dropped, this reports a lost response.
+        let finish = Reply::new(move |answer| {
+            if let Some(inner) = own.upgrade() {
+                inner.finish(id, &requester, answer);
+            }
+        });
         self.call(
             &self.acquire,
             Argument::Made(Box::new(move |py| interface::acquire_arguments(py, &names, wait))),
             wait,
-            CallReply::Callback(Box::new(move |answer| pending.complete(answer))),
+            CallReply::Callback(Box::new(move |answer| {
+                finish.send(match answer {
+                    Ok(answer) => interface::grant_of(answer, &request, started_at, clock::now()),
+                    Err(message) => Err(interface::unavailable(message)),
+                });
+            })),
         );
-        WaitId(id)
+        id
     }
 
-    fn finish(&self, id: u64, requester: &RequesterId, answer: Result<Grant, LockError>) {
-        if let Err(LockError::Deadlock(deadlock)) = &answer {
-            self.note(deadlock);
-        }
-        if let Ok(grant) = &answer {
-            locked(&self.held).insert(grant.lock_id.clone(), requester.clone());
-        }
-        let reply = locked(&self.waits).remove(&id);
-        match (reply, answer) {
-            (Some(reply), answer) => reply.send(answer),
-            // The request was cancelled in the meantime.
-            (None, Ok(grant)) => self.release_unused(&grant.lock_id, requester),
-            (None, Err(_)) => {}
-        }
-    }
-
-    fn note(&self, deadlock: &Deadlock) {
-        let mut found = locked(&self.found);
-        found.push_front(deadlock.clone());
-        found.truncate(DEADLOCKS_MAX);
-        drop(found);
-        let listeners = locked(&self.listeners).clone();
-        for listener in &listeners {
-            listener.deadlock(deadlock);
-        }
-    }
-
-    fn call_release(
-        &self,
-        lock_id: &LockId,
-        requester: &RequesterId,
-        reply: Reply<Result<bool, LockError>>,
-    ) {
-        locked(&self.held).remove(lock_id);
+    fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
+        self.state().client.forget(lock_id, requester);
         let names = (lock_id.to_string(), requester.to_string());
         self.call(
             &self.release,
@@ -151,68 +161,9 @@ impl SharedLocks {
         );
     }
 
-    fn release_unused(&self, lock_id: &LockId, requester: &RequesterId) {
-        let shown = lock_id.clone();
-        let callback = Reply::new(move |answer: Result<bool, LockError>| {
-            if let Err(error) = answer {
-                tracing::warn!("could not release lock {shown}: {error}");
-            }
-        });
-        self.call_release(lock_id, requester, callback);
-    }
-}
-
-/// An in-flight call to `acquire_lock`. If its response is lost, the request fails.
-struct PendingAcquire {
-    own: Weak<SharedLocks>,
-    id: u64,
-    request: Option<LockRequest>,
-    started_at: Timestamp,
-}
-
-impl PendingAcquire {
-    fn complete(mut self, answer: Result<&Bound<'_, PyAny>, String>) {
-        let (Some(request), Some(inner)) = (self.request.take(), self.own.upgrade()) else {
-            return;
-        };
-        let answer = match answer {
-            Ok(answer) => interface::grant_of(answer, &request, self.started_at, now()),
-            Err(message) => Err(interface::unavailable(message)),
-        };
-        inner.finish(self.id, &request.requester, answer);
-    }
-}
-
-impl Drop for PendingAcquire {
-    fn drop(&mut self) {
-        // Dropping a reply reports a lost response.
-        if let (Some(_), Some(inner)) = (self.request.take(), self.own.upgrade()) {
-            let lost = locked(&inner.waits).remove(&self.id);
-            drop(lost);
-        }
-    }
-}
-
-impl SingleLocks for SharedLocks {
-    fn acquire_one(&self, request: LockRequest, reply: Reply<Result<Grant, LockError>>) -> WaitId {
-        self.request(request, reply)
-    }
-
-    fn release_one(
-        &self,
-        lock_id: &LockId,
-        requester: &RequesterId,
-        reply: Reply<Result<bool, LockError>>,
-    ) {
-        self.call_release(lock_id, requester, reply);
-    }
-
     /// The call itself keeps running. If it acquires the lock, the lock is released.
-    fn cancel_one(&self, WaitId(id): WaitId) {
-        let reply = locked(&self.waits).remove(&id);
-        if let Some(reply) = reply {
-            reply.send(Err(LockError::Cancelled));
-        }
+    fn cancel_one(&self, wait: WaitId) {
+        self.step(|state| state.client.fail(wait, LockError::Cancelled));
     }
 }
 
@@ -223,11 +174,11 @@ impl LockManager for PythonLocks {
     }
 
     fn listen(&self, listener: Arc<dyn LockListener>) {
-        locked(&self.inner.listeners).push(listener);
+        self.inner.driver.listen(listener);
     }
 
     fn acquire(&self, request: LockRequest, reply: Reply<Result<Grant, LockError>>) -> WaitId {
-        self.inner.request(request, reply)
+        self.inner.acquire_one(request, reply)
     }
 
     fn acquire_many(
@@ -250,13 +201,16 @@ impl LockManager for PythonLocks {
         requester: &RequesterId,
         reply: Reply<Result<bool, LockError>>,
     ) {
-        self.inner.call_release(lock_id, requester, reply);
+        self.inner.release_one(lock_id, requester, reply);
     }
 
     fn release_all(&self, requester: &RequesterId, reply: Reply<Result<usize, LockError>>) {
-        let held = locked(&self.inner.held).clone();
-        let own: Vec<LockId> =
-            held.into_iter().filter(|(_, holder)| holder == requester).map(|(id, _)| id).collect();
+        let own = self.inner.step(|state| {
+            for wait in state.client.waits_of(requester) {
+                state.client.fail(wait, LockError::Cancelled);
+            }
+            state.client.locks_of(requester)
+        });
         for lock_id in &own {
             self.inner.release_unused(lock_id, requester);
         }
@@ -265,7 +219,7 @@ impl LockManager for PythonLocks {
 
     /// The interface has no leases, so a held lock stays held.
     fn renew(&self, lock_id: &LockId, _lease: Duration, reply: Reply<Result<bool, LockError>>) {
-        let is_held = locked(&self.inner.held).contains_key(lock_id);
+        let is_held = self.inner.state().client.lock(lock_id).is_some();
         reply.send(Ok(is_held));
     }
 
@@ -292,14 +246,11 @@ impl LockManager for PythonLocks {
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {
-        locked(&self.inner.found).iter().cloned().collect()
+        self.inner.state().client.deadlocks()
     }
 
     /// The manager belongs to the user, so this only fails the pending requests.
     fn close(&self) {
-        let waits = std::mem::take(&mut *locked(&self.inner.waits));
-        for (_, reply) in waits {
-            reply.send(Err(LockError::Closed));
-        }
+        self.inner.step(|state| state.client.close());
     }
 }
