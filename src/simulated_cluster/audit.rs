@@ -19,7 +19,7 @@ use super::bugs::Bug;
 use super::monitor::SharedMonitor;
 use crate::consensus::raft::simulated::{AppliedEntry, Auditor};
 use crate::model::ids::InstanceId;
-use crate::model::lock::{Grant, LockId, LockInfo, LockMode, RequesterId, ResourceId, WaitId};
+use crate::model::lock::{Grant, LockInfo, LockMode, RequesterId, ResourceId, WaitId};
 use crate::model::outcome::Decision;
 use crate::model::record::Record;
 use crate::model::time::Timestamp;
@@ -46,8 +46,6 @@ struct AuditState {
     /// When each node applied its last entry, by its wall clock.
     last_applied_at: BTreeMap<InstanceId, Timestamp>,
     tokens: BTreeSet<(ResourceId, u64)>,
-    /// The mode in which each lock was granted.
-    granted: BTreeMap<LockId, LockMode>,
     waits: BTreeMap<(InstanceId, WaitId), Wanted>,
 }
 
@@ -83,11 +81,6 @@ fn ended(effects: &[Effect]) -> Vec<InstanceId> {
 impl Audit {
     pub(super) fn new(monitor: SharedMonitor, bug: Option<Bug>) -> Self {
         Self { monitor, bug, state: RefCell::default() }
-    }
-
-    /// Whether an applied entry granted this lock.
-    pub(super) fn was_granted(&self, lock_id: &LockId) -> bool {
-        self.state.borrow().granted.contains_key(lock_id)
     }
 
     /// Compares an entry with the first node's copy. Returns true if this is the first node.
@@ -174,11 +167,11 @@ impl Audit {
 
     /// Checks that a crashed process's locks pass to the process that adopts its coordination.
     fn check_undelivered(&self, replica: &Replica) {
-        let delivered = self.monitor.lock().delivered.clone();
+        let prepared = self.monitor.lock().prepared.clone();
         let is_undelivered = |open: &&Arc<Coordination>| {
             let id = &open.request.id;
             let decision = replica.decision(id).map(|standing| standing.decision);
-            decision == Some(Decision::Commit) && !delivered.contains(id)
+            decision == Some(Decision::Commit) && prepared.iter().any(|(other, _)| other == id)
         };
         let status = replica.lock_table().status(None);
         for open in replica.open_coordinations().filter(is_undelivered) {
@@ -202,7 +195,7 @@ impl Audit {
     fn record_grants(&self, wanted: &Wanted, grants: &[Grant]) {
         let mut state = self.state.borrow_mut();
         for ((_, mode), grant) in wanted.iter().zip(grants) {
-            if state.granted.insert(grant.lock_id.clone(), *mode).is_some() {
+            if self.monitor.lock().granted.insert(grant.lock_id.clone(), *mode).is_some() {
                 // The requester already held the lock and received the same grant again.
                 continue;
             }
@@ -251,15 +244,15 @@ impl Audit {
         wanted: &Wanted,
         applied: &AppliedEntry<'_>,
     ) {
-        let commands = entry.proposals.iter().map(|it| it.commands.len()).sum::<usize>();
+        let commands = entry.proposals.iter().flat_map(|it| &it.commands);
+        let commands = commands.filter(|it| !matches!(it, Command::KeepAlive { .. })).count();
         let table = applied.replica.lock_table();
         if commands != 1 || !applied.effects.is_empty() || table.waiting() != 1 {
             return;
         }
-        let state = self.state.borrow();
         let is_in_the_way = |info: &LockInfo| {
             let Some(lock_id) = &info.lock_id else { return false };
-            let mode = state.granted.get(lock_id).copied().unwrap_or(info.mode);
+            let mode = self.monitor.lock().granted.get(lock_id).copied().unwrap_or(info.mode);
             info.requester != *requester
                 && wanted.iter().any(|(resource, asked)| {
                     *resource == info.resource && !asked.is_compatible_with(mode)

@@ -5,12 +5,10 @@
 
 use std::time::Duration;
 
-use super::driving::Driving as _;
 use super::network::NetworkFaults;
 use super::random::Random;
 use super::world::{Event, FAULTS_END_AT, NAMES, World};
 use crate::base::simulated;
-use crate::protocol::Machine as _;
 
 /// The faults of one run, chosen at its start.
 pub(super) struct Faults {
@@ -24,6 +22,8 @@ pub(super) struct Faults {
     pub(super) loss: usize,
     /// The percentage of store calls and responses that take seconds.
     pub(super) hangs: usize,
+    /// The probability, per mille, of a crash before or after a call of an engine.
+    pub(super) crashes_per_mille: usize,
 }
 
 impl Faults {
@@ -40,6 +40,7 @@ impl Faults {
             threshold: [12, 40, 1_000][random.below(3)],
             loss: [0, 2, 8][random.below(3)],
             hangs: [0, 5, 15][random.below(3)],
+            crashes_per_mille: [0, 3, 10][random.below(3)],
         }
     }
 
@@ -99,32 +100,15 @@ impl World {
             Event::Request { node, request } => self.begin(node, request),
             Event::AbortRequested { node, request } => self.request_abort(node, request),
             Event::OperatorAborts { node, request } => self.operator_aborts(node, request),
-            Event::CallArrives(sent) => self.call_arrives(sent),
-            Event::Answered { ref to, ref input } => {
-                if !self.waits_for(to.node, &event) {
-                    self.step_if_there(to, input.clone());
+            Event::CallArrives { from, store, id, call } => {
+                self.call_arrives(from, store, &id, call);
+            }
+            Event::Answered { to: (node, incarnation), job } => {
+                if let Some(process) = self.alive(node, incarnation) {
+                    process.jobs.push(job);
                 }
             }
-            Event::DeadlineReached { ref address } => {
-                if !self.waits_for(address.node, &event) {
-                    self.time_reached(address);
-                }
-            }
-            Event::Adopts { node, incarnation } => self.adopts(node, incarnation),
             Event::ClientLocks { node, number } => self.client_locks(node, number),
-            Event::ClientReleases { node, incarnation, wait } => {
-                self.client_releases(node, incarnation, wait);
-            }
-            Event::ReleasesKept { node, incarnation, ref id } => {
-                self.release_kept(node, incarnation, id);
-            }
-            Event::AcquiresAgain { address } => self.acquire_again(&address),
-            Event::GivesUpWait { node, incarnation, wait } => {
-                self.give_up_wait(node, incarnation, wait);
-            }
-            Event::Proposes { node, incarnation, commands } => {
-                self.propose(node, incarnation, commands);
-            }
             Event::ReadsState { node } => self.read_state(node),
             Event::Starts { node } => self.start(node),
             Event::Crashes { node } => self.crash(node),
@@ -151,8 +135,7 @@ impl World {
         let Some(process) = place.process.take() else { return };
         place.incarnation += 1;
         place.stalled = None;
-        process.raft.die();
-        drop(process);
+        process.kill();
         let lost = simulated::lose_unsynced(&place.folder.join("log"));
         let lost = lost.expect("the folder is there");
         self.monitor.note(|| format!("{} dies; {lost} writes are lost", NAMES[node]));
@@ -218,16 +201,5 @@ impl World {
             }
             self.start(node);
         }
-    }
-
-    /// Describes the coordinations that a node drives.
-    pub(super) fn driven_by(&self, node: usize) -> Vec<String> {
-        let driven = self.nodes[node].process.iter().flat_map(|process| &process.driven);
-        driven
-            .map(|(id, held)| {
-                let (state, epoch) = (held.machine.state(), held.machine.epoch());
-                format!("{} drives {id} in {state:?}, epoch {epoch}", NAMES[node])
-            })
-            .collect()
     }
 }

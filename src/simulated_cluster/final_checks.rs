@@ -31,10 +31,9 @@ impl World {
                 open.push(format!("{name} does not run"));
                 continue;
             };
-            open.extend(self.driven_by(node));
-            if !process.locks.is_idle() {
-                open.push(format!("{name} {}", process.locks.describe()));
-            }
+            open.extend(process.driven().iter().map(|id| format!("{name} drives {id}")));
+            let clients = process.host.lock().clients;
+            open.extend((clients > 0).then(|| format!("{name} has {clients} unfinished clients")));
             let Some(replica) = self.replica_of(node) else { continue };
             if replica.applied().index < self.monitor.floor() {
                 let (index, floor) = (replica.applied().index, self.monitor.floor());
@@ -71,7 +70,7 @@ impl World {
                 }
             }
         }
-        for id in self.requests.iter().map(|request| request.id.clone()) {
+        for id in (0..self.requests.len()).map(|request| self.id_of(request)) {
             let decision = decisions.get(&id).map(|(decision, _)| *decision);
             self.check_stores(&id, decision)?;
             self.check_answers(&id, decision)?;

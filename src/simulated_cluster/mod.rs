@@ -1,8 +1,8 @@
 //! A deterministic simulation of the entire cluster. The seed is printed.
 //!
-//! Three processes run the real Raft node, the real replicated journal, and machines of two-phase
-//! commit that lock resources in the cluster. The stores are simulated, `driving`
-//! replaces the engine, and `network` implements the port `consensus::raft::transport`.
+//! Three processes run the real Raft node, journal, lock manager and engine, with two-phase commits
+//! that lock resources in the cluster. The stores are simulated, and `network` implements the port
+//! `consensus::raft::transport`.
 //!
 //! Each process has a single-threaded runtime with a paused clock. The world runs them in turn, for
 //! one tick each. A process crashes when its runtime is dropped, and stalls when it is not run.
@@ -11,18 +11,18 @@
 //! (`crate::base::simulated`). Tokio and futures seed their generators once per OS process, so
 //! every seed runs in a separate process.
 //!
-//! `engines` is a second simulation, which runs the real engine and replaces Raft instead.
+//! `engines` is a second simulation, which replaces Raft in order to cover more of the engine.
 //!
 //! Read `world` first. Invariant: the same seed produces a byte-identical trace.
 
 mod audit;
 mod bugs;
-mod driver;
-mod driving;
+mod clients;
 mod engines;
 mod faults;
 mod final_checks;
-mod locking;
+mod host;
+mod log;
 mod monitor;
 mod network;
 mod process;

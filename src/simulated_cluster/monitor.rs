@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::model::ids::CoordinationId;
+use crate::model::lock::{LockId, LockMode};
 use crate::model::outcome::Decision;
 use crate::model::time::Timestamp;
 use crate::protocol::replica::Replica;
@@ -30,8 +31,10 @@ pub(super) struct Monitor {
     /// The highest vote of each node.
     promises: BTreeMap<String, (u64, u64)>,
     pub(super) decisions: BTreeMap<CoordinationId, Decided>,
-    /// The coordinations whose machine has finished and released their locks.
-    pub(super) delivered: BTreeSet<CoordinationId>,
+    /// The transactions that are prepared, each with the index of its store.
+    pub(super) prepared: BTreeSet<(CoordinationId, usize)>,
+    /// The mode in which an applied entry granted each lock.
+    pub(super) granted: BTreeMap<LockId, LockMode>,
     /// How often each kind of event happened. `seeds_test` checks that all of them do.
     pub(super) counts: BTreeMap<&'static str, u64>,
 }

@@ -1,231 +1,44 @@
-//! One process: the real node and journal on a dedicated runtime, plus the machines.
+//! One process: the real node, journal, lock manager and engine on a dedicated runtime.
 //!
-//! Notifications from the node and the journal go into an inbox. The world drains it after each
-//! tick, and `driver` and `locking` handle them. Invariant: dropping a process terminates it.
+//! The world reaches it through jobs, which run at the start of its next tick, and collects its
+//! outputs from `host`. Invariant: dropping a process terminates it.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
 use super::bugs::Bug;
-use super::driving::{Address, BufferedMachine};
-use super::locking::Locks;
+use super::host::{Connection, Host, MonitoredConsensus};
+use super::log::MonitoredLog;
 use super::monitor::SharedMonitor;
 use super::network::{NodeTransport, SharedNetwork};
-use super::world::NAMES;
+use super::world::{NAMES, STORES};
 use crate::base::reply::Reply;
-use crate::cluster::{ClusterError, ReplicaListener, ReplicaReader, ReplicatedLog};
 use crate::consensus::raft::transport::PeerAddress;
 use crate::consensus::raft::{RaftNode, RaftOptions};
+use crate::engine::{Coordinator, NamedStore, Options, Ports};
 use crate::journal::ReplicatedJournal;
-use crate::journal::{
-    Answer as JournalAnswer, AnswerSink, Journal, JournalError, OpenCoordination,
-};
-use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
-use crate::protocol::Input;
-use crate::protocol::replica::{
-    Answer, Command, Effect, Entry, Position, Proposal, Replica, Rules,
-};
-use crate::protocol::two_phase::TwoPhase;
+use crate::locks::replicated::ReplicatedLockManager;
+use crate::locks::{Deadlock, LockId, LockListener, LockManager as _, RequesterId};
+use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 
 pub(super) const ELECTION: Duration = Duration::from_millis(400);
 /// How long a process counts as alive without a heartbeat.
 const LEASE: Duration = Duration::from_millis(2_500);
 
-/// A notification from the node or the journal.
-pub(super) enum Notification {
-    JournalAnswers(Vec<(u64, JournalAnswer)>),
-    OwnerDied,
-    Adopted(Result<Vec<OpenCoordination>, JournalError>),
-    LockAnswer {
-        wait: u64,
-        result: Result<Vec<Answer>, ClusterError>,
-    },
-    /// The response to a proposal to cancel a wait. `is_confirmed` is true if it was applied.
-    WaitGivenUp {
-        wait: u64,
-        is_confirmed: bool,
-    },
-    /// These commands were not applied, or it is unknown whether they were.
-    ProposalFailed(Vec<Command>),
-    Effects(Vec<Effect>),
-    StateReplaced,
-    Step(Address, Input),
-}
+pub(super) type Job = Box<dyn FnOnce(&Process)>;
 
-/// The notifications that a process has not handled yet.
-#[derive(Clone, Default)]
-pub(super) struct Inbox(Arc<Mutex<VecDeque<Notification>>>);
+struct LossCounter(SharedMonitor);
 
-impl Inbox {
-    pub(super) fn put(&self, notification: Notification) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(notification);
+impl LockListener for LossCounter {
+    fn lost(&self, lock_id: &LockId, requester: &RequesterId, reason: &str) {
+        self.0.note(|| format!("{requester} loses {lock_id}: {reason}"));
+        self.0.count("lost");
     }
 
-    pub(super) fn take(&self) -> Option<Notification> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
-    }
-}
-
-impl AnswerSink for Inbox {
-    fn answered(&self, answers: Vec<(u64, JournalAnswer)>) {
-        self.put(Notification::JournalAnswers(answers));
-    }
-
-    fn owner_died(&self) {
-        self.put(Notification::OwnerDied);
-    }
-
-    fn health_changed(&self, _trouble: Option<JournalError>) {}
-}
-
-struct EffectListener {
-    inbox: Inbox,
-    own: InstanceId,
-    bug: Option<Bug>,
-    has_dropped: AtomicBool,
-}
-
-impl EffectListener {
-    fn concerns(&self, effect: &Effect) -> bool {
-        match effect {
-            Effect::Granted { instance, .. } => {
-                let drops = *instance == self.own && self.bug == Some(Bug::FirstWaitNotWoken);
-                let is_dropped = drops && !self.has_dropped.swap(true, Ordering::Relaxed);
-                *instance == self.own && !is_dropped
-            }
-            Effect::Refused { instance, .. } | Effect::Lost { instance, .. } => {
-                *instance == self.own
-            }
-            Effect::Deadlock(_)
-            | Effect::EventsAppended { .. }
-            | Effect::Published(_)
-            | Effect::MessageArrived { .. }
-            | Effect::SessionEnded { .. } => false,
-        }
-    }
-}
-
-impl ReplicaListener for EffectListener {
-    fn effects_applied(&self, effects: &[Effect]) {
-        let own: Vec<Effect> = effects.iter().filter(|it| self.concerns(it)).cloned().collect();
-        if !own.is_empty() {
-            self.inbox.put(Notification::Effects(own));
-        }
-    }
-
-    fn snapshot_installed(&self, _replica: &Replica) {
-        self.inbox.put(Notification::StateReplaced);
-    }
-}
-
-/// The replicated log of a node. It reports responses and reads to the monitor.
-pub(super) struct MonitoredLog {
-    raft: Arc<RaftNode>,
-    monitor: SharedMonitor,
-    bug: Option<Bug>,
-}
-
-fn index_of(log: &dyn ReplicatedLog) -> u64 {
-    let mut index = 0;
-    log.read_local(&mut |replica| index = replica.applied().index);
-    index
-}
-
-impl MonitoredLog {
-    /// Computes responses from this node's local state, for an injected bug.
-    fn alone(&self, commands: &[Command]) -> Vec<Answer> {
-        let mut replica = Replica::new();
-        self.raft.read_local(&mut |state| replica = state.clone());
-        let instance = self.raft.instance().clone();
-        let proposal = Proposal { instance, number: u64::MAX, commands: commands.to_vec() };
-        let (elapsed, at) = (Duration::ZERO, replica.now());
-        let entry = Entry { elapsed, at, proposals: vec![proposal] };
-        let position = Position { index: replica.applied().index + 1, ..replica.applied() };
-        let answered = replica.apply(position, &entry, &mut Vec::new());
-        answered.into_iter().filter_map(|it| it.answers).flatten().collect()
-    }
-}
-
-impl ReplicatedLog for MonitoredLog {
-    fn cluster(&self) -> &ClusterId {
-        self.raft.cluster()
-    }
-
-    fn instance(&self) -> &InstanceId {
-        self.raft.instance()
-    }
-
-    fn lease(&self) -> Duration {
-        self.raft.lease()
-    }
-
-    fn location(&self) -> String {
-        self.raft.location()
-    }
-
-    fn birth(&self) -> Option<u64> {
-        self.raft.birth()
-    }
-
-    fn is_upgraded(&self) -> bool {
-        self.raft.is_upgraded()
-    }
-
-    fn rules(&self) -> Rules {
-        self.raft.rules()
-    }
-
-    fn listen(&self, listener: Arc<dyn ReplicaListener>) {
-        self.raft.listen(listener);
-    }
-
-    fn propose(&self, commands: Vec<Command>, reply: Reply<Result<Vec<Answer>, ClusterError>>) {
-        let asks = matches!(commands.first(), Some(Command::Acquire { .. }));
-        if asks && self.bug == Some(Bug::GrantWithoutMajority) {
-            let answers = self.alone(&commands);
-            if matches!(answers.first(), Some(Answer::Granted(_))) {
-                reply.send(Ok(answers));
-                return ReplicatedLog::propose(&*self.raft, commands, Reply::new(drop));
-            }
-        }
-        let (raft, monitor) = (Arc::downgrade(&self.raft), self.monitor.clone());
-        let reported = Reply::new(move |answers: Result<Vec<Answer>, ClusterError>| {
-            if let (Ok(_), Some(raft)) = (&answers, raft.upgrade()) {
-                monitor.raise_floor(index_of(&*raft));
-            }
-            reply.send(answers);
-        });
-        ReplicatedLog::propose(&*self.raft, commands, reported);
-    }
-
-    fn read(&self, look: ReplicaReader) {
-        let (monitor, floor) = (self.monitor.clone(), self.monitor.floor());
-        let who = self.raft.instance().to_string();
-        let monitored: ReplicaReader = Box::new(move |replica| {
-            if let Ok(replica) = replica {
-                monitor.observe_state(&who, floor, replica);
-            }
-            look(replica);
-        });
-        if self.bug == Some(Bug::StaleRead) {
-            let mut monitored = Some(monitored);
-            return self.raft.read_local(&mut |replica| {
-                if let Some(monitored) = monitored.take() {
-                    monitored(Ok(replica));
-                }
-            });
-        }
-        ReplicatedLog::read(&*self.raft, monitored);
-    }
-
-    fn read_local(&self, look: &mut dyn FnMut(&Replica)) {
-        self.raft.read_local(look);
-    }
+    fn deadlock(&self, _deadlock: &Deadlock) {}
 }
 
 /// A process. The runtime is the first field, so that its tasks are dropped before their data.
@@ -233,13 +46,10 @@ pub(super) struct Process {
     pub(super) runtime: Runtime,
     pub(super) raft: Arc<RaftNode>,
     pub(super) log: Arc<MonitoredLog>,
-    pub(super) journal: ReplicatedJournal,
-    pub(super) inbox: Inbox,
-    pub(super) driven: BTreeMap<CoordinationId, BufferedMachine<Box<TwoPhase>>>,
-    /// The machine that waits for each record, by the journal's token.
-    pub(super) records: BTreeMap<u64, Address>,
-    pub(super) last_token: u64,
-    pub(super) locks: Locks,
+    pub(super) locks: Arc<ReplicatedLockManager>,
+    pub(super) engine: Coordinator,
+    pub(super) host: Arc<Host>,
+    pub(super) jobs: Vec<Job>,
 }
 
 /// The settings of a process.
@@ -247,7 +57,8 @@ pub(super) struct ProcessOptions<'a> {
     pub(super) name: &'a str,
     pub(super) folder: &'a Path,
     pub(super) network: SharedNetwork,
-    pub(super) monitor: SharedMonitor,
+    pub(super) host: Arc<Host>,
+    pub(super) has_consensus: bool,
     pub(super) bug: Option<Bug>,
     pub(super) threshold: u64,
 }
@@ -258,7 +69,7 @@ pub(super) fn address(id: &str) -> PeerAddress {
 }
 
 impl Process {
-    /// Starts the node and the journal.
+    /// Starts the node, and then the engine.
     pub(super) fn start(setting: &ProcessOptions<'_>) -> Result<Self, String> {
         let mut builder = Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build();
@@ -278,39 +89,66 @@ impl Process {
             NodeTransport { network: setting.network.clone(), from: setting.name.to_owned() };
         let started = runtime.block_on(RaftNode::start(options, Arc::new(transport)));
         let raft = Arc::new(started.map_err(|error| error.to_string())?);
-        let (monitor, bug) = (setting.monitor.clone(), setting.bug);
-        let log = Arc::new(MonitoredLog { raft: Arc::clone(&raft), monitor, bug });
-        let inbox = Inbox::default();
-        let own = raft.instance().clone();
-        let listener =
-            EffectListener { inbox: inbox.clone(), own, bug, has_dropped: AtomicBool::new(false) };
-        log.listen(Arc::new(listener));
-        let journal = {
-            let _inside = runtime.enter();
-            ReplicatedJournal::open(Arc::clone(&log) as Arc<dyn ReplicatedLog>)
+        let (host, handle) = (Arc::clone(&setting.host), runtime.handle().clone());
+        let _inside = handle.enter();
+        let log = Arc::new(MonitoredLog::new(Arc::clone(&raft), Arc::clone(&host), setting.bug));
+        let journal = ReplicatedJournal::open(log.clone()).map_err(|error| error.to_string())?;
+        let locks = Arc::new(ReplicatedLockManager::new(log.clone(), handle.clone()));
+        locks.listen(Arc::new(LossCounter(host.monitor.clone())));
+        let connect = |(store, name): (usize, &str)| -> NamedStore {
+            let connection = Connection { host: Arc::clone(&host), store };
+            (StoreName::new(name).expect("it is short"), Arc::new(connection), true)
         };
-        let journal = journal.map_err(|error| error.to_string())?;
-        journal.attach(Arc::new(inbox.clone()));
-        Ok(Self {
-            runtime,
-            raft,
-            log,
-            journal,
-            inbox,
-            driven: BTreeMap::new(),
-            records: BTreeMap::new(),
-            last_token: 0,
-            locks: Locks::default(),
-        })
+        let consensus = MonitoredConsensus { host: Arc::clone(&host), raft: Arc::clone(&raft) };
+        let ports = Ports {
+            journal: Arc::new(journal),
+            stores: STORES.into_iter().enumerate().map(connect).collect(),
+            consensus: setting.has_consensus.then(|| Arc::new(consensus) as _),
+            bus: None,
+            event_bus: None,
+            alerting: None,
+            observers: Vec::new(),
+            locks: Some(locks.clone()),
+            options: Options {
+                lock_timeout: Some(Duration::from_secs(2)),
+                prepare_timeout: Duration::from_secs(2),
+                commit_timeout: Duration::from_secs(2),
+                retry_cap: Duration::from_secs(2),
+                retention: None,
+                ..Options::default()
+            },
+            runtime: handle.clone(),
+        };
+        let engine = Coordinator::start(ports, Reply::new(drop)).map_err(|it| it.to_string())?;
+        Ok(Self { runtime, raft, log, locks, engine, host, jobs: Vec::new() })
     }
 
-    pub(super) fn instance(&self) -> InstanceId {
-        self.raft.instance().clone()
+    /// Runs the process's jobs, and then its tasks for `time`, measured by its own clock.
+    pub(super) fn run_for(&mut self, time: Duration) {
+        let jobs = std::mem::take(&mut self.jobs);
+        self.runtime.block_on(async {
+            for job in jobs {
+                job(self);
+            }
+            tokio::time::sleep(time).await;
+        });
     }
 
-    /// Runs the process's tasks for `time`, measured by its own clock.
-    pub(super) fn run_for(&self, time: Duration) {
-        self.runtime.block_on(async { tokio::time::sleep(time).await });
+    /// The coordinations that the engine drives.
+    pub(super) fn driven(&self) -> Vec<CoordinationId> {
+        let _inside = self.runtime.enter();
+        let (sender, driven) = mpsc::channel();
+        self.engine.driven(Reply::new(move |ids| drop(sender.send(ids))));
+        driven.try_recv().expect("an idle engine responds immediately").expect("it is open")
+    }
+
+    /// Terminates the process. Nothing that its parts do while they are dropped has any effect.
+    pub(super) fn kill(self) {
+        let handle = self.runtime.handle().clone();
+        let _inside = handle.enter();
+        self.host.lock().is_dead = true;
+        self.raft.die();
+        drop(self);
     }
 
     /// Advances the clock in one jump, to account for the time that the process was suspended.

@@ -20,6 +20,7 @@ const SEEDS_FOR_A_BUG: u64 = 100;
 /// Events that must occur in at least one run for the runs to have the intended coverage.
 const HAPPENS: &[&str] = &[
     "adopted",
+    "crashes between calls",
     "cuts",
     "deadlocks",
     "deaths with lost writes",

@@ -1,9 +1,9 @@
 //! The simulated world: three processes, stores, a network, a clock, and scheduled events.
 //!
 //! In each tick the world handles the events that are due, delivers messages, runs each process for
-//! the length of the tick, and handles its notifications. `faults` schedules faults, `driver` and
-//! `locking` drive the machines, and `final_checks` ends the run. Invariant: a crash loses a
-//! process's memory; its folder and the stores survive.
+//! the length of the tick, and handles its outputs. `faults` schedules faults, `clients` calls the
+//! engines, and `final_checks` ends the run. Invariant: a crash loses a process's memory; its
+//! folder and the stores survive.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -14,58 +14,38 @@ use std::time::Duration;
 
 use super::audit::Audit;
 use super::bugs::Bug;
-use super::driving::Address;
 use super::faults::Faults;
+use super::host::{Call, Host};
 use super::monitor::SharedMonitor;
 use super::network::{Message, SharedNetwork};
-use super::process::{Notification, Process, ProcessOptions};
+use super::process::{Job, Process, ProcessOptions};
 use super::random::Random;
 use super::run::Run;
 use super::store::Store;
 use crate::base::simulated;
 use crate::consensus::raft::simulated::audit_by;
 use crate::model::ids::CoordinationId;
-use crate::model::lock::Fence;
 use crate::model::outcome::OutcomeKind;
-use crate::model::request::{CoordinationRequest, RequestParts};
+use crate::model::request::RequestParts;
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
-use crate::protocol::replica::Command;
-use crate::protocol::{Input, TwoPhaseCall};
 
 pub(super) const NAMES: [&str; 3] = ["n0", "n1", "n2"];
+pub(super) const STORES: [&str; 3] = ["s0", "s1", "s2"];
 pub(super) const TICK: Duration = Duration::from_millis(5);
 /// No faults are injected after this time.
 pub(super) const FAULTS_END_AT: Duration = Duration::from_secs(20);
 /// All work must be finished by this time.
 const END_AT: Duration = Duration::from_secs(90);
 
-/// A call in flight to a store.
-#[derive(Clone, Debug)]
-pub(super) struct SentCall {
-    pub(super) to: usize,
-    pub(super) from: Address,
-    pub(super) participant: usize,
-    pub(super) call: TwoPhaseCall,
-    pub(super) fences: Vec<Fence>,
-}
-
-/// A scheduled event.
-#[derive(Clone, Debug)]
+/// A scheduled event. A process is addressed by its node and incarnation.
 pub(super) enum Event {
     Request { node: usize, request: usize },
     AbortRequested { node: usize, request: usize },
     OperatorAborts { node: usize, request: usize },
-    CallArrives(SentCall),
-    Answered { to: Address, input: Input },
-    DeadlineReached { address: Address },
-    Adopts { node: usize, incarnation: u64 },
+    CallArrives { from: (usize, u64), store: usize, id: CoordinationId, call: Call },
+    Answered { to: (usize, u64), job: Job },
     ClientLocks { node: usize, number: u64 },
-    ClientReleases { node: usize, incarnation: u64, wait: u64 },
-    ReleasesKept { node: usize, incarnation: u64, id: CoordinationId },
-    AcquiresAgain { address: Address },
-    GivesUpWait { node: usize, incarnation: u64, wait: u64 },
-    Proposes { node: usize, incarnation: u64, commands: Vec<Command> },
     ReadsState { node: usize },
     Starts { node: usize },
     Crashes { node: usize },
@@ -91,12 +71,11 @@ pub(super) struct Node {
 pub(super) struct World {
     pub(super) run: Run<Bug, Event>,
     pub(super) monitor: SharedMonitor,
-    pub(super) audit: Rc<Audit>,
     pub(super) network: SharedNetwork,
     pub(super) faults: Faults,
     pub(super) nodes: Vec<Node>,
     pub(super) stores: Vec<Store>,
-    pub(super) requests: Vec<Arc<CoordinationRequest>>,
+    pub(super) requests: Vec<RequestParts>,
     pub(super) reported: BTreeMap<CoordinationId, Vec<OutcomeKind>>,
     _folder: tempfile::TempDir,
 }
@@ -123,13 +102,10 @@ fn folder() -> tempfile::TempDir {
 
 impl World {
     pub(super) fn new(seed: u64, bug: Option<Bug>, is_traced: bool) -> Self {
-        let mut run = Run::new(seed, bug, false, FAULTS_END_AT);
-        run.crashes_left = usize::MAX;
-        run.crashes_per_mille = [0, 3, 10][run.random.below(3)];
+        let mut run = Run::new(seed, bug, FAULTS_END_AT);
         let folder = folder();
         let monitor = SharedMonitor::new(is_traced, folder.path());
-        let audit = Rc::new(Audit::new(monitor.clone(), bug));
-        audit_by(Rc::clone(&audit) as Rc<_>);
+        audit_by(Rc::new(Audit::new(monitor.clone(), bug)));
         let network = SharedNetwork::new(Random::new(seed.wrapping_add(1 << 40)), monitor.clone());
         let faults = Faults::draw(&mut run.random);
         let node = |name: &&str| Node {
@@ -142,11 +118,10 @@ impl World {
         let mut world = Self {
             run,
             monitor,
-            audit,
             network,
             faults,
             nodes: NAMES.iter().map(node).collect(),
-            stores: ["s0", "s1", "s2"].map(Store::new).into(),
+            stores: STORES.map(Store::new).into(),
             requests: Vec::new(),
             reported: BTreeMap::new(),
             _folder: folder,
@@ -159,7 +134,7 @@ impl World {
     fn plan_requests(&mut self) {
         for request in 0..12 + self.random.below(8) {
             let drawn = self.draw_request(request);
-            self.requests.push(Arc::new(drawn));
+            self.requests.push(drawn);
             let node = self.random.below(NAMES.len());
             let at = self.random.millis(1_500, 17_000);
             self.schedule(at, Event::Request { node, request });
@@ -183,7 +158,7 @@ impl World {
         }
     }
 
-    fn draw_request(&mut self, number: usize) -> CoordinationRequest {
+    fn draw_request(&mut self, number: usize) -> RequestParts {
         let mut stores: Vec<Text> =
             self.stores.iter().map(|store| store.name.as_str().into()).collect();
         if self.random.chance(50) {
@@ -191,7 +166,7 @@ impl World {
             stores.remove(gone);
         }
         let operations = stores.iter().map(|store| self.draw_operation(store)).collect();
-        CoordinationRequest::check(RequestParts {
+        RequestParts {
             id: format!("c{number}").into(),
             kind: "two_phase_commit".into(),
             stores,
@@ -199,8 +174,7 @@ impl World {
             timeout_seconds: [0.8, 3.0, 10.0][self.random.below(3)],
             consistency: "strong".into(),
             metadata: Value::Map(Vec::new()),
-        })
-        .expect("the parts are made to be right")
+        }
     }
 
     /// A write or a read of one of two keys.
@@ -212,11 +186,6 @@ impl World {
         fields.push(("key", ["k0", "k1"][self.random.below(2)]));
         let fields = fields.into_iter().map(|(name, word)| (name.into(), Value::from(word)));
         Value::Map(fields.collect())
-    }
-
-    /// The running process of a node.
-    pub(super) fn process(&mut self, node: usize) -> Option<&mut Process> {
-        self.nodes[node].process.as_mut()
     }
 
     /// Returns a node's process, if it is still this incarnation.
@@ -278,21 +247,22 @@ impl World {
         if self.is_stalled(node) {
             return;
         }
-        let place = &self.nodes[node];
-        let Some(process) = &place.process else { return };
-        simulated::switch_process(
-            self.now + place.skew,
-            self.faults.slowness(self.is_fault_free(), node),
-        );
+        let slowness = self.faults.slowness(self.is_fault_free(), node);
+        simulated::switch_process(self.now + self.nodes[node].skew, slowness);
+        let Some(process) = &mut self.nodes[node].process else { return };
         process.run_for(TICK);
         if let Some(words) = process.raft.why_stopped() {
             self.monitor.fail(format!("{} stopped by itself: {words}", NAMES[node]));
         }
-        let incarnation = self.nodes[node].incarnation;
-        while let Some(notification) =
-            self.alive(node, incarnation).and_then(|process| process.inbox.take())
-        {
-            self.handle_notification(node, notification);
+        process.log.check_waiters();
+        let outputs = std::mem::take(&mut process.host.lock().outputs);
+        let is_dead = process.host.lock().is_dead;
+        for output in outputs {
+            self.handle_output(node, output);
+        }
+        if is_dead {
+            self.monitor.count("crashes between calls");
+            self.crash(node);
         }
     }
 
@@ -310,39 +280,6 @@ impl World {
         false
     }
 
-    fn handle_notification(&mut self, node: usize, notification: Notification) {
-        match notification {
-            Notification::JournalAnswers(answers) => {
-                for (token, answer) in answers {
-                    self.recorded(node, token, answer);
-                }
-            }
-            Notification::OwnerDied => self.adopt(node),
-            Notification::Adopted(Ok(open)) => {
-                for coordination in open {
-                    self.resume(node, &coordination);
-                }
-            }
-            Notification::Adopted(Err(_)) => {}
-            Notification::LockAnswer { wait, result } => self.lock_answered(node, wait, result),
-            Notification::WaitGivenUp { wait, is_confirmed } => {
-                self.wait_given_up(node, wait, is_confirmed);
-            }
-            Notification::ProposalFailed(commands) => {
-                let incarnation = self.nodes[node].incarnation;
-                let later = Duration::from_millis(200);
-                self.schedule(later, Event::Proposes { node, incarnation, commands });
-            }
-            Notification::Effects(effects) => {
-                for effect in effects {
-                    self.lock_effect(node, effect);
-                }
-            }
-            Notification::StateReplaced => self.state_replaced(node),
-            Notification::Step(address, input) => self.step_if_there(&address, input),
-        }
-    }
-
     /// Starts a node's process, unless it is already running.
     pub(super) fn start(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
@@ -351,29 +288,20 @@ impl World {
         self.monitor
             .note(|| format!("{} starts, life {}", NAMES[node], self.nodes[node].incarnation));
         simulated::switch_process(self.now + self.nodes[node].skew, (1, 1));
+        let random = Random::new(self.random.below(1 << 30) as u64);
+        let host = Host::new(random, self.faults.crashes_per_mille, self.monitor.clone());
         let setting = ProcessOptions {
             name: NAMES[node],
             folder: &self.nodes[node].folder,
             network: self.network.clone(),
-            monitor: self.monitor.clone(),
+            host: Arc::new(host),
+            has_consensus: self.faults.has_consensus,
             bug: self.bug,
             threshold: self.faults.threshold,
         };
         match Process::start(&setting) {
-            Ok(process) => {
-                self.nodes[node].process = Some(process);
-                let incarnation = self.nodes[node].incarnation;
-                let soon = Duration::from_millis(100);
-                self.schedule(soon, Event::Adopts { node, incarnation });
-            }
+            Ok(process) => self.nodes[node].process = Some(process),
             Err(words) => self.monitor.fail(format!("{} does not start: {words}", NAMES[node])),
         }
-    }
-
-    /// Postpones an event for a suspended process. Returns false if the process is not suspended.
-    pub(super) fn waits_for(&mut self, node: usize, event: &Event) -> bool {
-        let Some((_, until, _)) = self.nodes[node].stalled else { return false };
-        self.run.schedule(until.since(self.run.now) + TICK, event.clone());
-        true
     }
 }
