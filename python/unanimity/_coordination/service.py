@@ -33,7 +33,7 @@ from .._engine import HELD_LOCKS_KEY
 from .._events import IEventBus
 from .._exceptions import InvalidRequest, InvalidUse, ServiceClosed
 from .._locks import IDistributedLockManager
-from .._locks.journal import locks_of_journal, usable
+from .._locks.journal import locks_of_journal, usable, warn_of_custom
 from .._locks.lent import is_any_lent, lent_to
 from .._locks.managers import LocalLockManager
 from .._observe.alert_watch import alert_watch_of
@@ -379,6 +379,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         consensus = consensus_for_engine(self.consensus)
         is_node = isinstance(consensus, _engine.RaftNode)
         self._is_journal_in_cluster = is_node and not self._is_journal_given
+        locks = lock_manager_for_engine(self._manager())
+        if locks is self._manager() and (self._is_journal_in_cluster or self._journal != "memory:"):
+            warn_of_custom(locks)
         bridge = bridge_for_running_loop(self._settings.get("coordination_worker_threads"))
         self._tracing = tracing_of(self.config, bridge, self.stores)
         is_measured = self.config.monitoring.metrics_enabled
@@ -388,7 +391,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             stores=native,
             config={**self._settings, **(self._workflows.settings if self._workflows else {})},
             consensus=consensus,
-            lock_manager=lock_manager_for_engine(self._manager()),
+            lock_manager=locks,
             event_bus=self.event_bus,
             durable_bus=event_bus_for_engine(self.event_bus),
             metrics=self.metrics if is_measured and not reads_engine(self.metrics) else None,

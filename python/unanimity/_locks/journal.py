@@ -16,7 +16,7 @@ from .managers import LocalLockManager, PostgresLockManager
 if TYPE_CHECKING:
     from .native import NativeLockManager
 
-__all__ = ["JournalLockManager", "locks_of_journal", "usable"]
+__all__ = ["JournalLockManager", "locks_of_journal", "usable", "warn_of_custom"]
 
 _LOG = logger("unanimity.locks")
 
@@ -109,3 +109,17 @@ async def usable(manager: NativeLockManager) -> NativeLockManager:
         await manager.close()
         return LocalLockManager()
     return manager
+
+
+def warn_of_custom(manager: object) -> None:
+    """Log that a manager written in Python cannot keep the locks of a dead process.
+
+    Its interface does not say which locks belong to transactions, or when they are taken over.
+    """
+    _LOG.warning(
+        "the lock manager %s is written in Python, so the service cannot keep the locks of its "
+        'open "strong" transactions if this process dies, and other processes may then see or '
+        "overwrite a partial commit; if several processes change the same keys, omit lock_manager "
+        "or pass a built-in one without overriding its methods",
+        type(manager).__name__,
+    )
