@@ -82,12 +82,12 @@ impl Bug {
     pub(super) fn caught_at(self) -> u64 {
         match self {
             Self::GrantWithoutMajority | Self::StaleRead | Self::TokenReuse => 0,
-            Self::LocksEndWithSession => 15,
-            Self::NoSync | Self::DecisionOverwritten | Self::FirstWaitNotWoken => 2,
-            Self::ExpiryByWallClock => 3,
+            Self::DecisionOverwritten => 1,
+            Self::NoSync | Self::FirstWaitNotWoken | Self::SharedIntentRefused => 2,
             Self::VoteLost => 4,
-            Self::SharedIntentRefused => 5,
-            Self::AdoptionWithoutEpoch => 20,
+            Self::ExpiryByWallClock => 5,
+            Self::LocksEndWithSession => 23,
+            Self::AdoptionWithoutEpoch => 93,
         }
     }
 

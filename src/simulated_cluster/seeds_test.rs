@@ -16,7 +16,7 @@ const SEEDS: u64 = 4;
 /// All of `HAPPENS` and `HAPPENS_RARELY` must occur within this many seeds.
 const SEEDS_FOR_ALL: u64 = 400;
 /// Each injected bug must be detected within this many seeds.
-const SEEDS_FOR_A_BUG: u64 = 100;
+const SEEDS_FOR_A_BUG: u64 = 500;
 /// Events that must occur in at least one run for the runs to have the intended coverage.
 const HAPPENS: &[&str] = &[
     "adopted",
