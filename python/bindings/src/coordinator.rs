@@ -33,6 +33,7 @@ use crate::call::Caller;
 use crate::convert::{Class, from_value, to_value};
 use crate::enlisted::EnlistedTransaction;
 use crate::events::EventBus;
+use crate::futures::{plain, reply_to_future};
 use crate::numbers::{self, Sources};
 use crate::once::intern;
 use crate::ports::{PythonAlerting, PythonListeners};
@@ -76,27 +77,19 @@ pub(crate) struct Coordinator {
     numbers: Sources,
 }
 
-/// Returns a reply that completes a future with the result, converted by `make`.
-pub(crate) fn reply_to_future<T, F>(
-    bridge: &Arc<Shared>,
-    future: Py<PyAny>,
-    make: F,
-) -> Reply<Result<T, EngineError>>
+/// Makes a call and blocks until its result, which is quick because the engine's threads never wait
+/// for the GIL.
+fn wait_for_engine<T: Send + 'static>(
+    py: Python<'_>,
+    call: impl FnOnce(Reply<Result<T, EngineError>>),
+) -> PyResult<T>
 where
-    T: Send + 'static,
     Result<T, EngineError>: Lost,
-    F: FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
 {
-    let bridge = Arc::clone(bridge);
-    Reply::new(move |answer: Result<T, EngineError>| {
-        bridge.complete(
-            future,
-            Box::new(move |py| match answer {
-                Ok(answer) => make(py, answer),
-                Err(error) => Err(errors::of_engine(py, &error)),
-            }),
-        );
-    })
+    let (sender, receiver) = mpsc::channel();
+    call(Reply::new(move |result| drop(sender.send(result))));
+    let result = py.detach(move || receiver.recv()).unwrap_or(Err(EngineError::Closed));
+    result.map_err(|error| errors::of_engine(py, &error))
 }
 
 fn result_to(bridge: &Arc<Shared>, future: Py<PyAny>) -> Waiter {
@@ -305,22 +298,15 @@ impl Coordinator {
 
     fn abort(&self, py: Python<'_>, id: &str, reason: String, future: Py<PyAny>) -> PyResult<()> {
         let id = checked_id(py, id)?;
-        let reply = reply_to_future(&self.bridge, future, |py, aborted: bool| {
-            Ok(aborted.into_pyobject(py)?.to_owned().into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         self.engine(py)?.abort(id, reason, reply);
         Ok(())
     }
 
     /// The ids of the coordinations that this process is driving.
     fn active(&self, py: Python<'_>) -> PyResult<Vec<String>> {
-        let (sender, receiver) = mpsc::channel();
-        self.engine(py)?.driven(Reply::new(move |ids: Result<Vec<CoordinationId>, _>| {
-            let _ = sender.send(ids);
-        }));
-        // The engine responds quickly, because its threads never wait for the GIL.
-        let ids = py.detach(move || receiver.recv()).unwrap_or(Err(EngineError::Closed));
-        let ids = ids.map_err(|error| errors::of_engine(py, &error))?;
+        let engine = self.engine(py)?;
+        let ids: Vec<CoordinationId> = wait_for_engine(py, |reply| engine.driven(reply))?;
         Ok(ids.iter().map(ToString::to_string).collect())
     }
 
@@ -339,26 +325,15 @@ impl Coordinator {
     /// coordination.
     fn preview(&self, py: Python<'_>, id: &str, outcome: &str) -> PyResult<Option<Vec<String>>> {
         let (id, decision) = (checked_id(py, id)?, decision(py, outcome)?);
-        let (sender, receiver) = mpsc::channel();
-        let reply = Reply::new(move |effects: Result<Option<Vec<String>>, _>| {
-            let _ = sender.send(effects);
-        });
-        self.engine(py)?.preview(id, decision, reply);
-        // As in `active`.
-        let effects = py.detach(move || receiver.recv()).unwrap_or(Err(EngineError::Closed));
-        effects.map_err(|error| errors::of_engine(py, &error))
+        let engine = self.engine(py)?;
+        wait_for_engine(py, |reply| engine.preview(id, decision, reply))
     }
 
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
     /// and the number of this process's coordinations that are waiting for the store.
     fn outages(&self, py: Python<'_>) -> PyResult<Vec<(String, i64, String, usize)>> {
-        let (sender, receiver) = mpsc::channel();
-        self.engine(py)?.outages(Reply::new(move |found: Result<Vec<Outage>, _>| {
-            let _ = sender.send(found);
-        }));
-        // As in `active`.
-        let found = py.detach(move || receiver.recv()).unwrap_or(Err(EngineError::Closed));
-        let found = found.map_err(|error| errors::of_engine(py, &error))?;
+        let engine = self.engine(py)?;
+        let found: Vec<Outage> = wait_for_engine(py, |reply| engine.outages(reply))?;
         let rows = found.into_iter();
         Ok(rows.map(|it| (it.store.to_string(), it.since.0, it.message, it.waiting)).collect())
     }
@@ -454,9 +429,7 @@ impl Coordinator {
         reason: Option<String>,
     ) -> PyResult<()> {
         let coordination = coordination_id.map(|id| checked_id(py, id)).transpose()?;
-        let reply = reply_to_future(&self.bridge, future, |py, redriven: bool| {
-            Ok(redriven.into_pyobject(py)?.to_owned().into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         self.engine(py)?.redrive(operation_id, coordination, reason, reply);
         Ok(())
     }
@@ -538,9 +511,7 @@ impl Coordinator {
     /// Counts the coordinations that finished more than `age` seconds ago. Unless `all` is set,
     /// counts only those without steps.
     fn count_ended(&self, py: Python<'_>, age: f64, all: bool, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, |py, count: u64| {
-            Ok(count.into_pyobject(py)?.into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
         self.engine(py)?.count_ended(age, removable(all), reply);
         Ok(())
@@ -554,9 +525,7 @@ impl Coordinator {
         positions: Vec<u64>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, |py, count: u64| {
-            Ok(count.into_pyobject(py)?.into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         self.engine(py)?.remove_event_data(positions, reply);
         Ok(())
     }
@@ -607,7 +576,7 @@ impl Coordinator {
     fn close(&self, py: Python<'_>, future: Py<PyAny>, timeout: Option<f64>) -> PyResult<()> {
         let engine = Arc::clone(self.engine(py)?);
         let wait = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
+        let reply = reply_to_future::<_, EngineError>(&self.bridge, future, |py, ()| Ok(py.None()));
         let (sender, idle) = mpsc::channel();
         engine.close(Reply::new(move |closed: Result<(), EngineError>| {
             let _ = sender.send(closed);

@@ -13,7 +13,8 @@ use unanimity::model::value::Value;
 use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
 
 use crate::convert::{from_value, to_value};
-use crate::coordinator::{Coordinator, checked_id, reply_to_future};
+use crate::coordinator::{Coordinator, checked_id};
+use crate::futures::reply_to_future;
 use crate::rows::Rows;
 
 /// The footprint of one operation. See `footprint::Change`.

@@ -22,6 +22,7 @@ mod errors;
 mod events;
 mod explain;
 mod footprints;
+mod futures;
 mod locks;
 mod logging;
 mod moving;

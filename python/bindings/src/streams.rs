@@ -15,8 +15,8 @@ use unanimity::model::time::Timestamp;
 
 use crate::bridge::Shared;
 use crate::convert::{Class, from_value, to_value};
-use crate::coordinator::reply_to_future;
 use crate::errors;
+use crate::futures::{plain, reply_to_future};
 use crate::runtime::Engine;
 
 /// The streams of a coordinator's journal.
@@ -142,18 +142,14 @@ impl Streams {
 
     fn version(&self, py: Python<'_>, stream: &str, future: Py<PyAny>) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
-        let reply = reply_to_future(&self.bridge, future, |py, version: u64| {
-            Ok(version.into_pyobject(py)?.into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         self.engine(py)?.stream_version(stream, reply);
         Ok(())
     }
 
     /// The position of the last event across all streams.
     fn last_position(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, |py, position: u64| {
-            Ok(position.into_pyobject(py)?.into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         self.engine(py)?.last_position(reply);
         Ok(())
     }
@@ -172,9 +168,7 @@ impl Streams {
             bad.raised.take().unwrap_or_else(|| invalid(py, &bad.describe("state")))
         })?;
         let (stream, taken_at) = (stream_id(py, stream)?, Timestamp(taken_at));
-        let reply = reply_to_future(&self.bridge, future, |py, kept: bool| {
-            Ok(kept.into_pyobject(py)?.to_owned().into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         let snapshot = Snapshot { stream, version, state, taken_at };
         self.engine(py)?.save_snapshot(snapshot, reply);
         Ok(())
@@ -201,9 +195,7 @@ impl Streams {
     fn rebuild(&self, py: Python<'_>, store: &str, future: Py<PyAny>) -> PyResult<()> {
         let store = StoreName::new(store)
             .map_err(|error| invalid(py, &format!("invalid store_name: {error}")))?;
-        let reply = reply_to_future(&self.bridge, future, |py, count: u64| {
-            Ok(count.into_pyobject(py)?.into_any().unbind())
-        });
+        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         self.engine(py)?.rebuild_projection(store, reply);
         Ok(())
     }

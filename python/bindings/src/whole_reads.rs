@@ -16,7 +16,7 @@ use unanimity::model::ids::StoreName;
 use unanimity::protocol::whole_reads::{Conflict, ReadSet};
 
 use crate::bridge::{Make, Shared};
-use crate::errors;
+use crate::futures::made;
 use crate::runtime::Engine;
 
 /// A result that may arrive before its caller needs a future.
@@ -44,10 +44,7 @@ where
     let early = Arc::new(Mutex::new(EarlyResult::Awaited));
     let (answered, bridge) = (Arc::clone(&early), Arc::clone(bridge));
     let reply = Reply::new(move |answer: Result<T, EngineError>| {
-        let done: Make = Box::new(move |py| match answer {
-            Ok(answer) => make(py, answer),
-            Err(error) => Err(errors::of_engine(py, &error)),
-        });
+        let done = made(answer, make);
         let mut early = lock(&answered);
         match mem::replace(&mut *early, EarlyResult::Awaited) {
             EarlyResult::Promised(future) => bridge.complete(future, done),

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
-use unanimity::base::tasks::SpawnBoxed;
 use unanimity::consensus::raft::transport::{PeerAddress, TransportError};
 use unanimity::consensus::raft::{ClientError, ClusterNodes, RaftClient as Client};
 
 use super::convert::{self, NodeError};
 use super::node::Change;
+use super::spawn_to_future;
 use crate::bridge::Bridge;
 use crate::runtime;
 
@@ -54,12 +54,9 @@ impl RaftClient {
         at: (String, f64),
     ) -> PyResult<()> {
         let (at, timeout) = (convert::address(py, &at.0)?, timeout(py, at.1)?);
-        let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
-        runtime::handle(None)?.spawn_boxed(async move {
-            let answer = client.status(&at, timeout).await;
-            shared.complete(future, super::made(answer, |py, report| convert::report(py, &report)));
-        });
-        Ok(())
+        let client = Arc::clone(&self.0);
+        let call = async move { client.status(&at, timeout).await };
+        spawn_to_future(bridge, future, call, |py, report| convert::report(py, &report))
     }
 
     /// Backs up the cluster's state, and completes the future with the bytes. If `file` is given,
@@ -73,14 +70,11 @@ impl RaftClient {
         file: Option<PathBuf>,
     ) -> PyResult<()> {
         let (at, timeout) = (convert::address(py, &at.0)?, timeout(py, at.1)?);
-        let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
-        runtime::handle(None)?.spawn_boxed(async move {
-            let answer = backup(&client, &at, timeout, file).await;
-            let bytes =
-                |py: Python<'_>, bytes: Vec<u8>| Ok(PyBytes::new(py, &bytes).into_any().unbind());
-            shared.complete(future, super::made(answer, bytes));
-        });
-        Ok(())
+        let client = Arc::clone(&self.0);
+        let call = async move { backup(&client, &at, timeout, file).await };
+        spawn_to_future(bridge, future, call, |py, bytes: Vec<u8>| {
+            Ok(PyBytes::new(py, &bytes).into_any().unbind())
+        })
     }
 
     /// Requests a change ("add", "remove" or "transfer"), and completes the future when it is done.
@@ -98,16 +92,15 @@ impl RaftClient {
             ("remove", id) => Change::Remove(id),
             (_, id) => Change::Transfer(id),
         };
-        let (client, shared) = (Arc::clone(&self.0), Arc::clone(&bridge.get().shared));
-        runtime::handle(None)?.spawn_boxed(async move {
-            let changed = match change {
+        let client = Arc::clone(&self.0);
+        let call = async move {
+            match change {
                 Change::Add(node) => client.add_node(&at, &node, timeout).await,
                 Change::Remove(id) => client.remove_node(&at, &id, timeout).await,
                 Change::Transfer(id) => client.transfer_leadership(&at, &id, timeout).await,
-            };
-            shared.complete(future, super::made(changed, |py, ()| Ok(py.None())));
-        });
-        Ok(())
+            }
+        };
+        spawn_to_future(bridge, future, call, |py, ()| Ok(py.None()))
     }
 }
 

@@ -166,10 +166,6 @@ fn text<'a, 'py>(object: &'a Bound<'py, PyAny>, what: &str) -> PyResult<&'a Boun
     })
 }
 
-pub(super) fn truth(py: Python<'_>, truth: bool) -> PyResult<Py<PyAny>> {
-    Ok(truth.into_pyobject(py)?.to_owned().into_any().unbind())
-}
-
 /// Builds the dict for `get_consensus_status`, with the time as a number.
 pub(super) fn standing(py: Python<'_>, standing: &StandingDecision) -> PyResult<Py<PyAny>> {
     let dict = PyDict::new(py);

@@ -27,6 +27,7 @@ use unanimity::protocol::replica::{Answer, Command, StandingDecision};
 
 use crate::bridge::{Bridge, Make, Shared};
 use crate::convert::to_value;
+use crate::futures::plain;
 use crate::ports::PythonConsensus;
 use crate::{errors, numbers, runtime, watch};
 
@@ -134,21 +135,20 @@ impl RaftNode {
         let id = convert::id(id)?;
         let decision = convert::decision(decision)?;
         let evidence = to_value(evidence).map_err(|bad| convert::invalid_evidence(py, bad))?;
-        let reply = reply_to_future(bridge, future, move |py, answers: Vec<Answer>| {
-            let is_so = matches!(answers.first(), Some(Answer::Standing(standing))
-                if standing.decision == decision);
-            convert::truth(py, is_so)
-        });
+        let shared = Arc::clone(&bridge.get().shared);
         let reply = Reply::new(move |answer: Result<Vec<Answer>, ClusterError>| {
-            // The contract requires false for a proposal that gets no majority or no response.
-            reply.send(match answer {
+            let is_final = match answer {
+                Ok(answers) => Ok(matches!(answers.first(), Some(Answer::Standing(standing))
+                    if standing.decision == decision)),
+                // The contract requires false for a proposal that gets no majority or no response.
                 Err(
                     ClusterError::NoQuorum { .. }
                     | ClusterError::Behind { .. }
                     | ClusterError::Unknown { .. },
-                ) => Ok(Vec::new()),
-                other => other,
-            });
+                ) => Ok(false),
+                Err(error) => Err(error),
+            };
+            shared.complete(future, made(is_final, plain::<bool>));
         });
         log.propose(vec![Command::Decide { id, decision, evidence }], reply);
         Ok(())
@@ -219,12 +219,8 @@ impl RaftNode {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let running = self.running(py)?;
-        let shared = Arc::clone(&bridge.get().shared);
-        runtime::handle(None)?.spawn_boxed(async move {
-            let (status, counts) = (running.status().await, running.counts());
-            shared.complete(future, made(status, move |py, s| convert::status(py, &s, counts)));
-        });
-        Ok(())
+        let call = async move { running.status().await.map(|it| (it, running.counts())) };
+        spawn_to_future(bridge, future, call, |py, (it, counts)| convert::status(py, &it, counts))
     }
 
     /// The term, vote, commit index, last applied index, state and leader. Does not call another
@@ -297,12 +293,8 @@ impl RaftNode {
         change: node::Change,
     ) -> PyResult<()> {
         let running = self.running(py)?;
-        let shared = Arc::clone(&bridge.get().shared);
-        runtime::handle(None)?.spawn_boxed(async move {
-            let changed = running.change(change).await;
-            shared.complete(future, made(changed, |py, ()| Ok(py.None())));
-        });
-        Ok(())
+        let call = async move { running.change(change).await };
+        spawn_to_future(bridge, future, call, |py, ()| Ok(py.None()))
     }
 }
 
@@ -318,16 +310,19 @@ fn made<T: Send + 'static, E: Into<NodeError>>(
     })
 }
 
-fn reply_to_future<F>(
+/// Runs a call on the runtime, and completes the future with its result, converted by `make`.
+fn spawn_to_future<T: Send + 'static, E: Into<NodeError>>(
     bridge: &Bound<'_, Bridge>,
     future: Py<PyAny>,
-    make: F,
-) -> Reply<Result<Vec<Answer>, ClusterError>>
-where
-    F: FnOnce(Python<'_>, Vec<Answer>) -> PyResult<Py<PyAny>> + Send + 'static,
-{
+    call: impl Future<Output = Result<T, E>> + Send + 'static,
+    make: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+) -> PyResult<()> {
     let shared = Arc::clone(&bridge.get().shared);
-    Reply::new(move |answer| shared.complete(future, made(answer, make)))
+    runtime::handle(None)?.spawn_boxed(async move {
+        let result = call.await;
+        shared.complete(future, made(result, make));
+    });
+    Ok(())
 }
 
 fn spawn_completing(

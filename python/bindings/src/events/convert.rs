@@ -107,10 +107,6 @@ pub(super) fn subscribe_request(
     Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout })
 }
 
-pub(super) fn truth(py: Python<'_>, truth: bool) -> PyResult<Py<PyAny>> {
-    Ok(truth.into_pyobject(py)?.to_owned().into_any().unbind())
-}
-
 /// Converts parked events to tuples for `ParkedEvent.from_engine`.
 pub(super) fn parked_events(py: Python<'_>, parked: &[ParkedEvent]) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);

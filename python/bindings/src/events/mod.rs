@@ -16,11 +16,12 @@ use std::thread;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::reply::Reply;
 use unanimity::events::{self, EventBusError, ParkedEvent, SubscriptionId};
 
 use crate::bridge::Bridge;
-use crate::{errors, runtime};
+use crate::futures::{made, plain, reply_to_future};
+use crate::runtime;
 
 pub(crate) use subscription::Subscribed;
 use subscription::{EventSubscription, Unclaimed};
@@ -56,7 +57,8 @@ impl EventBus {
     ) -> PyResult<()> {
         self.check_process(py)?;
         let event = convert::event(event)?;
-        self.bus.publish(event, reply_to_future(bridge, future, |py, ()| Ok(py.None())));
+        self.bus
+            .publish(event, reply_to_future(&bridge.get().shared, future, |py, ()| Ok(py.None())));
         Ok(())
     }
 
@@ -79,17 +81,12 @@ impl EventBus {
         let reply = Reply::new(move |answer: Result<SubscriptionId, EventBusError>| {
             let answer =
                 answer.map(|id| Unclaimed::new(Subscribed::new(bus, id, closed), &event_loop));
-            event_loop.complete(
-                future,
-                Box::new(move |py| match answer {
-                    Ok(unclaimed) => {
-                        let claimed = Py::new(py, EventSubscription::new(unclaimed.subscribed()))?;
-                        unclaimed.claimed();
-                        Ok(claimed.into_any())
-                    }
-                    Err(error) => Err(errors::of_event_bus(py, &error)),
-                }),
-            );
+            let make = made(answer, |py, unclaimed: Unclaimed| {
+                let claimed = Py::new(py, EventSubscription::new(unclaimed.subscribed()))?;
+                unclaimed.claimed();
+                Ok(claimed.into_any())
+            });
+            event_loop.complete(future, make);
         });
         self.bus.subscribe(request, reply);
         Ok(())
@@ -104,9 +101,10 @@ impl EventBus {
         limit: usize,
     ) -> PyResult<()> {
         self.check_process(py)?;
-        let reply = reply_to_future(bridge, future, |py, parked: Vec<ParkedEvent>| {
-            convert::parked_events(py, &parked)
-        });
+        let reply =
+            reply_to_future(&bridge.get().shared, future, |py, parked: Vec<ParkedEvent>| {
+                convert::parked_events(py, &parked)
+            });
         self.bus.parked(limit, reply);
         Ok(())
     }
@@ -121,14 +119,18 @@ impl EventBus {
         group: String,
     ) -> PyResult<()> {
         self.check_process(py)?;
-        self.bus.redrive(event_id, group, reply_to_future(bridge, future, convert::truth));
+        self.bus.redrive(
+            event_id,
+            group,
+            reply_to_future(&bridge.get().shared, future, plain::<bool>),
+        );
         Ok(())
     }
 
     /// Closes the bus on a separate thread, then completes the future.
     fn close(&self, py: Python<'_>, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
         self.check_process(py)?;
-        let reply = reply_to_future(bridge, future, convert::truth);
+        let reply = reply_to_future::<bool, EventBusError>(&bridge.get().shared, future, plain);
         if self.closed.swap(true, Ordering::SeqCst) {
             reply.send(Ok(false));
             return Ok(());
@@ -157,29 +159,6 @@ impl EventBus {
         }
         runtime::check_process(py, "this event bus", self.pid)
     }
-}
-
-/// Returns a reply that completes a future with the result, converted by `make`.
-fn reply_to_future<T, F>(
-    bridge: &Bound<'_, Bridge>,
-    future: Py<PyAny>,
-    make: F,
-) -> Reply<Result<T, EventBusError>>
-where
-    T: Send + 'static,
-    Result<T, EventBusError>: Lost,
-    F: FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
-{
-    let shared = Arc::clone(&bridge.get().shared);
-    Reply::new(move |answer: Result<T, EventBusError>| {
-        shared.complete(
-            future,
-            Box::new(move |py| match answer {
-                Ok(answer) => make(py, answer),
-                Err(error) => Err(errors::of_event_bus(py, &error)),
-            }),
-        );
-    })
 }
 
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {

@@ -9,13 +9,13 @@ use unanimity::base::reply::Reply;
 use unanimity::events::relay::{
     self, BACKOFF_BASE, BACKOFF_CAP, Offer, RelaySettings, ResumeGuard, Settle,
 };
-use unanimity::events::{BusEvent, Delivery, EventHandler, Handled};
+use unanimity::events::{BusEvent, Delivery, EventBusError, EventHandler, Handled};
 use unanimity::model::value::Value;
 use unanimity::protocol::retry::Backoff;
 
-use super::{convert, reply_to_future};
 use crate::bridge::{Bridge, Item, Shared};
 use crate::call::{Argument, Call, CallReply, HANDLER, Method, ReplyFn};
+use crate::futures::{plain, reply_to_future};
 use crate::runtime;
 
 /// The bus enforces the handler's timeout, and the limit of concurrent calls.
@@ -95,7 +95,7 @@ impl Relay {
 
     /// Stops starting attempts, and completes the future once no call is running.
     fn stop(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) {
-        let reply = reply_to_future(bridge, future, convert::truth);
+        let reply = reply_to_future::<bool, EventBusError>(&bridge.get().shared, future, plain);
         self.0.stop(move |_| reply.send(Ok(true)));
     }
 }

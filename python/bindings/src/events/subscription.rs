@@ -12,9 +12,9 @@ use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
 use unanimity::events::{Delivery, EventBus, EventBusError, EventHandler, Handled, SubscriptionId};
 
-use super::{convert, reply_to_future};
 use crate::bridge::{Bridge, Item, Shared};
 use crate::call::{Argument, Call, CallReply, Method};
+use crate::futures::{plain, reply_to_future};
 
 pub(super) struct PythonHandler {
     pub(super) bridge: Arc<Shared>,
@@ -112,7 +112,7 @@ impl EventSubscription {
     /// Ends the subscription. Once the last running handler has finished, completes the future with
     /// whether the subscription existed.
     fn unsubscribe(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) {
-        let reply = reply_to_future(bridge, future, convert::truth);
+        let reply = reply_to_future::<bool, EventBusError>(&bridge.get().shared, future, plain);
         match &self.0 {
             Some(subscribed) => {
                 subscribed.is_over.store(true, Ordering::SeqCst);

@@ -23,8 +23,9 @@ use super::streams::{VALUE_BYTES_MAX, page_of};
 use super::task::Task;
 use super::values::{body_of, json_error, recordable};
 use crate::bridge::Shared;
-use crate::coordinator::{checked_id, decision, reply_to_future};
+use crate::coordinator::{checked_id, decision};
 use crate::errors;
+use crate::futures::{plain, reply_to_future};
 use crate::rows::Rows;
 use crate::runtime::Engine;
 
@@ -53,7 +54,7 @@ impl Runs {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let (engine, run) = (self.engine(py)?, checked_id(py, run)?);
-        let reply = reply_to_future(&self.bridge, future, |py, sent: bool| sent.into_py_any(py));
+        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         engine.send(run, id, body, reply);
         Ok(())
     }
@@ -94,7 +95,7 @@ impl Runs {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let engine = self.engine(py)?;
-        let reply = reply_to_future(&self.bridge, future, |py, found: bool| found.into_py_any(py));
+        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         engine.has_worker(workflow, warns, reply);
         Ok(())
     }
