@@ -4,8 +4,6 @@
 //! Invariants: a name is defined once and never changes. Every label has low cardinality, and none
 //! of its values comes from a request.
 
-use std::fmt::Write as _;
-
 use crate::base::histogram::{COUNTS, DURATIONS, Reading};
 
 /// A metric type.
@@ -265,24 +263,6 @@ metrics! {
 /// All metrics.
 pub fn all() -> impl Iterator<Item = &'static Metric> {
     SECTIONS.iter().flat_map(|(_, metrics)| metrics.iter().copied())
-}
-
-/// The tables of `docs/reference/metrics.md`, in Markdown.
-pub fn page_table() -> String {
-    let mut page = String::new();
-    for (index, (section, metrics)) in SECTIONS.iter().enumerate() {
-        let gap = if index == 0 { "" } else { "\n" };
-        let _ =
-            write!(page, "{gap}### {section}\n\n| name | type | unit | labels | description |\n");
-        page.push_str("| --- | --- | --- | --- | --- |\n");
-        for metric in *metrics {
-            let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-            let (name, kind, unit) = (metric.name, metric.kind.as_str(), metric.unit);
-            let (labels, help) = (labels.join(", "), metric.help);
-            let _ = writeln!(page, "| `{name}` | {kind} | {unit} | {labels} | {help} |");
-        }
-    }
-    page
 }
 
 #[cfg(test)]

@@ -2,12 +2,31 @@
 //!
 //! `UPDATE_DOCS=1` regenerates them. The surrounding prose is handwritten.
 
+use std::fmt::Write as _;
 use std::path::Path;
 
-use unanimity::observe::metrics::page_table;
+use unanimity::observe::metrics::SECTIONS;
 
 const BEGIN: &str = "<!-- metrics -->\n";
 const END: &str = "<!-- end of metrics -->\n";
+
+/// The tables of `docs/reference/metrics.md`, in Markdown.
+fn page_table() -> String {
+    let mut page = String::new();
+    for (index, (section, metrics)) in SECTIONS.iter().enumerate() {
+        let gap = if index == 0 { "" } else { "\n" };
+        let _ =
+            write!(page, "{gap}### {section}\n\n| name | type | unit | labels | description |\n");
+        page.push_str("| --- | --- | --- | --- | --- |\n");
+        for metric in *metrics {
+            let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+            let (name, kind, unit) = (metric.name, metric.kind.as_str(), metric.unit);
+            let (labels, help) = (labels.join(", "), metric.help);
+            let _ = writeln!(page, "| `{name}` | {kind} | {unit} | {labels} | {help} |");
+        }
+    }
+    page
+}
 
 #[test]
 fn the_page_has_the_metrics_as_they_are() {

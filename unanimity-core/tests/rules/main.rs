@@ -3,6 +3,7 @@
 #![allow(missing_docs)]
 
 mod coverage;
+mod lock_matrix;
 mod lock_table;
 mod protocols_page;
 #[allow(dead_code, reason = "shared with the engine's tests")]

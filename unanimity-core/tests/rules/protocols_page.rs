@@ -13,6 +13,8 @@ use unanimity_core::protocol::{
     choreography, event_sourcing, eventual, lock_table, saga, two_phase,
 };
 
+use crate::lock_matrix::effective_matrix;
+
 const HEAD: &str = "\
 # Protocols
 
@@ -173,7 +175,7 @@ fn page() -> String {
         chapter(&mut page, &rows);
     }
     page.push_str(LOCKS);
-    for row in lock_table::effective_matrix().expect("the names are valid") {
+    for row in effective_matrix().expect("the names are valid") {
         let held: Vec<&str> = row.held.iter().map(|mode| letters(*mode)).collect();
         let granted: Vec<&str> = row
             .granted
@@ -207,7 +209,7 @@ fn letters(mode: LockMode) -> &'static str {
 
 #[test]
 fn the_compatibility_matrix_is_the_one_of_gray() {
-    let rows = lock_table::effective_matrix().expect("the names are valid");
+    let rows = effective_matrix().expect("the names are valid");
     let shown: Vec<String> = rows
         .iter()
         .map(|row| {

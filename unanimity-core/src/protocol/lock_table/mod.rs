@@ -34,14 +34,12 @@
 
 mod acquire;
 mod cycles;
-mod matrix;
 mod queue;
 mod registry;
 mod release;
 mod rules;
 mod status;
 
-pub use matrix::{MatrixRow, effective_matrix};
 pub use rules::{Rule, State, TRANSITIONS, Transition};
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,23 +3,23 @@
 //! Invariant: this file does not use the compatibility rule directly, so a bug in the table shows
 //! up in the printed matrix.
 
-use super::{AcquireRequest, LockTable};
-use crate::model::ids::IdError;
-use crate::model::lock::{LockMode, RequesterId, ResourceId};
-use crate::model::time::Timestamp;
+use unanimity_core::model::ids::IdError;
+use unanimity_core::model::lock::{LockMode, RequesterId, ResourceId};
+use unanimity_core::model::time::Timestamp;
+use unanimity_core::protocol::lock_table::{AcquireRequest, LockTable};
 
 /// The modes that one requester holds and, for each mode in [`LockMode::ALL`], whether another
 /// requester can acquire it concurrently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MatrixRow {
+pub(crate) struct MatrixRow {
     /// The modes that are held together.
-    pub held: Vec<LockMode>,
+    pub(crate) held: Vec<LockMode>,
     /// Whether each mode is granted.
-    pub granted: Vec<bool>,
+    pub(crate) granted: Vec<bool>,
 }
 
 /// The matrix as the table implements it, including a row for SIX (S and IX held by one requester).
-pub fn effective_matrix() -> Result<Vec<MatrixRow>, IdError> {
+pub(crate) fn effective_matrix() -> Result<Vec<MatrixRow>, IdError> {
     use LockMode::{Exclusive, IntentExclusive, IntentShared, Shared};
     let rows: [&[LockMode]; 5] =
         [&[IntentShared], &[IntentExclusive], &[Shared], &[Shared, IntentExclusive], &[Exclusive]];
