@@ -191,12 +191,7 @@ impl EngineState {
     pub(super) fn reject_overloaded(&mut self, core: &Core, key: SlotKey, why: &str) {
         let message = format!("{why}{}", self.permits.overload_message());
         self.release(core, key);
-        self.release_permit(core, key);
-        let Some(mut entry) = self.remove(core, key) else { return };
-        let operations = entry.machine.request().operations.len();
-        let outcome = Outcome::refused("request.overloaded", message, operations);
-        core.respond_unrecorded(&mut entry, &outcome);
-        self.close_when_idle();
+        self.reject_released(core, key, "request.overloaded", message);
     }
 
     /// Attaches a repeated request to the entry with its id, so that both have the same outcome.
@@ -325,6 +320,11 @@ impl EngineState {
 
     fn begin_refused(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.release_unstarted(core, key);
+        self.reject_released(core, key, code, message);
+    }
+
+    /// Rejects an unrecorded request whose locks have been released.
+    fn reject_released(&mut self, core: &Core, key: SlotKey, code: &str, message: String) {
         self.release_permit(core, key);
         let Some(mut entry) = self.remove(core, key) else { return };
         let operations = entry.machine.request().operations.len();

@@ -76,20 +76,7 @@ pub(super) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
 pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     let days = ABORTS_KEPT.as_secs() / 86_400;
     let old = format!(
-        "SELECT HEX(cluster_id), HEX(coordination_id) FROM unanimity_decisions \
-         WHERE decision = 'ABORT' AND decided_at < NOW() - INTERVAL {days} DAY LIMIT {PURGED_MAX}"
+        "decision = 'ABORT' AND decided_at < NOW() - INTERVAL {days} DAY LIMIT {PURGED_MAX}"
     );
-    let found = text::run(conn, &old).await?;
-    let text = found.iter().flat_map(|answer| &answer.rows).map(|row| {
-        let [cluster, id] = [0, 1].map(|index| column(row, index).unwrap_or_default());
-        format!(
-            "DELETE FROM unanimity_decisions \
-             WHERE cluster_id = X'{cluster}' AND coordination_id = X'{id}';"
-        )
-    });
-    let text: String = text.collect();
-    if text.is_empty() {
-        return Ok(());
-    }
-    text::run(conn, &format!("START TRANSACTION;{text}COMMIT")).await.map(drop)
+    text::delete_found(conn, "unanimity_decisions", &["cluster_id", "coordination_id"], &old).await
 }

@@ -61,26 +61,9 @@ pub(super) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
 /// Finds a batch of expired rows without locking, and deletes them.
 pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     let (days, most) = (barrier::RETENTION.as_secs() / 86_400, barrier::PURGE_BATCH);
-    let old = format!(
-        "SELECT HEX(cluster_id), HEX(store_name), HEX(coordination_id), HEX(operation_id), \
-         HEX(work) FROM unanimity_barrier WHERE recorded_at < NOW() - INTERVAL {days} DAY \
-         LIMIT {most}"
-    );
-    let found = text::run(conn, &old).await?;
-    let text = found.iter().flat_map(|answer| &answer.rows).map(|row| {
-        let [cluster, store, coordination, operation, work] =
-            [0, 1, 2, 3, 4].map(|index| column(row, index).unwrap_or_default());
-        format!(
-            "DELETE FROM unanimity_barrier WHERE cluster_id = X'{cluster}' AND store_name = \
-             X'{store}' AND coordination_id = X'{coordination}' AND operation_id = X'{operation}' \
-             AND work = X'{work}';"
-        )
-    });
-    let text: String = text.collect();
-    if text.is_empty() {
-        return Ok(());
-    }
-    text::run(conn, &format!("START TRANSACTION;{text}COMMIT")).await.map(drop)
+    let old = format!("recorded_at < NOW() - INTERVAL {days} DAY LIMIT {most}");
+    let key = ["cluster_id", "store_name", "coordination_id", "operation_id", "work"];
+    text::delete_found(conn, "unanimity_barrier", &key, &old).await
 }
 
 /// Begins the transaction and reads the barrier rows.

@@ -118,3 +118,24 @@ pub(super) fn column(row: &Row, index: usize) -> Option<String> {
         other => Some(other.as_sql(true)),
     }
 }
+
+/// Finds rows without locking, and deletes them by their `key`, so that no gaps are locked.
+pub(super) async fn delete_found(
+    conn: &mut Conn,
+    table: &str,
+    key: &[&str],
+    condition: &str,
+) -> Result<(), Failure> {
+    let columns = key.join("), HEX(");
+    let found = run(conn, &format!("SELECT HEX({columns}) FROM {table} WHERE {condition}")).await?;
+    let deletes = found.iter().flat_map(|result| &result.rows).map(|row| {
+        let is_equal = |(at, name)| format!("{name} = X'{}'", column(row, at).unwrap_or_default());
+        let tests: Vec<String> = key.iter().enumerate().map(is_equal).collect();
+        format!("DELETE FROM {table} WHERE {};", tests.join(" AND "))
+    });
+    let deletes: String = deletes.collect();
+    if deletes.is_empty() {
+        return Ok(());
+    }
+    run(conn, &format!("START TRANSACTION;{deletes}COMMIT")).await.map(drop)
+}
