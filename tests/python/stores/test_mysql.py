@@ -12,6 +12,7 @@ import pytest
 from ledger import Ledger, request
 from mariadb_server import MariaDbServer
 from server_places import closed_address
+from sql_databases import Database
 from unanimity import (
     ConfigError,
     CoordinationService,
@@ -175,3 +176,17 @@ def test_an_unreachable_server_is_named() -> None:
         assert "secret" not in str(caught.value)
 
     asyncio.run(scenario())
+
+
+async def test_opening_a_store_deletes_only_expired_rows(request: pytest.FixtureRequest) -> None:
+    database = Database("mysql", request)
+    async with database.served():
+        for id, days in (("old", 4000), ("new", 1)):
+            at = f"NOW() - INTERVAL {days} DAY"
+            step = f"INSERT INTO unanimity_barrier VALUES ('c', 's', ?, 'o', 'execute', '', {at})"
+            decision = f"INSERT INTO unanimity_decisions VALUES ('c', ?, 'ABORT', 's', '', {at})"
+            database.sql(step, [id])
+            database.sql(decision, [id])
+    async with database.served():
+        for table in ("unanimity_barrier", "unanimity_decisions"):
+            assert database.sql(f"SELECT coordination_id AS id FROM {table}") == [{"id": b"new"}]
