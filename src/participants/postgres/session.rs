@@ -86,6 +86,7 @@ impl Connector for PostgresConnector {
 }
 
 /// A connection.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the server")]
 pub(crate) struct Session {
     pub(super) client: Client,
     pub(super) canceller: Canceller,
