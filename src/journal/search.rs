@@ -119,6 +119,7 @@ impl Search {
             traced.mention != Mention::None
                 || traced.has_id
                 || traced.request.is_dispatcher()
+                || traced.joined.as_ref().is_some_and(|run| names.contains(run.as_str()))
                 || traced.changes.iter().any(has_name)
                 || texts_in(&traced.request.metadata).iter().any(|it| names.contains(it))
         };
@@ -149,7 +150,8 @@ impl Search {
         let texts = Texts::new(&[CONTINUED.to_owned()]);
         let filter = RunFilter { texts, limit: usize::MAX, ..RunFilter::default() };
         for stored in answer_of(|reply| port.list_runs(filter, reply)).await? {
-            if !stored.request.labels().any(|(name, _)| self.subject.is_own_field(name)) {
+            if !stored.request.labels().any(|(name, value)| name == "subject" && !value.is_empty())
+            {
                 found.extend(self.read(journal, stored).await?.filter(|it| it.earlier.is_some()));
             }
         }
@@ -292,7 +294,7 @@ impl Search {
             has_id |= self.ids.occur_in("", &request.id.as_str().into());
         }
         let messages = log.messages.iter().map(|message| message.id.to_string()).collect();
-        let earlier = EarlierGenerations::of(&request, log.batches.iter().flat_map(|it| it.iter()));
+        let earlier = EarlierGenerations::of(log.batches.iter().flat_map(|it| it.iter()));
         let (is_sealed, joined) = (log.summary.is_sealed, stored.joined().cloned());
         for record in records_of(stored, log) {
             let found = self.findings(&record.footprint(&history));

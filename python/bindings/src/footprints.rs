@@ -96,7 +96,6 @@ struct Trace {
     is_sealed: bool,
     is_defined_by_subject: bool,
     has_continued: bool,
-    has_inherited_values: bool,
     has_id: bool,
     mention: u8,
 }
@@ -118,7 +117,6 @@ fn trace(py: Python<'_>, traced: &Traced) -> PyResult<Py<PyAny>> {
         is_sealed: traced.is_sealed,
         is_defined_by_subject: traced.is_defined_by_subject,
         has_continued: traced.earlier.is_some(),
-        has_inherited_values: traced.earlier.is_some_and(|it| it.has_passed_values),
         has_id: traced.has_id,
         mention: traced.mention as u8,
     };

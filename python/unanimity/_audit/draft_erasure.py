@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from .._coordination.internals import Internals
-from .._engine import Change, is_short_number, values_from_json
+from .._engine import Change, Trace, is_short_number, values_from_json
 from .._exceptions import InvalidRequest, UnanimityError
 from .._tables import Operation
 from .draft_tables import SUBJECT, DraftTables, Name, draft_tables_of, topic_of
+from .generations import by_origin
 from .keys import syntaxes_of
 from .person import CERTAIN, POSSIBLE, Person
 
@@ -98,7 +100,7 @@ class DraftErasure:
         return operations
 
     async def _mention_of(self, names: set[Name], content: str) -> int:
-        """Return how surely an addition that has these names is about them."""
+        """Return the certainty that an addition that has these names is about them."""
         if not names or not all(is_short_number(name) for _, name in names):
             return CERTAIN * bool(names)
         addition, syntaxes = values_from_json(content), syntaxes_of(self._service.stores)
@@ -118,6 +120,11 @@ class DraftErasure:
         changes = [it for it in addition["changes"] if it["layer"] is None]
         others = json.dumps([addition["operations"], addition["result"], changes])
         return max(POSSIBLE, self._person.mention_in(others))
+
+    async def of_continued(self, traces: Iterable[Trace]) -> set[str]:
+        """Return the drafts of continued runs, even if the records of their creation are gone."""
+        origins = by_origin(traces)
+        return {id for it in self._tables if origins for id in await it.made_by(origins)}
 
     def add_unreviewed(self, of_runs: set[str]) -> None:
         """Add the drafts of runs that were found to be the person's only after the deletion."""

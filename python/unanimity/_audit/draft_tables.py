@@ -82,13 +82,13 @@ class DraftTables:
     def _execute(self, id: str, statement: str, *parameters: Any) -> Operation:
         return {**self._table.execute(statement, *parameters), "listed_as": DRAFT_PREFIX + id}
 
-    def insert(self, id: str, title: str, created_at: str) -> Operation:
-        """Return the operation that stores an empty draft."""
+    def insert(self, id: str, title: str, created_at: str, origin: str | None) -> Operation:
+        """Return the operation that stores an empty draft. Its origin is its first mark."""
         insert = (
-            f"INSERT INTO {_DRAFTS} (id, format, state, title, created_at) "
-            f"VALUES (?, {_FORMAT}, 'collecting', ?, ?)"
+            f"INSERT INTO {_DRAFTS} (id, format, state, title, created_at, erasure_marks) "
+            f"VALUES (?, {_FORMAT}, 'collecting', ?, ?, ?)"
         )
-        return self._execute(id, insert, id, title, created_at)
+        return self._execute(id, insert, id, title, created_at, origin and json.dumps([origin]))
 
     def update(self, row: Mapping[str, Any], **values: str | None) -> Operation:
         """Return the operation that changes a draft, provided its state is still that in `row`."""
@@ -129,6 +129,13 @@ class DraftTables:
                     store=self.store,
                 )
         return rows
+
+    async def made_by(self, origins: Collection[str]) -> set[str]:
+        """Return the drafts with one of these origins."""
+        rows = await self.select("erasure_marks IS NOT NULL")
+        return {
+            it["id"] for it in rows if any(m in origins for m in json.loads(it["erasure_marks"]))
+        }
 
     async def parts(self, id: str, after: int = 0) -> dict[int, str]:
         """Read a draft's additions in order, by position."""

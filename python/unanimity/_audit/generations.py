@@ -19,11 +19,16 @@ if TYPE_CHECKING:
     from .erasure import Erasure
     from .person import Person
 
-__all__ = ["EarlierGenerations"]
+__all__ = ["EarlierGenerations", "by_origin"]
+
+
+def by_origin(traces: Iterable[Trace]) -> dict[str, str]:
+    """Return the ids of the continued runs, by the origin that their drafts have."""
+    return {origin_of(it.id, it.metadata[WORKFLOW_KEY]): it.id for it in traces if it.has_continued}
 
 
 class EarlierGenerations:
-    """The values, transactions, children and drafts of earlier generations, during one erasure."""
+    """Continued runs and the parts of their earlier generations, during one erasure."""
 
     def __init__(self, person: Person) -> None:
         """Start without findings."""
@@ -33,8 +38,7 @@ class EarlierGenerations:
 
     async def draft_creations(self, traces: Iterable[Trace]) -> list[tuple[Trace, str]]:
         """Return the transactions that have created drafts for the continued runs, with the run."""
-        continued = (it for it in traces if it.has_continued)
-        runs = {origin_of(it.id, it.metadata[WORKFLOW_KEY]): it.id for it in continued}
+        runs = by_origin(traces)
         found = await self._person.find(runs) if runs else ()
         origins = ((it, it.metadata.get(DRAFT_ORIGIN)) for it in found)
         return [(it, runs[origin]) for it, origin in origins if origin in runs]
@@ -43,7 +47,7 @@ class EarlierGenerations:
         """Find the remains, and return those that the caller has confirmed."""
         found = await self._person.find_continued()
         runs = {it.id for it in found if it.has_continued}
-        self._runs = {it.id: it.id for it in found if it.has_inherited_values}
+        self._runs = {id: id for id in runs}
         self._runs |= {it.id: it.whole for it in found if it.whole in runs}
         self._runs |= {it.id: run for it, run in await self.draft_creations(found)}
         # Most of them belong to other people, so confirming the entire journal must not count.

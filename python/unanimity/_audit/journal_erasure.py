@@ -187,7 +187,7 @@ class JournalErasure:
         )
 
     async def _mention_of_ids(self, trace: Trace, names: set[str]) -> int:
-        """Return how surely a coordination is about one of the person's ids, or their keys."""
+        """Return the certainty that a coordination concerns the person's ids, or their keys."""
         note, metadata = self._note, trace.metadata
         # The draft itself may have been deleted.
         drafted = names.intersection(metadata.get(DRAFT_NAMES, ()))
@@ -228,6 +228,8 @@ class JournalErasure:
                 if own_method(store, "apply_event") is not None:
                     leftovers.add(Location("projection", name, "projection"))
         own = {it.id for it in self.traces}
+        for id in await self._senders_to({it.id for it in self.traces if it.is_run}):
+            leftovers.add(Location("run", "", id))
         runs = leftovers.of_kind("run")
         # A message to a debounced run ends up in the last run of the chain that it has joined.
         unchecked = (it for it in self._uncertain if not person.is_checked("journal", it.id))
@@ -244,6 +246,15 @@ class JournalErasure:
         # An open run that the caller has confirmed must be confirmed again once it has finished.
         open_ids = {it.id for it in self.traces if not it.is_finished}
         leftovers.keep_only("run", runs & {*open_ids, *(it.id for it in self._uncertain)})
+
+    async def _senders_to(self, runs: set[str]) -> set[str]:
+        """Return the debounced runs that have joined these, and keep copies of their messages."""
+        senders, level = set[str](), runs
+        while level:
+            found = await self._person.find(level)
+            level = {it.id for it in found if it.joined in level and it.messages} - senders - runs
+            senders |= level
+        return senders
 
     async def _find_events(self) -> None:
         await self._streams.find()

@@ -105,7 +105,7 @@ class StoredDraft:
         async with service.transaction(metadata={DRAFT_ORIGIN: origin} if origin else None) as tx:
             await draft._lock(tx)
             if not await tables.select("id = ?", id):
-                draft._add(tx, [tables.insert(id, title, sortable_time())])
+                draft._add(tx, [tables.insert(id, title, sortable_time(), origin)])
         return draft
 
     async def read(self) -> Row:

@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,10 @@ from cluster_service import ClusterService
 from server_places import free_ports
 from unanimity import CoordinationService, FileStore, SqliteStore, durable
 from unanimity._audit.person import Person
+from unanimity._coordination.internals import Internals
 from unanimity._engine import schedule_id
 from unanimity._workflows.runtime import SETTINGS
+from unanimity.testing import skip_time
 from waiting import PATIENCE, until
 from workflow_features import DAY, chat, ingest, tidy, until_receiving
 from workflow_journals import until_suspended
@@ -183,13 +186,51 @@ async def test_data_from_a_deleted_history_is_listed_until_it_is_gone(
         assert await Person(service, "a secret", [], (), ()).find() == []
 
 
-@pytest.mark.parametrize(("way", "labels"), [("child", {"subject": "bob"}), ("nothing", {})])
-async def test_a_continued_run_with_a_subject_or_without_data_is_not_listed(
-    new_service, way, labels
-) -> None:
+@pytest.mark.parametrize("labels", [{"subject": "bob"}, {"subject": ""}, {"email": "a secret"}])
+async def test_a_continued_run_is_listed_unless_it_has_a_subject(new_service, labels) -> None:
     async with new_service() as service:
-        await serve_person(service, way, labels)
-        assert await left_by_erase(service, "carl") == []
+        await serve_person(service, "nothing", labels)
+        receipt = await service.erase(PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        assert receipt.locations == ([] if labels.get("subject") else ["journal/run"])
+
+
+@durable.workflow
+async def propose(is_first: bool = True) -> None:
+    if is_first:
+        await durable.Draft("A letter").add(write_letter, await durable.receive("text"))
+        await durable.continue_as_new(propose, False)
+    await durable.receive("go")
+
+
+async def test_a_draft_of_an_earlier_generation_is_listed_after_gc(new_service) -> None:
+    async with new_service([propose]) as service:
+        run = await service.start_workflow(propose.options(labels={"subject": PERSON}), id="run")
+        await run.send("text", "a secret")
+        await until_receiving(service, "run", 1)
+        await Internals(service).remove_finished(0)
+        receipt = await service.erase(PERSON, {"rows": "facts.id"}, patience=0)
+        assert [it for it in receipt.locations if it.startswith("drafts/")]
+
+
+@durable.workflow(key="key", debounce_seconds=30)
+async def settle(key: str, who: str) -> None:
+    await durable.receive("news")
+
+
+async def test_runs_that_forwarded_a_message_to_an_erased_run_are_listed(new_service, tmp_path):
+    async with new_service([settle]) as service:
+        first = await service.start_workflow(settle, "key", "nobody", id="first")
+        await first.send("news", "a secret")
+        await service.start_workflow(settle, "key", "nobody", id="second")
+        await service.start_workflow(settle, "key", PERSON, id="last")
+        await skip_time(service, 60)
+        await first.result(PATIENCE)
+        erase = partial(service.erase, PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        for _ in range(2):
+            receipt = await erase()
+            assert sorted(receipt.locations) == ["journal/first", "journal/second"]
+        assert (await erase(confirmed=receipt.locations)).is_complete
+        assert files_with_person(tmp_path, "a secret") == ""
 
 
 async def test_confirming_the_journal_keeps_the_parts_of_continued_runs(new_service) -> None:

@@ -218,13 +218,8 @@ impl Subject {
         }
     }
 
-    /// Whether a field or a label is named like the column that says whose a row is.
-    pub fn is_own_field(&self, field: &str) -> bool {
-        self.fields.contains(&normalized(field))
-    }
-
     fn as_equal(&self, field: &str) -> Mention {
-        let is_certain = !self.is_ambiguous() || self.is_own_field(field);
+        let is_certain = !self.is_ambiguous() || self.fields.contains(&normalized(field));
         if is_certain { Mention::Certain } else { Mention::Possible }
     }
 
