@@ -50,7 +50,10 @@ pub(super) async fn run(this: Weak<Core>) {
             Some(found) if found.deadlocks.is_empty() => (2 * intervals).min(INTERVALS.1),
             Some(_) => 1,
         };
-        let pause = (interval * intervals).max(began.elapsed().min(interval * 30) * PAUSE_FACTOR);
+        // A suspected deadlock is confirmed soon, even on a busy machine.
+        let is_urgent = found.as_ref().is_some_and(|it| !it.deadlocks.is_empty());
+        let factor = if is_urgent { 1 } else { PAUSE_FACTOR };
+        let pause = (interval * intervals).max(began.elapsed().min(interval * 30) * factor);
         if found.is_none() || sightings.len() > STALLS_MAX {
             sightings.clear();
         }
@@ -58,8 +61,9 @@ pub(super) async fn run(this: Weak<Core>) {
         for stall in stalls {
             // A run with a periodic timer is not waiting in every pass.
             if *sightings.entry(stall.clone()).and_modify(|it| *it += 1).or_insert(1) == 2 {
-                let ends = "and only a timer or a message of one of them, or another worker \
-                    process, can end that; cancel one of them if none is coming";
+                let ends = "and no call is failed, because they are past their pivots, or a timer, a \
+                    message or another worker process may still end that; if none does, raise the \
+                    queue's limit or cancel one of them";
                 warn(&stall, ends);
             }
         }

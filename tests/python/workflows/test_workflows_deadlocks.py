@@ -120,32 +120,36 @@ async def test_a_cycle_that_a_timer_or_a_message_may_end_is_reported(caplog, als
     assert caplog.text.count("each other's slots") == 1 and "DeadlockDetected" not in caplog.text
 
 
-async def test_a_child_that_is_past_its_pivot_is_not_aborted():
-    queue = durable.Queue("tenants", max_per_key=2)
-
+async def test_a_cycle_past_the_pivots_is_reported_and_ends_with_a_higher_limit(tmp_path, caplog):
     @durable.step(pivot=True)
     async def ship() -> None: ...
 
-    @durable.workflow(queue=queue, key="tenant")
-    async def label(tenant: str) -> str:
-        return "labelled"
+    def release(limit):
+        queue = durable.Queue("tenants", max_per_key=limit)
 
-    @durable.workflow
-    async def shipment(tenant: str) -> str:
-        await ship()
-        try:
+        @durable.workflow(queue=queue, key="tenant")
+        async def label(tenant: str) -> str:
+            return "labelled"
+
+        @durable.workflow
+        async def shipment(tenant: str) -> str:
+            await ship()
             return await label(tenant)
-        except DeadlockDetected:
-            return "shipped without a label"
 
-    @durable.workflow(queue=queue, key="tenant")
-    async def parent(tenant: str) -> str:
-        await durable.receive("go")
-        return await shipment(tenant)
+        @durable.workflow(queue=queue, key="tenant")
+        async def parent(tenant: str) -> str:
+            await durable.receive("go")
+            return await shipment(tenant)
 
-    async with service_of(parent, shipment, label) as service:
-        results = [await run.result(30) for run in await start_together(service, parent)]
-    assert sorted(results) == ["labelled", "shipped without a label"]
+        workflows, journal = [parent, shipment, label], tmp_path / "journal.db"
+        return parent, CoordinationService({}, journal=journal, workflows=workflows, config=QUICK)
+
+    parent, service = release(2)
+    async with service:
+        runs = await start_together(service, parent)
+        await until(lambda: "raise the queue's limit" in caplog.text, seconds=30)
+    async with release(3)[1] as service:
+        assert [await service.get_workflow(it.id).result(30) for it in runs] == ["labelled"] * 2
 
 
 @pytest.mark.parametrize("outcome", ["commit", "abort"])

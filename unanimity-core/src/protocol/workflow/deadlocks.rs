@@ -56,7 +56,7 @@ pub struct SlotDeadlock {
     pub stall: Stall,
     /// The numbers of batches and messages of its runs.
     versions: Vec<(u64, u64)>,
-    /// The run whose calls fail: the youngest with queued calls, if possible before its pivot.
+    /// The run whose calls fail: the youngest with queued calls that is not past its pivot.
     pub victim: CoordinationId,
     /// The messages that stop those calls.
     pub remedy: Vec<(CoordinationId, MessageBody)>,
@@ -223,8 +223,9 @@ impl Examination {
     fn deadlock_of(&self, stall: Stall) -> Option<SlotDeadlock> {
         let runs = || stall.runs.iter().filter_map(|id| Some((id, self.run(id)?)));
         let candidates = runs().filter(|(id, run)| self.queued_calls(id, run).next().is_some());
-        let (victim, run) = candidates
-            .max_by_key(|(id, run)| (!run.summary.status.is_past_pivot, run.created_at, *id))?;
+        // After its pivot, a run could neither compensate nor repeat the call that has failed.
+        let candidates = candidates.filter(|(_, run)| !run.summary.status.is_past_pivot);
+        let (victim, run) = candidates.max_by_key(|(id, run)| (run.created_at, *id))?;
         let names: Vec<_> = stall.queues.iter().map(|name| format!("'{name}'")).collect();
         let stop = |(queued, to, call): (&Call, CoordinationId, CallNumber)| {
             let reason = format!(
