@@ -33,6 +33,8 @@ async def work_on_child(worker: Worker, task: Task) -> None:
             )
         except InvalidRequest as problem:
             return worker.hold(task, f"the child workflow cannot start: {problem}", problem)
+        if task.other_stores and await describe(task.id) is None:
+            return worker.hold(task, task.other_stores[0][1])
         arguments = task.arguments()
         metadata = {**workflow.metadata(arguments), **marks_of(task), **call}
         try:

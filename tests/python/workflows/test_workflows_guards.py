@@ -127,6 +127,32 @@ async def test_a_service_with_other_stores_does_not_continue_a_run(tmp_path, sha
     assert [(tmp_path / it / "order").exists() for it in ("right", "wrong")] == [True, True]
 
 
+async def test_a_run_that_uses_stores_starts_no_child_in_a_service_with_other_ones(tmp_path):
+    @durable.workflow
+    async def put(key: str) -> None:
+        async with durable.transaction() as tx:
+            tx.on("files").put(key, b"paid")
+
+    @durable.workflow
+    async def job() -> None:
+        await put.function("first")
+        await durable.receive("go")
+        await put("second")
+
+    def service(folder):
+        stores = {"files": FileStore(tmp_path / folder)}
+        return CoordinationService(stores, journal=tmp_path / "journal.db", workflows=[job, put])
+
+    async with service("right") as right:
+        await shows(await right.start_workflow(job, id="job"), "'go'")
+    async with service("wrong") as wrong:
+        await wrong.send("job", "go")
+        await shows(wrong.get_workflow("job"), "so the run began with a different store")
+    async with service("right") as right:
+        await right.get_workflow("job").result(30)
+    assert [(tmp_path / it / "second").exists() for it in ("right", "wrong")] == [True, False]
+
+
 async def test_a_run_continues_if_a_store_that_it_does_not_change_is_replaced(tmp_path):
     @durable.step
     async def nothing() -> None: ...

@@ -272,7 +272,7 @@ pub struct Task {
     pub generation: u64,
     /// Whether the attempt counts against a rate limit.
     pub is_rated: bool,
-    /// For a transaction: the stores that it must not change, each with the reason.
+    /// For a transaction or a child: the stores that it must not change, each with the reason.
     pub other_stores: Vec<(StoreName, String)>,
 }
 

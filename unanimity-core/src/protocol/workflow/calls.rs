@@ -329,8 +329,14 @@ impl Workflow {
         if purpose != Purpose::Attempt {
             return Some(task);
         }
-        if scheduled.target.kind == CallKind::Transaction {
+        let is_transaction = |it: &Scheduled| it.target.kind == CallKind::Transaction;
+        if is_transaction(scheduled) || scheduled.target.kind == CallKind::Child {
             task.other_stores = self.other_stores().collect();
+            // A child would bind itself to those stores, which matters if its parent uses stores.
+            let mut calls = self.history.calls.values();
+            if !task.other_stores.is_empty() && !calls.any(|it| is_transaction(&it.scheduled)) {
+                task.other_stores.clear();
+            }
         }
         let values = &self.history.values;
         let original = self.history.calls.get(&scheduled.undoes.unwrap_or(call))?;
