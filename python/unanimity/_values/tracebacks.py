@@ -10,6 +10,8 @@ import os
 import sysconfig
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from glob import escape
 from traceback import FrameSummary, StackSummary, extract_tb, walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
@@ -155,6 +157,11 @@ def held_by_package(error: BaseException) -> list[object]:
     frames = (frame for frame, _ in walk_tb(error.__traceback__))
     own = [frame for frame in frames if is_own(frame.f_code.co_filename)][:_OWN_FRAMES_MAX]
     return [value for frame in own for value in list(frame.f_locals.values())]
+
+
+def _matches(line: str, masked: str) -> bool:
+    """Whether a line equals another, in which parts may be masked."""
+    return fnmatchcase(line, "*".join(map(escape, masked.split(MASK))))
 
 
 def _is_of_application(frame: FrameType) -> bool:
@@ -359,7 +366,9 @@ class _Formatter:
                     it if '  File "' in it else masked_source(it, self.secrets) for it in lines
                 ]
             at = max((at for at, line in enumerate(lines) if line == HEADER), default=0)
-            added = [line for text in texts for line in self._said(text) if line not in lines]
+            said = (line for text in texts for line in self._said(text))
+            # A recorded note may be masked with a secret that only the step has seen.
+            added = [it for it in said if not any(_matches(it, known) for known in lines)]
             return [*lines[: at + 1], *frames, *lines[at + 1 :], *added]
         message = self.message(error)
         texts.insert(0, f"{_name_of(error)}: {message}" if message else _name_of(error))

@@ -428,3 +428,20 @@ async def test_a_note_that_the_function_adds_to_the_error_of_a_step_is_kept() ->
     async with memory_service(workflows=[notes]) as service:
         found = await described_as(await service.start_workflow(notes), "failed")
     assert found.traceback.endswith("KeyError: 'address'\nwhile printing")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="platform: notes came with Python 3.11")
+async def test_a_masked_note_of_a_step_is_not_repeated_in_clear() -> None:
+    @durable.step(max_retries=0)
+    async def log_in() -> None:
+        token, error = "xw3-" + "credential".upper(), ValueError("rejected")
+        error.add_note(f"[1] tried {token}?")
+        raise error
+
+    @durable.workflow
+    async def job() -> None:
+        await log_in()
+
+    async with memory_service(workflows=[job]) as service:
+        found = await described_as(await service.start_workflow(job), "failed")
+    assert found.traceback.endswith("ValueError: rejected\n[1] tried ***?")
