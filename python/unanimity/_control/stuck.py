@@ -123,6 +123,8 @@ def find_open_work(
     ]
     if only is None and owners and roster.served is not None:
         stuck += _overdue_schedules(reader, roster, after_seconds)
+    if only is None and stuck:
+        stuck += _blocked_schedules(reader, {one.coordination_id: one for one in stuck})
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -175,6 +177,22 @@ def _overdue_schedules(reader: Reader, roster: Roster, after_seconds: float) -> 
         yield Stuck(
             "waiting", row["id"], None, "overdue", found.next_time, why, step, why, None, step
         )
+
+
+def _blocked_schedules(reader: Reader, stuck: Mapping[str, Stuck]) -> Iterator[Stuck]:
+    """Yield the schedules whose latest run needs an operator, since their runs never overlap."""
+    for row in read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None)):
+        found = schedule_of(reader.read_run(row["id"]))
+        if found is None or found.is_paused or not found.is_running:
+            continue
+        if (run := stuck.get(found.last_run or "")) is not None and run.kind != "orphaned":
+            why = (
+                f"the schedule '{found.id}' starts nothing while its run {found.last_run} is stuck"
+            )
+            step = "resume, cancel or abort that run"
+            yield Stuck(
+                "waiting", row["id"], None, "blocked", run.since, why, step, why, None, step
+            )
 
 
 def _as_backup_entry(stuck: Stuck) -> Stuck:

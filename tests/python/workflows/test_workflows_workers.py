@@ -319,6 +319,20 @@ async def test_a_schedule_waits_for_a_process_that_can_run_it(process):
     assert list(log[0]) == ["UTC", "ann"]
 
 
+async def test_a_schedule_that_waits_for_a_parked_run_is_stuck(process):
+    @durable.workflow
+    async def tidy(at: datetime):
+        raise TypeError("a bug")
+
+    worker = await process(tidy)
+    await worker.schedule(tidy, id="often", every_seconds=0.05)
+
+    async def is_blocked():
+        return any("'often' starts nothing" in it.why for it in await worker.stuck(after_seconds=0))
+
+    await until(is_blocked, seconds=30)
+
+
 async def test_closing_waits_for_a_step_that_can_still_use_the_service(process):
     gate = asyncio.Event()
 
