@@ -91,7 +91,7 @@ impl Core {
         self.find_stored(id, reply);
     }
 
-    fn release_if_over(&self, id: &CoordinationId) {
+    pub(super) fn release_if_over(&self, id: &CoordinationId) {
         let requester = RequesterId::from(id);
         let reply = self.reply(move |core, found: Result<Option<Found>, EngineError>| {
             let is_over = match found {

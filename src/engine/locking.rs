@@ -263,6 +263,10 @@ impl EngineState {
         };
         entry.locks.wait = None;
         let lost_early = std::mem::take(&mut entry.locks.lost_early);
+        if !lost_early.is_empty() {
+            // The server keeps a lost lock as an orphan.
+            core.release_if_over(entry.id());
+        }
         let result = result.and_then(|mut grants| {
             let is_granted =
                 |(id, _): &&(LockId, String)| grants.iter().any(|it| it.lock_id == *id);

@@ -466,8 +466,11 @@ impl Shared {
             Ok(answers) => {
                 for (pending, answer) in pending.into_iter().zip(answers) {
                     let Some(lock) = pending.released() else { continue };
-                    let is_done =
-                        state.client.released(lock, answer == Answer::Yes, pending.may_be_applied);
+                    // Any process may release a lock, so this one need not list it.
+                    let is_unlisted = state.client.lock(lock.0).is_none();
+                    let is_released =
+                        answer == Answer::Yes || pending.may_be_applied && is_unlisted;
+                    let is_done = state.client.released(lock, is_released, pending.may_be_applied);
                     replies.extend(pending.reply.map(|reply| (reply, Ok(is_done))));
                 }
             }

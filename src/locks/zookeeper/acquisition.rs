@@ -82,7 +82,10 @@ impl Acquisition {
                         return Ok(());
                     }
                     // The request was cancelled just now, or the session ended.
-                    cancelled.try_recv().ok()
+                    match cancelled.try_recv() {
+                        Err(oneshot::error::TryRecvError::Empty) => None,
+                        received => Some(received.unwrap_or(LockError::Closed)),
+                    }
                 }
                 Outcome::Failed(AttemptError::Blocked) | Outcome::TimedOut => {
                     Some(self.timeout_error(&node, &session).await)

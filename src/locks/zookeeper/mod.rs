@@ -39,6 +39,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::base::clock;
+use crate::base::reply::Reply;
 use crate::base::tasks::{SpawnBoxed, spawn_boxed};
 use crate::model::lock::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, RequesterId, ResourceId,
@@ -207,8 +208,8 @@ impl SingleLocks for SingleLockClient {
         let Some(wait) = begun else { return NO_WAIT };
         self.0.start_timer();
         let shared = self.0.clone();
-        self.0.start(async move {
-            let result = Acquisition::new(shared.clone(), wait, request).run(cancelled).await;
+        // If the task is dropped, this reports a lost response.
+        let finish = Reply::new(move |result: Result<(), LockError>| {
             shared.step(|state| {
                 state.wire.cancellations.remove(&wait);
                 state.wire.blocked.remove(&wait);
@@ -217,6 +218,8 @@ impl SingleLocks for SingleLockClient {
                 }
             });
         });
+        let acquisition = Acquisition::new(self.0.clone(), wait, request);
+        self.0.start(async move { finish.send(acquisition.run(cancelled).await) });
         wait
     }
 

@@ -209,6 +209,9 @@ impl Wire for SharedManager {
     type Data = HeldLock;
     type State = Table;
 
+    /// A lock can be granted while the session is suspended, and its holder must get it first.
+    const ORDERS_REPLIES: bool = true;
+
     fn driver(&self) -> &Driver<Self> {
         &self.driver
     }
