@@ -366,9 +366,9 @@ class _Formatter:
                     it if '  File "' in it else masked_source(it, self.secrets) for it in lines
                 ]
             at = max((at for at, line in enumerate(lines) if line == HEADER), default=0)
-            said = (line for text in texts for line in self._said(text))
+            new = (line for text in texts for line in self._said(text))
             # A recorded note may be masked with a secret that only the step has seen.
-            added = [it for it in said if not any(_matches(it, known) for known in lines)]
+            added = [it for it in new if not any(_matches(it, known) for known in lines)]
             return [*lines[: at + 1], *frames, *lines[at + 1 :], *added]
         message = self.message(error)
         texts.insert(0, f"{_name_of(error)}: {message}" if message else _name_of(error))
