@@ -150,7 +150,10 @@ impl Search {
         let texts = Texts::new(&[CONTINUED.to_owned()]);
         let filter = RunFilter { texts, limit: usize::MAX, ..RunFilter::default() };
         for stored in answer_of(|reply| port.list_runs(filter, reply)).await? {
-            if !stored.request.labels().any(|(name, value)| name == "subject" && !value.is_empty())
+            if !stored
+                .request
+                .labels()
+                .any(|(name, value)| name == "subject" && !value.trim().is_empty())
             {
                 found.extend(self.read(journal, stored).await?.filter(|it| it.earlier.is_some()));
             }

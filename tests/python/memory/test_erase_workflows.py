@@ -186,12 +186,12 @@ async def test_data_from_a_deleted_history_is_listed_until_it_is_gone(
         assert await Person(service, "a secret", [], (), ()).find() == []
 
 
-@pytest.mark.parametrize("labels", [{"subject": "bob"}, {"subject": ""}, {"email": "a secret"}])
+@pytest.mark.parametrize("labels", [{"subject": "bob"}, {"subject": " "}, {"email": "a secret"}])
 async def test_a_continued_run_is_listed_unless_it_has_a_subject(new_service, labels) -> None:
     async with new_service() as service:
         await serve_person(service, "nothing", labels)
         receipt = await service.erase(PERSON, {"rows": "facts.id"}, patience=PATIENCE)
-        assert receipt.locations == ([] if labels.get("subject") else ["journal/run"])
+        assert receipt.locations == ([] if "bob" in labels.values() else ["journal/run"])
 
 
 @durable.workflow

@@ -120,7 +120,10 @@ async def test_a_cycle_that_a_timer_or_a_message_may_end_is_reported(caplog, als
     assert caplog.text.count("each other's slots") == 1 and "DeadlockDetected" not in caplog.text
 
 
-async def test_a_cycle_past_the_pivots_is_reported_and_ends_with_a_higher_limit(tmp_path, caplog):
+@pytest.mark.parametrize("who", [pytest.param("shipment", marks=pytest.mark.long), "parent"])
+async def test_a_cycle_past_the_pivots_is_logged_and_ends_with_a_higher_limit(
+    tmp_path, caplog, who
+):
     @durable.step(pivot=True)
     async def ship() -> None: ...
 
@@ -133,12 +136,15 @@ async def test_a_cycle_past_the_pivots_is_reported_and_ends_with_a_higher_limit(
 
         @durable.workflow
         async def shipment(tenant: str) -> str:
-            await ship()
+            if who == "shipment":
+                await ship()
             return await label(tenant)
 
         @durable.workflow(queue=queue, key="tenant")
         async def parent(tenant: str) -> str:
             await durable.receive("go")
+            if who == "parent":
+                await ship()
             return await shipment(tenant)
 
         workflows, journal = [parent, shipment, label], tmp_path / "journal.db"

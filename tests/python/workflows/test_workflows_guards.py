@@ -127,15 +127,19 @@ async def test_a_service_with_other_stores_does_not_continue_a_run(tmp_path, sha
     assert [(tmp_path / it / "order").exists() for it in ("right", "wrong")] == [True, True]
 
 
-async def test_a_run_that_uses_stores_starts_no_child_in_a_service_with_other_ones(tmp_path):
+@pytest.mark.parametrize("continues", [False, True])
+async def test_a_run_that_uses_stores_starts_no_child_on_other_ones(tmp_path, continues):
     @durable.workflow
     async def put(key: str) -> None:
         async with durable.transaction() as tx:
             tx.on("files").put(key, b"paid")
 
     @durable.workflow
-    async def job() -> None:
-        await put.function("first")
+    async def job(is_first: bool = True) -> None:
+        if is_first:
+            await put.function("first")
+        if is_first and continues:
+            await durable.continue_as_new(job, False)
         await durable.receive("go")
         await put("second")
 

@@ -333,8 +333,10 @@ impl Workflow {
         if is_transaction(scheduled) || scheduled.target.kind == CallKind::Child {
             task.other_stores = self.other_stores().collect();
             // A child would bind itself to those stores, which matters if its parent uses stores.
+            // Only the first generation's history can show that it does not.
             let mut calls = self.history.calls.values();
-            if !task.other_stores.is_empty() && !calls.any(|it| is_transaction(&it.scheduled)) {
+            let may_clear = !task.other_stores.is_empty() && task.generation == 0;
+            if may_clear && !calls.any(|it| is_transaction(&it.scheduled)) {
                 task.other_stores.clear();
             }
         }

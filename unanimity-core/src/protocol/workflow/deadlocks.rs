@@ -223,8 +223,18 @@ impl Examination {
     fn deadlock_of(&self, stall: Stall) -> Option<SlotDeadlock> {
         let runs = || stall.runs.iter().filter_map(|id| Some((id, self.run(id)?)));
         let candidates = runs().filter(|(id, run)| self.queued_calls(id, run).next().is_some());
-        // After its pivot, a run could neither compensate nor repeat the call that has failed.
-        let candidates = candidates.filter(|(_, run)| !run.summary.status.is_past_pivot);
+        // After its pivot, a run could neither compensate nor repeat a call that has failed. The
+        // failure of a descendant would reach it too.
+        let past_pivot = runs().filter(|(_, run)| run.summary.status.is_past_pivot);
+        let mut unvisited: Vec<_> = past_pivot.map(|(id, _)| id.clone()).collect();
+        let mut protected = BTreeSet::new();
+        while let Some(id) = unvisited.pop() {
+            if protected.insert(id.clone()) {
+                let calls = self.run(&id).into_iter().flat_map(Run::open_calls);
+                unvisited.extend(calls.filter_map(|(number, call)| child_of(&id, number, call)));
+            }
+        }
+        let candidates = candidates.filter(|(id, _)| !protected.contains(*id));
         let (victim, run) = candidates.max_by_key(|(id, run)| (run.created_at, *id))?;
         let names: Vec<_> = stall.queues.iter().map(|name| format!("'{name}'")).collect();
         let stop = |(queued, to, call): (&Call, CoordinationId, CallNumber)| {
