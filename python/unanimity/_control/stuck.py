@@ -124,7 +124,7 @@ def find_open_work(
     if only is None and owners and roster.served is not None:
         stuck += _overdue_schedules(reader, roster, after_seconds)
     if only is None and stuck:
-        stuck += _blocked_schedules(reader, {one.coordination_id: one for one in stuck})
+        stuck += _blocked_schedules(reader, stuck.copy())
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -179,13 +179,15 @@ def _overdue_schedules(reader: Reader, roster: Roster, after_seconds: float) -> 
         )
 
 
-def _blocked_schedules(reader: Reader, stuck: Mapping[str, Stuck]) -> Iterator[Stuck]:
+def _blocked_schedules(reader: Reader, stuck: list[Stuck]) -> Iterator[Stuck]:
     """Yield the schedules whose latest run needs an operator, since their runs never overlap."""
+    # The id of a step or a child begins with that of its run.
+    runs = {it.coordination_id.partition("//")[0]: it for it in stuck if it.kind != "orphaned"}
     for row in read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None)):
         found = schedule_of(reader.read_run(row["id"]))
         if found is None or found.is_paused or not found.is_running:
             continue
-        if (run := stuck.get(found.last_run or "")) is not None and run.kind != "orphaned":
+        if (run := runs.get(found.last_run or "")) is not None:
             why = (
                 f"the schedule '{found.id}' starts nothing while its run {found.last_run} is stuck"
             )

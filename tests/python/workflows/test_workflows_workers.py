@@ -321,10 +321,14 @@ async def test_a_schedule_waits_for_a_process_that_can_run_it(process):
 
 async def test_a_schedule_that_waits_for_a_parked_run_is_stuck(process):
     @durable.workflow
-    async def tidy(at: datetime):
+    async def broken():
         raise TypeError("a bug")
 
-    worker = await process(tidy)
+    @durable.workflow
+    async def tidy(at: datetime):
+        await broken()
+
+    worker = await process(tidy, broken)
     await worker.schedule(tidy, id="often", every_seconds=0.05)
 
     async def is_blocked():
