@@ -10,8 +10,6 @@ import os
 import sysconfig
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
-from glob import escape
 from traceback import FrameSummary, StackSummary, extract_tb, walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
@@ -67,6 +65,15 @@ class RemoteTraceback(Exception):
     """The recorded traceback of an error, as the cause of the error that was rebuilt from it."""
 
     error_id = 0
+    note_count = 0
+    """How many of the error's notes the traceback has, masked with the secrets of their time."""
+
+    @classmethod
+    def of(cls, error: BaseException, text: str) -> RemoteTraceback:
+        """Return the traceback of an error that has just been rebuilt."""
+        remote = cls(text)
+        remote.error_id, remote.note_count = id(error), len(_notes_of(error))
+        return remote
 
     def __str__(self) -> str:
         return f'\n"""\n{self.args[0]}\n"""'
@@ -75,8 +82,7 @@ class RemoteTraceback(Exception):
 def attach_traceback(error: BaseException, text: str | None) -> BaseException:
     """Make a rebuilt error print its recorded traceback. It keeps the causes that it has."""
     if text:
-        last, remote = error, RemoteTraceback(text)
-        remote.error_id = id(error)
+        last, remote = error, RemoteTraceback.of(error, text)
         while last.__cause__ is not None:
             last = last.__cause__
         # A frozen class rejects an ordinary assignment.
@@ -122,7 +128,7 @@ class Report:
 def report_of(
     error: BaseException,
     secrets: Iterable[str] = (),
-    recorded: Callable[[BaseException], str | None] = lambda _: None,
+    recorded: Callable[[BaseException], RemoteTraceback | None] = lambda _: None,
 ) -> Report:
     """Describe an error. `recorded` returns the traceback of an error that a step has raised."""
     formatter = _Formatter(set(secrets), recorded)
@@ -159,9 +165,9 @@ def held_by_package(error: BaseException) -> list[object]:
     return [value for frame in own for value in list(frame.f_locals.values())]
 
 
-def _matches(line: str, masked: str) -> bool:
-    """Whether a line equals another, in which parts may be masked."""
-    return fnmatchcase(line, "*".join(map(escape, masked.split(MASK))))
+def _notes_of(error: BaseException) -> Sequence[object]:
+    notes = getattr(error, "__notes__", None)
+    return notes if isinstance(notes, (list, tuple)) else ()
 
 
 def _is_of_application(frame: FrameType) -> bool:
@@ -246,20 +252,21 @@ def _members(error: BaseException) -> Sequence[BaseException]:
     return error.exceptions if is_group(error) else ()  # type: ignore[attr-defined]
 
 
-def _attached(error: BaseException) -> str | None:
+def _attached(error: BaseException) -> RemoteTraceback | None:
     cause = error.__cause__
     for _ in range(_ERRORS_MAX):
         if cause is None or isinstance(cause, RemoteTraceback):
             break
         cause = cause.__cause__
-    is_its_own = isinstance(cause, RemoteTraceback) and cause.error_id == id(error)
-    return str(cause.args[0]) if cause is not None and is_its_own else None
+    return cause if isinstance(cause, RemoteTraceback) and cause.error_id == id(error) else None
 
 
 class _Formatter:
     """Formats one error, with its causes and the members of its groups."""
 
-    def __init__(self, secrets: set[str], recorded: Callable[[BaseException], str | None]) -> None:
+    def __init__(
+        self, secrets: set[str], recorded: Callable[[BaseException], RemoteTraceback | None]
+    ) -> None:
         self.secrets, self._recorded = secrets, recorded
         self._limits, self._errors_left = _LIMITS[0], _ERRORS_MAX
         self._seen: set[int] = set()
@@ -326,7 +333,7 @@ class _Formatter:
 
     def _chain(self, error: BaseException, depth: int) -> list[str]:
         """Format an error after those that have led to it."""
-        chain: list[tuple[BaseException, str | None]] = []
+        chain: list[tuple[BaseException, RemoteTraceback | None]] = []
         link: BaseException | None = error
         while link is not None and len(chain) < _LINKS_MAX:
             self._seen.add(id(link))
@@ -351,24 +358,23 @@ class _Formatter:
             lines += self._error(link, recorded, depth)
         return lines
 
-    def _error(self, error: BaseException, recorded: str | None, depth: int) -> list[str]:
+    def _error(
+        self, error: BaseException, recorded: RemoteTraceback | None, depth: int
+    ) -> list[str]:
         self._errors_left -= 1
         frames = _frame_lines(_frames_of(error), self._limits.frames, self.secrets)
-        notes = getattr(error, "__notes__", None)
-        notes = notes[: self._limits.links] if isinstance(notes, (list, tuple)) else ()
+        notes = _notes_of(error)[recorded.note_count if recorded else 0 :][: self._limits.links]
         texts = [self._masked(str(note)[:_MASKED_MAX]) for note in notes]
         if recorded:
-            self.has_masked |= MASK in recorded
+            self.has_masked |= MASK in recorded.args[0]
             # The result reads as if the workflow had called the step directly.
-            lines = recorded.split("\n")
+            lines: list[str] = recorded.args[0].split("\n")
             if self.secrets:
                 lines = [
                     it if '  File "' in it else masked_source(it, self.secrets) for it in lines
                 ]
             at = max((at for at, line in enumerate(lines) if line == HEADER), default=0)
-            new = (line for text in texts for line in self._said(text))
-            # A recorded note may be masked with a secret that only the step has seen.
-            added = [it for it in new if not any(_matches(it, known) for known in lines)]
+            added = [line for text in texts for line in self._said(text)]
             return [*lines[: at + 1], *frames, *lines[at + 1 :], *added]
         message = self.message(error)
         texts.insert(0, f"{_name_of(error)}: {message}" if message else _name_of(error))

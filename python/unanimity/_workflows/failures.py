@@ -15,11 +15,11 @@ from .._base.error_groups import members_of
 from .._base.log import logger
 from .._values.credentials import secrets_in_value, secrets_masked_in
 from .._values.frame_secrets import secrets_in_frames
-from .._values.tracebacks import Report, is_own, linked_errors, report_of
+from .._values.tracebacks import RemoteTraceback, Report, is_own, linked_errors, report_of
 from .call_sites import frames_at
 from .errors import WorkflowCancelled
 from .run import Call, Run
-from .values import record_of_error
+from .values import error_from_record, record_of_error
 
 if TYPE_CHECKING:
     from .._engine import Activation, Task
@@ -193,6 +193,9 @@ def _call_of(error: BaseException) -> Call | None:
     return None
 
 
-def _recorded_traceback(error: BaseException) -> str | None:
+def _recorded_traceback(error: BaseException) -> RemoteTraceback | None:
     call = _call_of(error)
-    return call.error.get("traceback") if call and call.error else None
+    if not (call and call.error and call.error.get("traceback")):
+        return None
+    # The function may have added notes to its copy of the error.
+    return RemoteTraceback.of(error_from_record(call.error), call.error["traceback"])

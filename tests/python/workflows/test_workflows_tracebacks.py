@@ -431,11 +431,12 @@ async def test_a_note_that_the_function_adds_to_the_error_of_a_step_is_kept() ->
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="platform: notes came with Python 3.11")
-async def test_a_masked_note_of_a_step_is_not_repeated_in_clear() -> None:
+@pytest.mark.parametrize("length", [0, 5_000])
+async def test_a_masked_note_of_a_step_is_not_repeated_in_clear(length: int) -> None:
     @durable.step(max_retries=0)
     async def log_in() -> None:
         token, error = "xw3-" + "credential".upper(), ValueError("rejected")
-        error.add_note(f"[1] tried {token}?")
+        error.add_note(f"[1] tried {token}?" + "." * length)
         raise error
 
     @durable.workflow
@@ -444,4 +445,5 @@ async def test_a_masked_note_of_a_step_is_not_repeated_in_clear() -> None:
 
     async with memory_service(workflows=[job]) as service:
         found = await described_as(await service.start_workflow(job), "failed")
-    assert found.traceback.endswith("ValueError: rejected\n[1] tried ***?")
+    assert "ValueError: rejected\n[1] tried ***?" in found.traceback
+    assert found.traceback.count("[1] tried") == 1
