@@ -92,6 +92,8 @@ __all__ = [
     "position_in_queue",
     "queue_id",
     "request_of_runs",
+    "check_saga_order",
+    "Relay",
     "schedule_arguments",
     "workflows_by_roster",
     "schedule_in",
