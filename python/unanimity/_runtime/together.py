@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
+from .cleanup import run_to_completion
+
 __all__ = ["together"]
 
 
@@ -17,12 +19,5 @@ async def together(*works: Coroutine[Any, Any, None]) -> None:
     finally:
         for task in tasks:
             task.cancel()
-        cancelled: asyncio.CancelledError | None = None
-        while any(not task.done() for task in tasks):
-            try:
-                await asyncio.wait(tasks)
-            except asyncio.CancelledError as error:
-                # The tasks are already cleaning up. Keep waiting, and re-raise afterwards.
-                cancelled = error
-        if cancelled is not None:
-            raise cancelled
+        if pending := [task for task in tasks if not task.done()]:
+            await run_to_completion(asyncio.wait(pending))
