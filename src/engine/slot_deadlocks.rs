@@ -61,9 +61,9 @@ pub(super) async fn run(this: Weak<Core>) {
         for stall in stalls {
             // A run with a periodic timer is not waiting in every pass.
             if *sightings.entry(stall.clone()).and_modify(|it| *it += 1).or_insert(1) == 2 {
-                let ends = "and no call is failed, because they are past their pivots, or a timer, a \
-                    message or another worker process may still end that; if none does, raise the \
-                    queue's limit or cancel one of them";
+                let ends = "and no call is failed, because they are past their pivots, or a \
+                    timer, a message or another worker process may still end that; if none \
+                    does, raise the queue's limit or cancel one of them";
                 warn(&stall, ends);
             }
         }

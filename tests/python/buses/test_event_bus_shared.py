@@ -337,9 +337,9 @@ def test_an_unreachable_server_is_reported_and_used_once_it_is_up(broker: Broker
     async def scenario() -> None:
         broker.server.kill()
         bus = broker.bus()
-        with pytest.raises(EventBusError, match=f"is a {broker.name} server running there"):
+        with pytest.raises(EventBusError, match=f"a {broker.name} server (is )?running"):
             await bus.start()
-        with pytest.raises(EventBusError, match=f"is a {broker.name} server running there"):
+        with pytest.raises(EventBusError, match=f"a {broker.name} server (is )?running"):
             await bus.publish_event(event("1"))
         await asyncio.to_thread(broker.server.start)
         inbox = Inbox()

@@ -41,7 +41,11 @@ ROWS = [
         "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_ITEMS_MAX",
         "unanimity-core/src/protocol/workflow/growth.rs",
     ),
-    ("values in the history", "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX", ""),
+    (
+        "values and received messages in the history",
+        "unanimity-core/src/protocol/workflow/mod.rs:HISTORY_BYTES_MAX",
+        "",
+    ),
     ("queued coordinations", "src/engine/options.rs:queued_max", "src/engine/permits.rs"),
     (
         "requests that wait for locks",
