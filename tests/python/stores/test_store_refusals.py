@@ -21,7 +21,6 @@ import pytest
 
 from client_stores import (
     chroma_at,
-    free_port,
     make_chroma,
     make_lance,
     pgvector_cluster,
@@ -29,6 +28,7 @@ from client_stores import (
     s3_server,
 )
 from postgres_cluster import PostgresCluster
+from server_places import free_port
 from suite import ROOT
 from unanimity import CoordinationService, InvalidRequest, TransactionAborted
 from unanimity.stores import ChromaStore, PostgresStore, QdrantStore, S3Store, SqliteStore
