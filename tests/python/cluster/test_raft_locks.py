@@ -76,6 +76,7 @@ def test_a_lock_passes_between_processes_in_order_with_growing_tokens(cluster: R
     assert cy["acquired"] and cy["token"] > bob["token"]
 
 
+@pytest.mark.long
 def test_a_lock_outlives_the_leader_and_not_its_holder(cluster: RaftCluster) -> None:
     leader = cluster.leader()
     holder, waiter = cluster.others(leader)

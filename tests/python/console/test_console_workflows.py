@@ -178,6 +178,7 @@ def test_bad_queries_get_clear_errors(running: RunningService) -> None:
 # ---- the page of a run ---------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_every_page_describes_runs_as_runs_and_its_links_work(
     running: RunningService, ask: Ask
 ) -> None:

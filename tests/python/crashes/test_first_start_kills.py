@@ -88,8 +88,8 @@ print(call - 1, "kills")
 """
 
 
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("kind", ["file", "cluster"])
+@pytest.mark.long
 def test_a_service_starts_wherever_its_first_start_was_killed(kind: str, tmp_path: Path) -> None:
     counter = tmp_path / "counter.so"
     compile_ = ["cc", "-shared", "-fPIC", "-o", str(counter), "-x", "c", "-", "-ldl"]

@@ -109,6 +109,7 @@ def journal(request, tmp_path):
     return postgres.dsn(postgres.create_database())
 
 
+@pytest.mark.long
 def test_ingestion_keeps_its_limits_and_stores_each_file_once_when_a_worker_is_killed(
     journal, start, tmp_path
 ):
@@ -156,6 +157,7 @@ def test_ingestion_keeps_its_limits_and_stores_each_file_once_when_a_worker_is_k
             assert at - log[since][2] >= n // 3, "max_starts"
 
 
+@pytest.mark.sampled(every=2)
 async def test_the_chat_agent_answers_each_message_once_and_in_order_when_it_is_killed(
     journal, start
 ):

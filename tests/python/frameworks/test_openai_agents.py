@@ -48,6 +48,7 @@ def test_a_conversation_keeps_its_order_and_is_found_by_its_person(tmp_path: Pat
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_it_answers_as_the_session_of_the_sdk(tmp_path: Path) -> None:
     agents = pytest.importorskip("agents")
     seed = suite.seed()

@@ -195,6 +195,7 @@ async def answers_of(world: World) -> dict[str, Any]:
     return answers
 
 
+@pytest.mark.long
 def test_every_command_gives_the_same_answer(tmp_path: Path, postgres: PostgresCluster) -> None:
     async def run_all() -> dict[str, dict[str, Any]]:
         worlds = [World(kind, tmp_path / kind, postgres) for kind in KINDS]

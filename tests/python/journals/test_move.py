@@ -371,6 +371,7 @@ def test_a_move_under_load_loses_nothing(
 
 @pytest.mark.parametrize("place", SLOW_PLACES, indirect=True)
 @pytest.mark.parametrize("point", sized(gate=["move:completed"], long=POINTS))
+@pytest.mark.long
 def test_a_killed_move_can_be_resumed(load: Load, postgres: PostgresCluster, point: str) -> None:
     load.wait_for_more()
     assert load.move(UNANIMITY_CRASH_AT=point) == -signal.SIGKILL, load.log()

@@ -96,7 +96,7 @@ class Journal:
             assert [row[0] for row in rows] == sorted(ids), table
 
 
-@pytest.fixture(params=["file", "postgres", "cluster"])
+@pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=pytest.mark.long)])
 def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Journal:
     server = request.getfixturevalue("postgres") if request.param == "postgres" else None
     return Journal(request.param, tmp_path, server)

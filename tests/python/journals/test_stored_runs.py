@@ -152,6 +152,7 @@ def test_runs_continue_from_a_backup_of_a_file(journal: Path, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("has_resumed", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_runs_continue_in_postgresql_after_a_move_and_a_restore(
     journal: Path, postgres: PostgresCluster, tmp_path: Path, has_resumed: bool
 ) -> None:

@@ -83,6 +83,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", SHARED_KINDS)
+@pytest.mark.long
 def test_of_three_processes_in_a_ring_one_is_told_and_the_others_get_their_locks(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

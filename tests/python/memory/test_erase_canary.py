@@ -143,6 +143,7 @@ async def survives(arguments, person: Person, point: str) -> bool:
 
 @pytest.mark.parametrize("has_memory", [False, True], ids=["shop", "memory"])
 @pytest.mark.parametrize("point", sized(gate=["removal"], long=POINTS))
+@pytest.mark.sampled(every=2)
 async def test_an_erasure_that_is_killed_is_completed_by_the_next(place, point, has_memory) -> None:
     for number in sized(gate=[1], long=count(1)):
         print("seed", seed(), "killed at", point, number)

@@ -83,6 +83,7 @@ def server() -> Iterator[ForkServer]:
         yield started
 
 
+@pytest.mark.long
 async def test_random_operations_have_the_results_of_the_model(tmp_path: Path) -> None:
     first, reached = seed(), Counter[str]()
     # Each step reads all changes and drafts, so several short histories cost less than a long one.

@@ -112,6 +112,7 @@ def close_to(similarities, ids):
     return pytest.approx([similarities[id] for id in ids], abs=2e-6)
 
 
+@pytest.mark.sampled(every=3)
 async def test_recall_agrees_with_the_model(memory, random):
     model = new_model(random)
 

@@ -20,7 +20,7 @@ from waiting import until
 NewService = Callable[..., CoordinationService]
 
 
-@pytest.fixture(params=["file", "postgres", "cluster"])
+@pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=pytest.mark.long)])
 def on_journal(request: Any, tmp_path: Path) -> NewService:
     """Create services that share one journal. It takes the keywords of a service."""
     if request.param == "cluster":

@@ -110,6 +110,7 @@ FUNCTIONS = {
 
 
 @pytest.mark.parametrize("name", FUNCTIONS)
+@pytest.mark.sampled(every=2)
 def test_cleanup_steps_run_once_and_not_on_eviction(name: str, tmp_path: Path) -> None:
     booking = durable.workflow(name="booking")(FUNCTIONS[name])
 

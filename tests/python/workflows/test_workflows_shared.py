@@ -18,6 +18,7 @@ from waiting import until
 
 
 @pytest.mark.parametrize("kind", ["file", "postgres"])
+@pytest.mark.sampled(every=2)
 async def test_kills_break_no_limit_and_lose_nothing(kind, tmp_path, postgres):
     journal, count = journal_of(kind, tmp_path, postgres), suite.sized(gate=6, long=60)
     # Fewer than five kills, because a step that is interrupted five times is parked.

@@ -47,7 +47,7 @@ async def _cluster(folder):
     await asyncio.gather(*(node.close() for node in nodes))
 
 
-@pytest.fixture(params=["file", "postgres", "cluster"])
+@pytest.fixture(params=["file", "postgres", pytest.param("cluster", marks=pytest.mark.long)])
 async def process(request, tmp_path):
     """Start services that are open at the same time on one journal."""
     async with AsyncExitStack() as stack:
