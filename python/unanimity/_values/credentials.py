@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable
-from itertools import islice
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice, pairwise
 from typing import Any
 from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
 
@@ -13,6 +13,7 @@ from .tags import SCALARS, Tagged, tagged
 
 __all__ = [
     "is_secret_field",
+    "is_secret_option",
     "is_sensitive",
     "masked_message",
     "masked_source",
@@ -41,11 +42,31 @@ _VALUES_SEARCHED = 10_000
 
 # Unlike headers, the application's fields named `key` or `session` are rarely credentials.
 _PASSWORD = r"passw(?:or)?d|passphrase|pwd|secret|(?:api|access|private|secret)[-_ ]?key"
-_NAME = rf"(?:{_PASSWORD}|(?<!page_)(?<!next_)token|authorization|credentials?)"
+_NAME = rf"(?:{_PASSWORD}|(?<!page[-_])(?<!next[-_])token|authorization|credentials?)"
 _SECRET_FIELD = re.compile(rf"(?:{_NAME}|cookies?|jwt|passwords|secrets)$", re.IGNORECASE)
+# The keys of these say whose credential an entry is, and may be any word.
+_COLLECTION = re.compile(r"(?:cookies|passwords|secrets)$", re.IGNORECASE)
+# The fields of a credential that only say where it applies.
+_DESCRIPTIVE = re.compile(
+    r"(?:^|[-_])(?:account|bucket|database|endpoint|host|profile|project|region|scopes?|type|user)"
+    r"(?:[-_]?(?:id|name|url))?$",
+    re.IGNORECASE,
+)
+# Forms and validators list such sentences under the name of each invalid field.
+_SENTENCE = re.compile(r"[A-Z][a-z]* .*\.")
+_OPTION = rf"(?<![\w-])--(?!no-)[\w-]{{0,40}}{_NAME}"
+_SECRET_OPTION = re.compile(_OPTION, re.IGNORECASE)
+# The content of a string literal whose quote is the second group.
+_QUOTED = r"(?:\\.|(?!\2)[^\\\n]){1,2000}"
+# The start of a pair in a list, or of a pair of bytes. Other pairs are often two field names.
+_PAIR = r"(?:(?:\[|[)\]], )[(\[]b?|\(b)"
 _IN_SOURCE = (
     re.compile(r"(://[^/\s:@'\"]{0,200}:)[^/\s'\"]{1,500}(?=@)"),
-    re.compile(rf"(?i)({_NAME}['\"]?\s?[=:]\s?b?(['\"]))(?:(?!\2).){{1,2000}}"),
+    re.compile(rf"(?i)({_NAME}['\"]?\s?[=:]\s?b?(['\"])){_QUOTED}"),
+    re.compile(rf"(?i)({_OPTION}['\"], ?b?(['\"]))(?!--){_QUOTED}"),
+    re.compile(
+        rf"(?i)({_PAIR}['\"][\w-]{{0,40}}(?:{_NAME}|cookie)['\"], ?b?(['\"])){_QUOTED}(?=\2[)\]])"
+    ),
     re.compile(r"(\b(?:Bearer|Basic) )(?![a-z]+\b(?![.~+/=-]\w))[\w.~+/=-]{8,}"),
     # The keys of well-known services, and JSON Web Tokens.
     re.compile(
@@ -53,8 +74,14 @@ _IN_SOURCE = (
         r"|AKIA[A-Z0-9]{16}|eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)"
     ),
 )
+# A remark on a credential: a phrase that starts with two plain words, or a validator's verdict.
+_REMARK = (
+    r"(?-i:[A-Za-z][a-z]{0,14}(?:'t)?,? [a-z]+(?![\w:=])|(?:[Rr]equired|[Mm]issing|[Ii]nvalid)\b)"
+)
 # In source code, these would be the names of variables.
-_IN_MESSAGES = (re.compile(rf"(?i)({_NAME}=|(?:{_PASSWORD}): )(?!b?['\"])[^\s&,;)'\"]+"),)
+_IN_MESSAGES = re.compile(
+    rf"(?i)({_NAME}=|(?:(?:{_PASSWORD}): |{_OPTION} (?!-))(?!{_REMARK}))(?!b?['\"])[^\s&,;)'\"]+"
+)
 
 
 def is_sensitive(name: str) -> bool:
@@ -81,11 +108,19 @@ def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[str]:
 
 def is_secret_field(name: object) -> bool:
     """Whether an argument or a field with this name usually contains a credential."""
-    return (
-        isinstance(name, str)
-        and bool(_SECRET_FIELD.search(name[-40:]))
-        and not _HARMLESS.search(name)
-    )
+    text = _name_in(name)
+    return bool(_SECRET_FIELD.search(text[-40:])) and not _HARMLESS.search(text)
+
+
+def is_secret_option(word: object) -> bool:
+    """Whether a word of a command line is an option that is followed by a credential."""
+    return bool(_SECRET_OPTION.fullmatch(_name_in(word)))
+
+
+def _name_in(name: object) -> str:
+    if type(name) is bytes:
+        return name[:_SECRET_MAX].decode("latin-1")
+    return str.__str__(name) if issubclass(type(name), str) else ""  # type: ignore[arg-type]
 
 
 def secrets_in_value(value: Any) -> set[str]:
@@ -97,21 +132,50 @@ def secrets_in_value(value: Any) -> set[str]:
 
 
 def _secrets_in_value(value: Any) -> set[str]:
-    found, waiting, seen = set(), [(False, value)], set()
-    for is_secret, item in waiting:
+    found: set[str] = set()
+    seen = set()
+    # Each value, with the name that makes it a secret, if any.
+    waiting: list[tuple[str, Any]] = [("", value)]
+    for owner, item in waiting:
         room = max(_VALUES_SEARCHED - len(waiting), 0)
         # `isinstance` would ask a lazy proxy for its class, which can fail.
         if issubclass(type(item), (str, bytes, bytearray)):
-            if is_secret and _SECRET_MIN <= len(item) <= _SECRET_MAX:
+            if owner and _SECRET_MIN <= len(item) <= _SECRET_MAX:
                 found |= _printed_forms(item)
-        elif (is_secret, id(item)) not in seen and type(item) not in SCALARS:
-            seen.add((is_secret, id(item)))
+        elif (owner, id(item)) not in seen and type(item) not in SCALARS:
+            seen.add((owner, id(item)))
             if issubclass(type(item), (list, tuple)):
-                waiting += [(is_secret, inner) for inner in islice(item, min(room, 100))]
+                items = list(islice(item, min(room, 100)))
+                waiting += [(owner, it) for it in items if not (owner and _is_sentence(it))]
+                waiting += _named_secrets(items)
             else:
                 fields = islice(_fields_of(item), room)
-                waiting += [(is_secret or is_secret_field(name), it) for name, it in fields]
+                waiting += [(_owner_of(name, owner), it) for name, it in fields]
     return found
+
+
+def _owner_of(field: object, outer: str) -> str:
+    """Return the name that makes a field a secret: its own, or that of the value that has it."""
+    if is_secret_field(field):
+        return _name_in(field)
+    is_exempt = outer and _DESCRIPTIVE.search(_name_in(field)) and not _COLLECTION.search(outer)
+    return "" if is_exempt else outer
+
+
+def _is_sentence(item: object) -> bool:
+    return issubclass(type(item), str) and bool(_SENTENCE.fullmatch(_name_in(item)))
+
+
+def _named_secrets(items: Sequence[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the credentials in a command line or in a list of headers, with their names."""
+    for item, following in pairwise([*items, None]):
+        if type(item) in (list, tuple):
+            if len(item) == 2 and is_secret_field(item[0]):
+                yield _name_in(item[0]), item[1]
+        elif (word := _name_in(item)).startswith("--"):
+            option, is_joined, joined = word.partition("=")
+            if is_secret_option(option) and (is_joined or not _name_in(following).startswith("--")):
+                yield option, joined if is_joined else following
 
 
 def _printed_forms(secret: str | bytes | bytearray) -> set[str]:
@@ -175,9 +239,7 @@ def masked_message(text: str, secrets: Collection[str] = (), *, is_of_request: b
     if UNKNOWN in secrets:
         return MASK
     text = masked_source(_masked_text(text, []) if is_of_request else text, secrets)
-    for pattern in _IN_MESSAGES:
-        text = pattern.sub(rf"\1{MASK}", text)
-    return _without_parameters(text)
+    return _without_parameters(_IN_MESSAGES.sub(rf"\1{MASK}", text))
 
 
 def without_credentials(record: Any, secrets: set[str]) -> Any:

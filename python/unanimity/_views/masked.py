@@ -6,9 +6,10 @@ Invariant: a field whose name suggests a credential is never shown, and neither 
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import pairwise
 from typing import Any
 
-from .._values.credentials import MASK, is_secret_field, masked_message
+from .._values.credentials import MASK, is_secret_field, is_secret_option, masked_message
 from .._values.tags import Tagged
 
 __all__ = ["masked"]
@@ -35,8 +36,20 @@ def masked(value: Any, secrets: Collection[str] = ()) -> Any:
         # Headers are often pairs of a name and a value.
         if len(value) == 2 and is_secret_field(value[0]) and isinstance(value[1], (str, bytes)):
             return type(value)((value[0], MASK))
-        return type(value)(masked(it, secrets) for it in value)
+        return type(value)(
+            MASK if is_secret_option(before) else _masked_word(it, secrets)
+            for before, it in pairwise([None, *value])
+        )
     return value
+
+
+def _masked_word(item: Any, secrets: Collection[str]) -> Any:
+    """Mask an item of a list, which may be a word of a command line."""
+    if type(item) is str and item.startswith("--"):
+        option, _, joined = item.partition("=")
+        if joined and is_secret_option(option):
+            return f"{option}={MASK}"
+    return masked(item, secrets)
 
 
 def _is_set(value: Any) -> bool:

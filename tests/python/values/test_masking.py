@@ -1,0 +1,131 @@
+"""Masking, with generated inputs: each secret is hidden, and ordinary text is not."""
+
+from __future__ import annotations
+
+import json
+import random
+import string
+import subprocess
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+
+import suite
+from unanimity._values.credentials import masked_message
+from unanimity._values.tracebacks import Report, report_of
+from unanimity._views.masked import masked
+
+NAMES = ("password", "db_password", "api_key", "client_secret", "access_token", "passphrase")
+PHRASES = (
+    "must have at least 8 characters",
+    "field required",
+    "This field is required.",
+    "can't be blank",
+    "too short",
+    "required",
+    "missing, check the settings",
+)
+
+
+def cases() -> Iterator[tuple[str, str]]:
+    """Yield names and secrets. Each secret has 'Zq7' at both ends, which no escape changes."""
+    chance = random.Random(suite.seed())
+    for _ in range(suite.sized(gate=12, long=500)):
+        letters = chance.choices(string.ascii_letters + string.punctuation + " é", k=12)
+        yield chance.choice(NAMES), f"Zq7{''.join(letters[: chance.randrange(13)])}Zq7"
+
+
+def report(held: object, message: object) -> Report:
+    """Describe an error whose code holds a value in a variable with an ordinary name."""
+
+    def fail(anything: object) -> None:
+        raise ValueError(message)
+
+    try:
+        fail(held)
+    except ValueError as error:
+        return report_of(error)
+    raise AssertionError("nothing was raised")
+
+
+def header(name: str) -> str:
+    return f"x-{name.replace('_', '-')}"
+
+
+def option(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def with_slot(name: str, secret: str) -> object:
+    made = type("Client", (), {"__slots__": (name, "unset")})()
+    setattr(made, name, secret)
+    return made
+
+
+PRINTED = {
+    "option": lambda name, secret: ["mysql", option(name), secret, "shop"],
+    "byte headers": lambda name, secret: [(b"a", b"b"), (header(name).encode(), secret.encode())],
+    "headers": lambda name, secret: [(header(name), secret), ("accept", "shop")],
+    "byte keys": lambda name, secret: {header(name).encode(): secret.encode()},
+    "dict": lambda name, secret: {name: secret},
+}
+HELD = {
+    **PRINTED,
+    "joined option": lambda name, secret: ["mysql", f"{option(name)}={secret}"],
+    "attribute": lambda name, secret: SimpleNamespace(**{f"_{name}": secret}),
+    "inner attribute": lambda name, secret: SimpleNamespace(a=SimpleNamespace(**{name: secret})),
+    "class attribute": lambda name, secret: type("Client", (), {name: secret})(),
+    "slot": with_slot,
+    "form": lambda name, secret: {name: [secret]},
+    "credentials": lambda name, secret: {"credentials": {"region": "eu-west-1", "pass": secret}},
+    "by user": lambda name, secret: {"passwords": {"user": secret}},
+}
+
+
+@pytest.mark.parametrize("form", HELD)
+def test_a_secret_that_the_code_holds_is_masked(form: str) -> None:
+    for name, secret in cases():
+        found = report(HELD[form](name, secret), f"rejected {secret} in eu-west-1")
+        assert found.message == "rejected *** in eu-west-1" and "Zq7" not in found.traceback
+
+
+@pytest.mark.parametrize("form", PRINTED)
+def test_a_secret_that_only_the_message_has_is_masked(form: str) -> None:
+    for name, secret in cases():
+        value = PRINTED[form](name, secret)
+        texts = [repr(value), str(subprocess.CalledProcessError(1, value))]
+        texts += [] if "byte" in form else [json.dumps(value)]
+        for text in texts:
+            shown = masked_message(text)
+            assert "Zq7" not in shown and shown.count("shop") == text.count("shop"), text
+
+
+@pytest.mark.parametrize("form", [*PRINTED, "joined option"])
+def test_a_secret_in_a_displayed_value_is_masked(form: str) -> None:
+    for name, secret in cases():
+        assert "Zq7" not in repr(masked(HELD[form](name, secret)))
+
+
+@pytest.mark.parametrize("form", ["{}: {}", "{}: {} user: ann", "run --{} {}", "run --{} {} -v"])
+@pytest.mark.parametrize("secret", ["swordfish", "hunter2", "SwordFish", "required1"])
+def test_a_single_word_after_a_name_is_masked(form: str, secret: str) -> None:
+    assert masked_message(form.format("password", secret)) == form.format("password", "***")
+
+
+def test_text_about_a_credential_is_unchanged() -> None:
+    for name in NAMES:
+        errors = {name: ["This field is required."]}
+        fields = (name, "region_name")
+        texts = [f"{name}: {phrase}" for phrase in PHRASES]
+        texts += [f"{option(name)} is required", f"missing: {fields}", f"missing: {[*fields]}"]
+        texts += [str(errors), str(["psql", option(name), "--host", "db-1.example"])]
+        for text in texts:
+            assert report([errors, {"fields": fields}], text).message == text
+
+
+def test_the_search_of_attributes_runs_no_property() -> None:
+    calls = []
+    spy = property(calls.append)
+    lazy = type("Lazy", (), {"api_key": spy, "__dict__": spy})()
+    assert report(lazy, "plain").message == "plain" and not calls
