@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .. import _engine
-from .._runtime.bridge import bridge_for_running_loop, call_engine
+from .._runtime.bridge import bridge_for_running_loop
 from .calls import SubscriberGone
 
 __all__ = ["Offer", "Relay"]
@@ -56,10 +56,14 @@ class Relay:
         self._offers: dict[int, Offer] = {}
         self._is_stopping = False
         bridge, seed = bridge_for_running_loop(), random.getrandbits(64)
-        self._native = _engine.Relay(bridge, self._attempt, self._finish, attempts_max, seed)
+        native = _engine.Relay(bridge, self._attempt, self._finish, attempts_max, seed)
+        self._native: _engine.Relay | None = native
+        self._stopped: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def offer(self, offer: Offer) -> None:
-        """Add an event. The events of a stream must be offered in order."""
+        """Add an event, unless stopped. The events of a stream must be offered in order."""
+        if self._native is None:
+            return
         self._offers[offer.position] = offer
         attempts = self._attempts_max if offer.is_invalid else offer.attempts
         names = offer.event_id, offer.event["type"], offer.stream
@@ -68,11 +72,12 @@ class Relay:
         self._native.offer(offer.position, id, kind, stream, attempts)
 
     async def stop(self) -> None:
-        """Stop starting new calls, and wait for the running handlers."""
-        native, self._is_stopping = self._native, True
-        # The garbage collector cannot see its references to this object.
-        del self._native
-        await call_engine(native.stop)
+        """Stop starting new calls, and wait for the running handlers. Idempotent."""
+        # The garbage collector cannot see the native relay's references to this object.
+        native, self._native, self._is_stopping = self._native, None, True
+        if native is not None:
+            native.stop(bridge_for_running_loop(), self._stopped)
+        await asyncio.shield(self._stopped)
 
     async def _attempt(self, position: int) -> str | None:
         offer = self._offers[position]
