@@ -8,7 +8,6 @@ since it was read.
 from __future__ import annotations
 
 import asyncio
-import re
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
@@ -21,6 +20,7 @@ from collections.abc import (
 )
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import pairwise
 from typing import Any
 from uuid import UUID
 
@@ -38,7 +38,6 @@ from ..stores import MySqlStore, SqliteStore, SqlStore
 _ROWS_PER_PAGE = 10_000
 # The number of keys per read. This is below SQLite's limit on parameters.
 _KEYS_PER_BATCH = 200
-_UPSERT = re.compile(r"\bREPLACE\b(?!\s*\()|\bON\s+DUPLICATE\s+KEY\b", re.IGNORECASE)
 
 Operation = dict[str, Any]
 
@@ -348,7 +347,7 @@ class TableKeys(StoreKeys):
         self, id: str, found: StoredContent | None, write: Operation
     ) -> list[Operation]:
         """Below REPEATABLE READ, MySQL locks no gaps. An upsert that overwrites counts two rows."""
-        if found is None and self.locks_gaps and _UPSERT.search(str(write.get("statement"))):
+        if found is None and self.locks_gaps and _is_upsert(write):
             levels = await self._table.fetch("SHOW VARIABLES LIKE 't%_isolation'")
             if any(it["Value"].startswith("READ") for it in levels):
                 write = {"expect_rows": 1, **write}
@@ -390,6 +389,15 @@ class TableKeys(StoreKeys):
         condition, parameters = self._condition(id, found)
         update = f"UPDATE {self._table.name} SET {self._content} = ? WHERE {condition}"
         return [{**self._table.execute(update, value, *parameters), "expect_rows": 1}]
+
+
+def _is_upsert(write: Operation) -> bool:
+    """Whether a MySQL operation overwrites a row that has the same key."""
+    words = Change({"store": "it", "statement": write.get("statement")}, {"it": "mysql"}).names
+    # In MariaDB, a statement may follow `SET STATEMENT ... FOR`.
+    starts = {*words[:1], *(word for before, word in pairwise(words) if before == "for")}
+    clauses = (words[at : at + 3] for at in range(len(words)))
+    return "replace" in starts or ["on", "duplicate", "key"] in clauses
 
 
 def as_text(table: Table, column: str) -> str:

@@ -24,6 +24,7 @@ from unanimity import (
     PrepareResult,
     StoreError,
 )
+from unanimity._audit.keys import _is_upsert
 from unanimity._facts.marks import NOTED_IDS
 from unanimity.staged import StagedStore
 from unanimity.stores import (
@@ -295,6 +296,20 @@ async def test_a_rebuild_in_mysql_does_not_overwrite_a_concurrent_insert(request
         copy.sql("COMMIT")
         assert (await repairing).repaired == 5
     assert copy.sql("SELECT id FROM facts WHERE body = 'new'") == [{"id": "a"}]
+
+
+@pytest.mark.parametrize(
+    ("statement", "is_upsert"),
+    [
+        ("/* a */ replace t VALUES (1)", True),
+        ("SET STATEMENT max_statement_time = 1 FOR REPLACE INTO t VALUES (1)", True),
+        ("INSERT t VALUES (1) ON DUPLICATE -- a\n KEY UPDATE a = 1", True),
+        ("INSERT t VALUES ('on duplicate key'), ('replace it')", False),
+        ("INSERT t (`replace`) VALUES (REPLACE /**/ ('a', 'b', 'c')) # REPLACE INTO", False),
+    ],
+)
+def test_comments_and_literals_neither_hide_nor_imitate_an_upsert(statement, is_upsert):
+    assert _is_upsert({"type": "execute", "statement": statement}) is is_upsert
 
 
 def test_bad_places_are_named(tmp_path: Path):
