@@ -120,7 +120,7 @@ def is_secret_option(word: object) -> bool:
 def _name_in(name: object) -> str:
     if type(name) is bytes:
         return name[:_SECRET_MAX].decode("latin-1")
-    return str.__str__(name) if issubclass(type(name), str) else ""  # type: ignore[arg-type]
+    return str.__str__(name) if issubclass(type(name), str) else ""
 
 
 def secrets_in_value(value: Any) -> set[str]:
