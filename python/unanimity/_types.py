@@ -184,6 +184,8 @@ class CoordinationResult(Viewed):
                 code=self.code,
                 coordination_id=self.coordination_id,
                 retryable=retryable,
+                # An earlier request with this id may have run.
+                hint=_SAME_ID if self.code == "request.journal_unavailable" else None,
             )
         error = _ERRORS[outcome]
         message = self.error_message or f"{self.coordination_id} is {self.final_state.value}"
@@ -240,7 +242,7 @@ _RETRYABLE = {
 # These coordinations were aborted before anything was recorded, so their id can be reused.
 LEAVES_ID_FREE = frozenset(
     f"transaction.aborted.{reason}"
-    for reason in ("lock_timeout", "deadlock", "locks_unavailable", "queue")
+    for reason in ("lock_timeout", "deadlock", "locks_unavailable", "queue", "closed")
 )
 # Matches a store's message about an invalid operation, such as one without a key, which a retry
 # cannot fix. Journals still contain the wording of earlier releases, so it is matched too.

@@ -59,8 +59,11 @@ def state_of(row: Row) -> str:
 
 def not_possible(id: str, state: str, action: str) -> InvalidRequest:
     """Return the error for a draft that is in the wrong state."""
+    is_void = state in ("rejected", "expired", "outdated") and action in ("applied", "changed")
     return InvalidRequest(
-        f"the draft {id} cannot be {action}, because its state is '{state}'", code="draft.state"
+        f"the draft {id} cannot be {action}, because its state is '{state}'",
+        code="draft.state",
+        hint="collect the changes again in a new draft" if is_void else None,
     )
 
 

@@ -36,10 +36,11 @@ class MissingStores:
         one = len(self.ids) == 1
         shown = ", ".join(f"'{plain(id)}'" for id in self.ids[:_NAMED_MAX])
         more = f" and {len(self.ids) - _NAMED_MAX} more" if len(self.ids) > _NAMED_MAX else ""
-        missing = " and ".join(f"'{plain(store)}'" for store in self.stores)
+        names = ", ".join(f"'{plain(store)}'" for store in self.stores)
+        missing = f"store {names} is" if len(self.stores) == 1 else f"stores {names} are"
         noun = "coordination" if one else "coordinations"
         return (
-            f"the {noun} {shown}{more} cannot be finished here: the store {missing} is missing. "
+            f"the {noun} {shown}{more} cannot be finished here: the {missing} missing. "
             "Data prepared in the other stores stays locked. Start a service with all of the "
             f"stores, or run `{command('recover', **options)}` with one --store option per "
             "store; if a store is permanently gone, provide a stand-in with the same name"

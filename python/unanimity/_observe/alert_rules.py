@@ -207,12 +207,13 @@ def _failure_rate(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     ):
         return None
     rate = recent.failed / recent.ended
+    example = recent.failures[-1][0] if recent.failures else "ID"
     return Finding(
         f"{recent.failed} of {recent.ended} coordinations in the last "
         f"{settings.window_seconds:g} s did not commit ({rate:.1%}, threshold "
         f"{settings.failure_rate:.1%}); list them with "
-        f"{settings.command('list', state='aborted')}, and see why one failed with "
-        f"{settings.command('show', 'ID')}",
+        f"{settings.command('list', state='aborted')} (or --state failed), and see why one failed "
+        f"with {settings.command('show', example)}",
         {
             "rate": rate,
             "threshold": settings.failure_rate,
@@ -276,15 +277,19 @@ def _backlog(backlog: Backlog, threshold: float, message: str) -> Finding | None
 def _in_doubt(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     message = (
         "in doubt: it is unknown whether the decision to commit or abort was recorded, and "
-        "stores may be holding locks on prepared data; check the journal, the cluster, or (for a "
-        "choreographed saga) the event bus"
+        "stores may be holding locks on prepared data; check the journal, the cluster, a saga's "
+        "pivot store, or (for a choreographed saga) the event bus; run "
+        f"{evidence.settings.command('stuck')} for the cause"
     )
     return _backlog(evidence.reading.in_doubt, evidence.settings.in_doubt_seconds, message)
 
 
 def _undelivered(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     silent = evidence.reading.silent
-    away = "; ".join(f"store '{store}' is not responding: {error}" for store, error in silent)
+    away = "; ".join(
+        f"store '{store}' is not responding: " + error.removeprefix(f"store '{store}': ")
+        for store, error in silent
+    )
     message = (
         f"decided, but not acknowledged by every store; {away or 'the service is retrying'}; run "
         f"{evidence.settings.command('stuck')} to see what to do"
@@ -328,10 +333,11 @@ def _lost_majority(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     if evidence.reading.lost_majority is None:
         return None
     node, unreachable = evidence.reading.lost_majority
-    whom = ", ".join(unreachable) or "none identified"
+    whom = f" (unreachable nodes: {', '.join(unreachable)})" if unreachable else ""
     return Finding(
-        f"node {node} cannot reach a majority of the cluster, so it cannot make decisions "
-        f"(unreachable nodes: {whom}); check those nodes and the network between them",
+        f"node {node} cannot reach a majority of the cluster, so it cannot make decisions{whom}; "
+        "run `unanimity raft status --config FILE`, start the nodes that are down, and check the "
+        "network between them",
         {"node_id": node, "unreachable": list(unreachable)},
     )
 
@@ -344,8 +350,8 @@ def _member_unresponsive(evidence: _RuleInput, is_firing: bool) -> Finding | Non
     names = ", ".join(gone)
     return Finding(
         f"cluster nodes are not responding to the leader: {names}; restart or replace them "
-        "(`unanimity raft status` shows the cause); if more nodes fail, the cluster cannot make "
-        "decisions",
+        "(`unanimity raft status --config FILE` shows the cause); if more nodes fail, the cluster "
+        "may lose its majority",
         {"node_ids": list(gone), "longest_seconds": max(gone.values())},
     )
 

@@ -67,9 +67,10 @@ class LoopBound:
             if (refuse := getattr(loop, "refuse", None)) is not None:
                 refuse(f"a {self._DISPLAY_NAME}")
             raise ServiceElsewhere(
-                f"this {self._DISPLAY_NAME} belongs to the event loop that first used it, "
-                f"{self._loop!r}, and cannot be used from {loop!r}; use the original loop, or "
-                f"create one {self._DISPLAY_NAME.split()[-1]} per loop",
+                f"this {self._DISPLAY_NAME} belongs to the event loop that first used it, and "
+                "cannot be used from another (each thread and each asyncio.run() has a separate "
+                f"loop); use the original loop, or create one {self._DISPLAY_NAME.split()[-1]} per "
+                "loop",
                 code="service.other_loop",
             )
 

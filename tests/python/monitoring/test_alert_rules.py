@@ -265,3 +265,9 @@ def test_a_command_in_an_alert_finds_the_journal_from_every_folder() -> None:
     (undelivered,) = (it for it in alerts if it.details["alert"] == "undelivered")
     assert "store 'crm' is not responding: connection refused" in undelivered.message
     assert undelivered.details["stores"] == ["crm"]
+
+
+def test_the_failure_rate_alert_names_a_failure_even_if_none_is_aborted() -> None:
+    failures = (("order-7", "manual intervention required"),)
+    [alert] = Clock(AlertSettings()).hear(ended=100, failed=100, failures=failures)
+    assert "`unanimity show order-7`" in alert.message and "--state failed" in alert.message

@@ -10,9 +10,11 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from deadlines import EXPIRING
 from ledger import Ledger, request
-from unanimity import CoordinationService, Outcome
+from unanimity import CoordinationService, Outcome, TransactionAborted
 from waiting import until
 
 Make = Callable[..., CoordinationService]
@@ -143,3 +145,21 @@ def test_a_repeated_request_that_times_out_in_the_queue_gets_the_first_result(
             assert (await other).success
 
     asyncio.run(scenario())
+
+
+async def test_a_request_that_was_queued_at_close_keeps_its_id(
+    make_service: Make, ledgers: Ledgers
+) -> None:
+    gate = ledgers["left"].gate = asyncio.Event()
+    service = make_service(ledgers, config=limited(1))
+    first = asyncio.create_task(service.coordinate_transaction(request("a", "left")))
+    await asked(ledgers["left"], "a")
+    queued = asyncio.create_task(service.coordinate_transaction(request("b", "left")))
+    await until(lambda: "b" in service.active_coordinations)
+    closing = asyncio.create_task(service.close())
+    result = await queued
+    gate.set()
+    await asyncio.gather(first, closing)
+    assert result.code == "transaction.aborted.closed"
+    with pytest.raises(TransactionAborted, match="with the same id"):
+        result.raise_for_state()
