@@ -174,7 +174,7 @@ class RaftConsensusService(AsyncResource, IConsensusService):
     async def close(self) -> None:
         """Stop the node, and close the log. Idempotent.
 
-        If a closed service is still running a step, the node stops once that step has ended.
+        If a closed service is still running a step, the node stops once that step finishes.
         Otherwise another node would repeat the step concurrently.
         """
         if self._closed:

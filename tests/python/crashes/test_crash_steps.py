@@ -156,7 +156,7 @@ same journal and stores.
 
 Afterwards
 
-- every saga is completely done or completely compensated, as its caller was told;
+- every saga is completely done or completely compensated, as reported to its caller;
 - the native stores did no step twice, because of their barrier;
 - the participant without a barrier repeated only steps that were running;
 - nothing stays open or parked, and new ones commit.

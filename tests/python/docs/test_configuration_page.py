@@ -43,7 +43,7 @@ def takes(key: Key) -> str:
             "integer": bounds_of(kind),
             "number": f"number, {bounds_of(kind)}",
             "string": "text",
-            "array": "list of texts",
+            "array": "list of strings",
         }[kind.type]
     )
     return values + ", `null`" * kind.takes_null + "; or `_file`" * key.takes_file

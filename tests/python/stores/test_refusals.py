@@ -282,11 +282,11 @@ makes three changes in the store, of which one is refused, and a fourth in a wit
 files. The refused one is the first of the three, at the first or the second use of a new
 connection, or the middle one, at the second, or the last one, at the second or the tenth:
 {} refusals in all. *holds* means, for all of them: the store and the witness show all changes or
-none, as the caller was told; a counter in the store agrees with the commits; nothing stays
+none, as reported to the caller; a counter in the store agrees with the commits; nothing stays
 prepared, locked or open; and the next use of the same connection or pool commits. `-` is where a
 store cannot be refused like that.
 
-| refusal | what happens | the caller is told |
+| refusal | what happens | the caller receives |
 | --- | --- | --- |"""
 _FINDS = """\
 ## What it is known to find
