@@ -152,6 +152,10 @@ class UnanimityDurability(BaseDurabilityCapability[Any]):
         """Let open runs keep their recorded behavior after an upgrade of pydantic-ai."""
         return durable.patched(patch_id)
 
+    def _rolls_up_child_workflow_usage(self) -> bool:
+        """Add the usage that a tool's step has recorded to the run's."""
+        return True
+
     async def wrap_run(
         self, ctx: RunContext[Any], *, handler: WrapRunHandler
     ) -> AgentRunResult[Any]:
@@ -194,7 +198,7 @@ class UnanimityDurability(BaseDurabilityCapability[Any]):
 @cache
 def _check_framework() -> None:
     """Raise `ConfigError` unless pydantic-ai has the private names that this package uses."""
-    for name in ("_patched", "_records_wrapper_toolset_leaves"):
+    for name in ("_patched", "_records_wrapper_toolset_leaves", "_rolls_up_child_workflow_usage"):
         if not hasattr(BaseDurabilityCapability, name):
             raise unsupported("pydantic-ai", f"BaseDurabilityCapability has no attribute {name}")
     if not finds_tool_functions():

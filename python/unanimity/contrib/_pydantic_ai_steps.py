@@ -1,12 +1,14 @@
 """Maps the operations of pydantic-ai to steps, and its external events to messages.
 
-Invariants: only the name and the result of an operation are recorded, so the journal grows linearly
-with the conversation; step names and topics are stored data, and must not change.
+Invariants: the arguments of an operation are not recorded, so the journal grows linearly with the
+conversation; step names and topics are stored data, and must not change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -14,8 +16,10 @@ from hashlib import sha256
 from typing import Any, Literal, cast
 
 from pydantic import JsonValue
-from pydantic_ai import FunctionToolset
+from pydantic_ai import FunctionToolset, RunContext
 from pydantic_ai.durable_exec import (
+    BoundDurableOperation,
+    DurableOperation,
     DurableOperationId,
     ExternalEventError,
     ExternalEventWaiter,
@@ -35,6 +39,7 @@ from .._workflows.closures import call_closure
 from .._workflows.definitions import StepFunction, StepOptions, WorkflowFunction
 from .._workflows.keys import CURRENT_TASK, IS_DYNAMIC_TOOL
 from .._workflows.transactions import TransactionFunction
+from ._pydantic_ai_deps import checked_result, digests_of, with_changes
 
 __all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "finds_tool_functions", "message_for"]
 
@@ -42,6 +47,8 @@ _NAME_MAX = 64
 _RETRY_AFTER_SECONDS_MAX = 3600
 _TOPIC_PREFIX = "answer-"
 _RECORDED = (StepFunction, TransactionFunction, WorkflowFunction)
+_DEPS: ContextVar[object] = ContextVar("unanimity_deps", default=None)
+"""The deps of the operation that is being dispatched."""
 
 
 class _ByPredicate(type):
@@ -112,6 +119,37 @@ def _tool_config(
     return replace(default, tool_function=function)
 
 
+def _context_in(params: object) -> RunContext[Any] | None:
+    return getattr(params, "ctx", None) or getattr(params, "run_context", None)
+
+
+async def _with_own_usage(call_tool: Callable[[Any], Awaitable[Any]], params: Any) -> Any:
+    """Put what a tool adds to `ctx.usage` into its result, from which the framework applies it."""
+    ctx, before = copy(params.ctx), copy(params.ctx.usage)
+    # Concurrent tools must not count each other's requests.
+    ctx.usage = copy(before)
+    result = await call_tool(replace(params, ctx=ctx))
+    return result if ctx.usage == before else replace(result, usage_delta=ctx.usage - before)
+
+
+class _Bound(BoundDurableOperation[Any, Any, Any]):
+    """Passes the deps to `StepBackend.execute`, which does not receive the parameters."""
+
+    def __init__(self, bound: BoundDurableOperation[Any, Any, Any]) -> None:
+        self._bound = bound
+
+    @property
+    def operation(self) -> DurableOperation[Any, Any, Any]:
+        return self._bound.operation
+
+    async def __call__(self, params: Any, *, config: object | None = None) -> Any:
+        token = _DEPS.set(getattr(_context_in(params), "deps", None))
+        try:
+            return await self._bound(params, config=config)
+        finally:
+            _DEPS.reset(token)
+
+
 class StepBackend(JournalCallableOperationBackend[_Config]):
     """Runs each operation of an agent as a step."""
 
@@ -129,11 +167,26 @@ class StepBackend(JournalCallableOperationBackend[_Config]):
         )
         super().__init__(agent_name=agent_name, default_model_id=model_id, config=config)
 
+    def bind(self, operation: DurableOperation[Any, Any, Any]) -> _Bound:
+        """Track the operation's changes to the usage and the deps."""
+        if isinstance(operation.operation_id, ToolsetCallToolId):
+            operation = replace(operation, handler=partial(_with_own_usage, operation.handler))
+        return _Bound(super().bind(operation))
+
     async def execute(
         self, *, name: str, body: Callable[[], Awaitable[object]], config: _Config, **_: object
     ) -> object:
         """Run the operation, or return its recorded result."""
-        return await _call(name, body, config)
+        deps, before = _DEPS.get(), None
+
+        async def watched() -> object:
+            nonlocal before
+            # The changes of a failed attempt count too.
+            before = digests_of(deps) if before is None else before
+            return with_changes(name, await body(), before, deps)
+
+        recorded = await _call(name, watched, config)
+        return checked_result(name, recorded, deps, is_replay=before is None)
 
     def execution_attempt(self) -> int:
         """Return the number of the current step's attempt."""

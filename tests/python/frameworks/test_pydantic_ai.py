@@ -8,7 +8,9 @@ import sqlite3
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -360,3 +362,89 @@ async def test_the_journal_grows_linearly_with_the_conversation(tmp_path: Path) 
         return size / turns
 
     assert 1000 < await bytes_per_turn(40) < 1.05 * await bytes_per_turn(10)
+
+
+async def replayed(agent: Agent, work: Any, journal: Path) -> tuple[Any, Any]:
+    """Run `work` in a workflow, restart, and return what it first returned and the run's end."""
+    results = []
+
+    @durable.workflow
+    async def answer() -> Any:
+        results.append(await work(agent))
+        await durable.receive("go")
+        return results[-1]
+
+    async with CoordinationService({}, journal=journal, workflows=[answer]) as service:
+        run = await service.start_workflow(answer, id="run")
+        await shows(run, "go")
+    async with CoordinationService({}, journal=journal, workflows=[answer]) as service:
+        run = await service.start_workflow(answer, id="run")
+        await run.send("go", None)
+
+        async def has_stopped() -> bool:
+            return (await run.describe()).state in ("parked", "completed")
+
+        await until(has_stopped)
+        description = await run.describe()
+        return results[0], description.message if description.state == "parked" else results[-1]
+
+
+async def test_a_replay_repeats_the_usage_of_concurrent_tools(tmp_path: Path) -> None:
+    inner, both = Agent("test"), asyncio.Barrier(2)
+
+    async def delegate(ctx: RunContext) -> None:
+        await both.wait()
+        await inner.run("go", usage=ctx.usage)
+        ctx.usage.details["pages"] = ctx.usage.details.get("pages", 0) + 3
+        await both.wait()
+
+    async def work(agent: Agent) -> Any:
+        usage = (await agent.run("go")).usage
+        return usage.requests, usage.tool_calls, usage.input_tokens, usage.details
+
+    tools = Tool(delegate, name="one"), Tool(delegate, name="two")
+    expected = await work(Agent("test", tools=tools))
+    assert (expected[0], expected[3]) == (4, {"pages": 6})
+    assert await replayed(agent_with(*tools), work, tmp_path / "j.db") == (expected, expected)
+
+
+@dataclass
+class Basket:
+    items: list[str] = field(default_factory=list)
+    _cache: dict[str, int] = field(default_factory=dict)
+    client: object = None
+
+    @cached_property
+    def price(self) -> int:
+        return 1
+
+
+@pytest.mark.parametrize("changer", ["tool", "handler", "hook", "cache", "global"])
+async def test_a_replay_is_parked_only_if_it_lacks_a_change_to_the_deps(
+    changer: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    shared = Basket()
+
+    def add(ctx: RunContext[Basket]) -> None:
+        ctx.deps.items += ["tea"] * (changer in ("tool", "global"))
+        ctx.deps._cache["tea"], ctx.deps.client = ctx.deps.price, object()
+
+    async def handle(ctx: RunContext[Basket], events: Any) -> None:
+        ctx.deps.items += ["tea"] * (changer == "handler")
+
+    async def hook(ctx: RunContext[Basket], *, result: Any, **_: Any) -> Any:
+        ctx.deps.items += ["tea"] * (changer == "hook")
+        return result
+
+    async def work(agent: Agent) -> list[str]:
+        basket = shared if changer == "global" else Basket()
+        await agent.run("go", deps=basket)
+        return list(basket.items)
+
+    agent = agent_with(add, others=[Hooks(after_tool_execute=hook)], event_stream_handler=handle)
+    first, second = await replayed(agent, work, tmp_path / "journal.db")
+    if changer in ("tool", "handler"):
+        assert "tea" in first and "changed ctx.deps.items" in second
+        assert "ctx.deps.items changed" in caplog.text
+    else:
+        assert first == second == ["tea"] * (changer != "cache")
