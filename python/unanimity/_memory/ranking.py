@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from itertools import chain
 from typing import Any, NamedTuple
 
+from .._base.batches import batches
 from .._base.log import logger
-from .vectors import LIMIT_GROWTH, RESULTS_MAX, Hit, Vectors
+from .vectors import LIMIT_GROWTH, RESULTS_MAX, Hit, VectorDatabase, Vectors
 
 __all__ = ["FUSED_RANKS", "FUSED_SCORE_MAX", "Nearest", "Rank", "by_similarity", "fused"]
 
@@ -86,13 +87,27 @@ class Nearest:
                 return _ranks(hits, limit)
             larger = wanted * LIMIT_GROWTH
             wanted = min(larger, RESULTS_MAX) if wanted < RESULTS_MAX else larger
-        # The window is fixed, so that it is the same for every page.
-        found = await vectors.search(embedding, max(limit, RESULTS_MAX), among, fields)
-        if len(found) >= RESULTS_MAX:
-            self._warn()
-        ranks = _ranks(await vectors.measured(embedding, found[:RESULTS_MAX]), limit)
-        rest = await vectors.measured(embedding, found[RESULTS_MAX:])
-        return ranks | {hit.id: Rank(hit.score, hit.cosine) for hit in rest}
+        found = await vectors.search(embedding, RESULTS_MAX, among, fields)
+        if len(found) < RESULTS_MAX:
+            return _ranks(await vectors.measured(embedding, found), limit)
+        self._warn()
+        return await self._scan(embedding, limit, among)
+
+    async def _scan(
+        self, embedding: Any, limit: int, among: Collection[str] | None
+    ) -> dict[str, Rank]:
+        """Measure every candidate, because the store may rank the most similar one last."""
+        vectors, cosines = self._vectors, dict[str, float]()
+        assert isinstance(vectors, VectorDatabase), "only a built-in search has another order"
+        ids = list(among) if among is not None else await vectors.ids()
+        for some in batches(ids, RESULTS_MAX):
+            cosines |= _cosines(await vectors.measured(embedding, [Hit(id, 0.0) for id in some]))
+        best, scores = list(by_similarity(cosines).items())[:limit], dict[str, float]()
+        for some in batches([id for id, _ in best], RESULTS_MAX):
+            scores |= {
+                it.id: it.score for it in await vectors.search(embedding, len(some), {*some})
+            }
+        return {id: Rank(scores.get(id), similarity) for id, similarity in best}
 
     async def find_filtered(
         self,
@@ -118,9 +133,8 @@ class Nearest:
             self._has_warned = True
             _logger.warning(
                 "the embeddings are not normalized, and their store does not search by cosine "
-                "distance, so a search ranks only the %d nearest facts by the store's metric; "
-                "normalize the embeddings, or configure the store for cosine distance",
-                RESULTS_MAX,
+                "distance, so each search reads all of them, which is slow; normalize the "
+                "embeddings, or configure the store for cosine distance"
             )
 
 

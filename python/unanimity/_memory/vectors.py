@@ -295,6 +295,11 @@ class VectorDatabase(Vectors):
         """Look for a point, because an empty collection may still have a length."""
         return await _any_value(self.store, self._pattern) is None
 
+    async def ids(self) -> list[str]:
+        """Return the ids of all points."""
+        pages = self.store.list_keys(self._pattern.prefix)
+        return [id async for keys in pages for key in keys if (id := self._pattern.id_of(key))]
+
     async def _search_among(self, embedding: Any, limit: int, among: Collection[str]) -> list[Hit]:
         keys = [self._pattern.key_of(id) for id in among]
         return await self._search(embedding, limit, among=keys)

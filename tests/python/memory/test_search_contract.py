@@ -160,9 +160,17 @@ async def test_one_long_or_zero_vector_among_normalized_ones_keeps_its_rank(memo
     assert ids(await pages(partial(memory.recall, [1, 0]), 2)) == [*"zabc0"]
 
 
-@pytest.mark.long("clients")
-@pytest.mark.parametrize("kind", ["lance-l2", "lance-dot", "qdrant-Euclid"])
-async def test_pages_line_up_beyond_the_facts_that_are_ranked_again(kind, tmp_path, random):
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "custom",
+        *(
+            pytest.param(it, marks=pytest.mark.long("clients"))
+            for it in ("lance-l2", "lance-dot", "qdrant-Euclid")
+        ),
+    ],
+)
+async def test_many_unnormalized_embeddings_are_ranked_by_similarity(kind, tmp_path, random):
     rows, vectors = SqliteStore(tmp_path / "rows.db"), make_store(kind, "vectors", tmp_path, None)
     angles = {f"{number}": 0.1 + number * 0.005 for number in range(400)}
     async with Memory(rows, vectors, journal="memory:") as memory:
@@ -172,10 +180,10 @@ async def test_pages_line_up_beyond_the_facts_that_are_ranked_again(kind, tmp_pa
                 vector = [length * cos(angle), length * sin(angle)]
                 await memory.remember(id, id, vector, {"kind": "a"}, tx=tx)
         for where in ({}, {"kind": "a"}):
-            found = ids(await pages(partial(memory.recall, [1, 0], where=where), 70))
-            assert sorted(found) == sorted(angles)
-            assert ids(await memory.recall([1, 0], where=where, limit=5)) == found[:5]
-            assert found == list(angles) or kind.startswith("qdrant")
+            found = await pages(partial(memory.recall, [1, 0], where=where), 210)
+            assert ids(found) == list(angles)
+            assert None not in [it.score for it in found]
+            assert ids(await memory.recall([1, 0], where=where, limit=5)) == ids(found[:5])
 
 
 async def test_langchain_agrees_with_the_model(memory, random):
