@@ -17,7 +17,7 @@ from .._client_stores.falkor import FalkorStore
 from .._client_stores.ladybug import LadybugStore
 from .._stores.staged_duties import in_thread
 from .._tables import Operation
-from .links import Links
+from .links import Links, LinkTable
 
 __all__ = ["LOCATION", "FactGraph", "GraphStore", "index_key", "is_graph_store"]
 
@@ -46,6 +46,7 @@ class FactGraph:
         """Keep the graph in `store`."""
         self.store = store
         self._dialect = _Ladybug(store) if isinstance(store, LadybugStore) else _Falkor(store)
+        self._is_filled = False
 
     async def create(self) -> None:
         """Create the tables or indexes that do not exist yet."""
@@ -58,6 +59,15 @@ class FactGraph:
     def delete(self, id: str) -> list[Operation]:
         """Return the operations that delete a fact, and the entities that only it names."""
         return _operations(id, self._dialect.delete(id))
+
+    async def is_filled_from(self, table: LinkTable) -> bool:
+        """Whether the graph has the table's links. A store that was added later lacks some."""
+        if not self._is_filled:
+            before = await table.count_entities()
+            [[edges]] = await self.store.fetch("MATCH ()-[n:MEMORY_NAMES]->() RETURN count(n)")
+            # Facts may be added or deleted in the meantime.
+            self._is_filled = edges >= before and edges >= await table.count_entities()
+        return self._is_filled
 
     async def facts_naming(
         self, entities: Sequence[str], subject: str | None, limit: int | None
@@ -164,21 +174,29 @@ class _Ladybug:
             "CREATE (a)-[:MEMORY_RELATION {name: $name, fact: $id}]->(b)"
         )
         return [
-            *self.delete(id),
-            ("CREATE (:MemoryFact {id: $id, subject: $subject})", {"subject": subject}),
+            # The nodes that stay are not recreated, because other programs may have added to them.
+            *self._delete_dependents(links.entities),
+            (f"MATCH {_FACT}-[n:MEMORY_NAMES]->(:MemoryEntity) DELETE n", {}),
+            (f"MERGE {_FACT} SET f.subject = $subject", {"subject": subject}),
             *((name, {"name": entity}) for entity in links.entities),
             *((relate, relation._asdict()) for relation in links.relations),
         ]
 
     def delete(self, id: str) -> list[_Statement]:
+        return [*self._delete_dependents(()), (f"MATCH {_FACT} DETACH DELETE f", {})]
+
+    def _delete_dependents(self, kept: Sequence[str]) -> list[_Statement]:
+        """Delete a fact's relations, and the entities that only it names, except `kept`."""
         named = f"MATCH {_FACT}-[:MEMORY_NAMES]->(e:MemoryEntity)"
-        statements = (
-            f"{named}-[r:MEMORY_RELATION]->(:MemoryEntity) WHERE r.fact = $id DELETE r",
-            f"{named}<-[:MEMORY_NAMES]-(:MemoryFact) "
-            "WITH e, count(*) AS facts WHERE facts = 1 DETACH DELETE e",
-            f"MATCH {_FACT} DETACH DELETE f",
-        )
-        return [(statement, {}) for statement in statements]
+        unless = " AND NOT list_contains($kept, e.name)" if kept else ""
+        return [
+            (f"{named}-[r:MEMORY_RELATION]->(:MemoryEntity) WHERE r.fact = $id DELETE r", {}),
+            (
+                f"{named}<-[:MEMORY_NAMES]-(:MemoryFact) "
+                f"WITH e, count(*) AS facts WHERE facts = 1{unless} DETACH DELETE e",
+                {"kept": list(kept)} if kept else {},
+            ),
+        ]
 
     async def facts_naming(
         self, names: list[str], subject: str | None, limit: int | None

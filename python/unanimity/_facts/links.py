@@ -157,6 +157,12 @@ class LinkTable:
         select = f"SELECT id FROM {self._name} WHERE kind = '{kind}' AND name IN (...)"
         return {row["id"] for row in await self._table.fetch_among(select, names)}
 
+    async def count_entities(self) -> int:
+        """Return the number of pairs of a fact and an entity that it names."""
+        select = f"SELECT count(*) AS pairs FROM {self._name} WHERE kind = '{_ENTITY}'"
+        [row] = await self._table.fetch(select)
+        return int(row["pairs"])
+
     async def stale(self, subject: str | None, limit: int) -> list[str]:
         """Return the first ids of stale facts."""
         return (await self._first(_STALE, [""], subject, limit)).get("", [])

@@ -25,7 +25,7 @@ class Expansion:
     ) -> None:
         """Return at most `limit` matching facts per hop."""
         self._rows, self._limit, self._where, self._subject = stores.rows, limit, where, subject
-        self._graph = stores.graph or stores.required_links("a search along the graph")
+        self._graph, self._links = stores.graph, stores.required_links("a search along the graph")
         self.seen: set[str] = set()
         """The facts that were already returned or rejected."""
 
@@ -36,7 +36,7 @@ class Expansion:
 
     async def candidates(self, entities: Sequence[str]) -> set[str]:
         """Return all further facts of the subject that name one of the entities."""
-        ids = await self._graph.facts_naming(entities, self._subject, None)
+        ids = await self._facts_naming(entities, None)
         return set(chain.from_iterable(ids.values())) - self.seen
 
     async def naming(self, entities: Sequence[str], ranked: Facts | None = None) -> Facts:
@@ -46,13 +46,20 @@ class Expansion:
         self.seen.update(ranked or ())
         depth = self._limit // len(entities) + 2
         while entities and len(found) < self._limit:
-            ids = await self._graph.facts_naming(entities, self._subject, depth)
+            ids = await self._facts_naming(entities, depth)
             turns = chain.from_iterable(zip_longest(*(ids.get(name, ()) for name in entities)))
             candidates = [id for id in dict.fromkeys(turns) if id and id not in self.seen]
             await self._select(candidates, set(entities), found)
             entities = [name for name in entities if len(ids.get(name, ())) == depth]
             depth *= LIMIT_GROWTH
         return found
+
+    async def _facts_naming(
+        self, entities: Sequence[str], limit: int | None
+    ) -> dict[str, list[str]]:
+        if self._graph is not None and await self._graph.is_filled_from(self._links):
+            return await self._graph.facts_naming(entities, self._subject, limit)
+        return await self._links.facts_naming(entities, self._subject, limit)
 
     async def _select(self, candidates: list[str], entities: set[str], found: Facts) -> None:
         count = self._limit

@@ -16,6 +16,7 @@ from graph_stores import ENGINES, graph_store, run_directly, stored_graph
 from suite import seed
 from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
 from unanimity._audit import fact_keys
+from unanimity._client_stores.ladybug import LadybugStore
 from unanimity._memory.adoption import adopt
 from unanimity.memory import Memory
 
@@ -214,3 +215,25 @@ async def test_a_draft_is_outdated_once_its_cypher_check_fails(engine, tmp_path)
             with pytest.raises(DraftOutdated) as caught:
                 await draft.apply()
             assert caught.value.keys == [("graph", f"{JOB} RETURN 1")]
+
+
+async def test_a_change_keeps_the_edges_of_other_programs(store: Any, tmp_path: Path) -> None:
+    async with memory_in(tmp_path, store) as memory:
+        await memory.remember("job", "Ann works", relations=[("Ann", "works at", "Acme")])
+        if isinstance(store, LadybugStore):
+            run_directly(store, "CREATE REL TABLE CHECKED (FROM MemoryFact TO MemoryEntity)")
+        run_directly(store, f"{JOB}, (e:MemoryEntity {{name: 'Ann'}}) CREATE (f)-[:CHECKED]->(e)")
+        await memory.revise("job", relations=[("Ann", "works at", "Initech")])
+        assert await store.fetch(f"{JOB}-[:CHECKED]->(e) RETURN e.name") == [["Ann"]]
+        assert (await stored_graph(store))[1] == [["Ann"], ["Initech"]]
+
+
+async def test_searches_find_facts_that_are_older_than_the_graph_store(
+    store: Any, tmp_path: Path
+) -> None:
+    async with memory_in(tmp_path, True) as memory:
+        await memory.remember("office", "It is in Oslo", entities=["Acme"])
+    async with memory_in(tmp_path, store) as memory:
+        await memory.remember("job", "Ann works", entities=["Acme"])
+        assert [it.id for it in await memory.recall(words="Ann", hops=1)] == ["job", "office"]
+        assert [it.id for it in await memory.related("Acme")] == ["job", "office"]
