@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from .._base.formatting import count_of
 from .._base.workflow_names import INBOX_STORE, is_dispatcher, workflows_in
 from .._coordination.internals import Internals
-from .._engine import ERASURE_NOTE_KEY, RunHistory, is_short_number
+from .._engine import ERASURE_NOTE_KEY, OPTIONS_KEY, RunHistory, is_short_number
 from .._exceptions import UnanimityError
 from .._facts.links import DOCUMENT, FACT
 from .._facts.marks import NOTED_IDS
@@ -228,7 +228,7 @@ class JournalErasure:
                 if own_method(store, "apply_event") is not None:
                     leftovers.add(Location("projection", name, "projection"))
         own = {it.id for it in self.traces}
-        for id in await self._senders_to({it.id for it in self.traces if it.is_run}):
+        for id in await self._senders_to({it.id for it in self.traces if _can_be_joined(it)}):
             leftovers.add(Location("run", "", id))
         runs = leftovers.of_kind("run")
         # A message to a debounced run ends up in the last run of the chain that it has joined.
@@ -376,6 +376,11 @@ def _ids_in(trace: Trace, changes: Iterable[Change], stores: list[StoreKeys]) ->
     keys = {store.name: store for store in stores}
     ids = {id for it in changes if it.store in keys for id in keys[it.store].ids_in(it)}
     return ids.union(id for id, _ in trace.metadata.get(NOTED_IDS, ()))
+
+
+def _can_be_joined(trace: Trace) -> bool:
+    """Whether it is a run that debounced runs may have joined. A run without options is not."""
+    return trace.is_run and OPTIONS_KEY in trace.metadata
 
 
 def _has_own_statements(trace: Trace) -> bool:
