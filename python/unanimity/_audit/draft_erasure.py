@@ -121,8 +121,8 @@ class DraftErasure:
         others = json.dumps([addition["operations"], addition["result"], changes])
         return max(POSSIBLE, self._person.mention_in(others))
 
-    async def of_continued(self, traces: Iterable[Trace]) -> set[str]:
-        """Return the drafts of continued runs, even if the records of their creation are gone."""
+    async def made_by(self, traces: Iterable[Trace]) -> set[str]:
+        """Return the drafts of runs and their descendants, even if no record mentions them."""
         origins = by_origin(traces)
         return {id for it in self._tables if origins for id in await it.made_by(origins)}
 

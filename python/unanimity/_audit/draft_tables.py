@@ -6,7 +6,7 @@ Invariant: every writer holds the store's erasure lock, shared, and the lock of 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
@@ -17,7 +17,10 @@ from ..stores import PostgresStore, SqliteStore, SqlStore
 DRAFT_NAMES = "unanimity_draft_names"
 """The metadata key of the strings by which `erase` finds a draft's content in the journal."""
 DRAFT_ORIGIN = "unanimity_draft_origin"
-"""The metadata key that links the creation of a draft to a run, whose history may be deleted."""
+"""The metadata key that links the creation of a draft to a run, whose history may be deleted.
+
+The draft's row has the origin too, because either the row or this record can be deleted first.
+"""
 
 Name = tuple[str, str]
 """A store and a string that may be an id or a key there, or `SUBJECT` and a possible subject."""
@@ -82,13 +85,14 @@ class DraftTables:
     def _execute(self, id: str, statement: str, *parameters: Any) -> Operation:
         return {**self._table.execute(statement, *parameters), "listed_as": DRAFT_PREFIX + id}
 
-    def insert(self, id: str, title: str, created_at: str, origin: str | None) -> Operation:
-        """Return the operation that stores an empty draft. Its origin is its first mark."""
+    def insert(self, id: str, title: str, created_at: str, origins: Sequence[str]) -> Operation:
+        """Return the operation that stores an empty draft. Its origins are its first marks."""
         insert = (
             f"INSERT INTO {_DRAFTS} (id, format, state, title, created_at, erasure_marks) "
             f"VALUES (?, {_FORMAT}, 'collecting', ?, ?, ?)"
         )
-        return self._execute(id, insert, id, title, created_at, origin and json.dumps([origin]))
+        marks = json.dumps(list(origins)) if origins else None
+        return self._execute(id, insert, id, title, created_at, marks)
 
     def update(self, row: Mapping[str, Any], **values: str | None) -> Operation:
         """Return the operation that changes a draft, provided its state is still that in `row`."""

@@ -330,8 +330,8 @@ class Eraser:
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()
-        of_continued = await self._drafts.of_continued(journal.traces)
-        self._drafts.add_unreviewed(of_continued | await journal.drafts_of(journal.traces))
+        of_runs = await self._drafts.made_by(journal.traces)
+        self._drafts.add_unreviewed(of_runs | await journal.drafts_of(journal.traces))
         leftovers.keep_only("draft", self._drafts.of_runs & self._drafts.uncertain)
         self._report_facts_and_drafts(receipt)
         written = set(leftovers.locations)

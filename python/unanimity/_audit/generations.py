@@ -23,8 +23,8 @@ __all__ = ["EarlierGenerations", "by_origin"]
 
 
 def by_origin(traces: Iterable[Trace]) -> dict[str, str]:
-    """Return the ids of the continued runs, by the origin that their drafts have."""
-    return {origin_of(it.id, it.metadata[WORKFLOW_KEY]): it.id for it in traces if it.has_continued}
+    """Return the ids of the runs, by the origin that their drafts have."""
+    return {origin_of(it.id, it.metadata[WORKFLOW_KEY]): it.id for it in traces if it.is_run}
 
 
 class EarlierGenerations:
@@ -38,7 +38,7 @@ class EarlierGenerations:
 
     async def draft_creations(self, traces: Iterable[Trace]) -> list[tuple[Trace, str]]:
         """Return the transactions that have created drafts for the continued runs, with the run."""
-        runs = by_origin(traces)
+        runs = by_origin(it for it in traces if it.has_continued)
         found = await self._person.find(runs) if runs else ()
         origins = ((it, it.metadata.get(DRAFT_ORIGIN)) for it in found)
         return [(it, runs[origin]) for it, origin in origins if origin in runs]

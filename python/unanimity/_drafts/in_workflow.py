@@ -15,6 +15,8 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._audit.draft_tables import origin_of, topic_of
+from .._coordination.internals import Internals
+from .._engine import INCARNATION_KEY, RUN_KEY
 from .._exceptions import InvalidRequest, InvalidUse, TransactionInDoubt, UnanimityError
 from .._workflows.causes import is_interruption, is_temporary
 from .._workflows.closures import call_closure
@@ -84,9 +86,21 @@ async def _patiently(work: Awaitable[_Result]) -> _Result:
 
 
 async def _create(id: str, title: str) -> None:
+    origins = await _patiently(_origins())
+    await _patiently(StoredDraft.create(_service(), id, title, origins))
+
+
+async def _origins() -> list[str]:
+    """Identify the run and its ancestors. Any of them may be all that an erasure can still find."""
     task = CURRENT_TASK.get()[1]
-    origin = origin_of(task.run_id, task.incarnation)
-    await _patiently(StoredDraft.create(_service(), id, title, origin))
+    run_id, incarnation, origins = task.run_id, task.incarnation, list[str]()
+    while (origin := origin_of(run_id, incarnation)) not in origins:
+        origins.append(origin)
+        record = await Internals(_service()).describe(run_id)
+        if record is None or RUN_KEY not in record.metadata:
+            break
+        run_id, incarnation = record.metadata[RUN_KEY], record.metadata.get(INCARNATION_KEY)
+    return origins
 
 
 async def _cancel(id: str) -> None:

@@ -11,7 +11,7 @@ transaction under the draft's lock, and can be repeated; the changes commit toge
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -91,9 +91,9 @@ class StoredDraft:
 
     @classmethod
     async def create(
-        cls, service: ServiceCore, id: str, title: str, origin: str | None = None
+        cls, service: ServiceCore, id: str, title: str, origins: Sequence[str] = ()
     ) -> StoredDraft:
-        """Store an empty draft, unless it exists. `origin` identifies the run that makes it."""
+        """Store an empty draft, unless it exists. `origins` stand for its run and the ancestors."""
         await service.start()
         if not (candidates := tables_of(service)):
             raise ConfigError(
@@ -105,10 +105,11 @@ class StoredDraft:
             async with service.transaction() as tx:
                 await tx.lock(tables.store, "unanimity_drafts")
                 draft._add(tx, [] if await tables.exists() else tables.create())
-        async with service.transaction(metadata={DRAFT_ORIGIN: origin} if origin else None) as tx:
+        metadata = {DRAFT_ORIGIN: origins[0]} if origins else None
+        async with service.transaction(metadata=metadata) as tx:
             await draft._lock(tx)
             if not await tables.select("id = ?", id):
-                draft._add(tx, [tables.insert(id, title, sortable_time(), origin)])
+                draft._add(tx, [tables.insert(id, title, sortable_time(), origins)])
         return draft
 
     async def read(self) -> Row:

@@ -212,6 +212,43 @@ async def test_a_draft_of_an_earlier_generation_is_listed_after_gc(new_service) 
         assert [it for it in receipt.locations if it.startswith("drafts/")]
 
 
+@durable.workflow
+async def draft_below(depth: int, text: str) -> None:
+    if depth:
+        await draft_below(depth - 1, text)
+    else:
+        await durable.Draft("A letter").add(write_letter, text)
+
+
+@durable.workflow
+async def delegate(depth: int | None) -> None:
+    if depth is not None:
+        await draft_below(depth, await durable.receive("text"))
+        await durable.continue_as_new(delegate, None)
+    await durable.receive("go")
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+async def test_a_draft_of_a_removed_descendant_is_listed(new_service, tmp_path, depth) -> None:
+    async with new_service([delegate, draft_below]) as service:
+        labelled = delegate.options(labels={"subject": PERSON})
+        run = await service.start_workflow(labelled, depth, id="run")
+        await run.send("text", "a secret")
+        await until_receiving(service, "run", 1)
+
+        async def is_only_record() -> bool:
+            await Internals(service).remove_finished(0)
+            return [it.coordination_id for it in await service.history()] == ["run"]
+
+        await until(is_only_record)
+        await complete(service, "run")
+        erase = partial(service.erase, PERSON, {"rows": "facts.id"}, patience=PATIENCE)
+        [location] = (await erase()).locations
+        assert location.startswith("drafts/")
+        assert (await erase(confirmed=[location])).is_complete
+        assert files_with_person(tmp_path, "a secret") == ""
+
+
 @durable.workflow(key="key", debounce_seconds=30)
 async def settle(key: str, who: str) -> None:
     await durable.receive("news")
