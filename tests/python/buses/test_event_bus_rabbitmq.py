@@ -338,3 +338,15 @@ def test_it_works_without_asyncio(source: str) -> None:
             bus.publish_event(event("1"))
             assert handled.get(timeout=PATIENCE) == "1"
         assert bus.parked() == []
+
+
+@needs_server
+async def test_subscribe_fails_if_a_queue_of_the_group_has_no_leader(
+    rabbitmq: RabbitMqServer,
+) -> None:
+    async with RabbitMqEventBus(rabbitmq.url, exchange="leaderless", partitions=2) as bus:
+        await (await bus.subscribe("PAID", print, group="mail")).unsubscribe()
+        await asyncio.to_thread(rabbitmq.stop_leader, "leaderless.groups.mail.PAID.1")
+        with pytest.raises(EventBusError, match=r"mail\.PAID\.1 .* delete that queue") as failure:
+            await bus.subscribe("PAID", print, group="mail")
+        assert failure.value.code == "events.unavailable"

@@ -10,6 +10,7 @@ import importlib.util
 import os
 import shutil
 import socket
+import subprocess
 from pathlib import Path
 
 from server_places import free_port
@@ -95,6 +96,20 @@ class RabbitMqServer(WatchedServer):
             "RUNNING_UNDER_SYSTEMD": "true",
         }
         return ["env", *(f"{name}={value}" for name, value in places.items()), str(_PROGRAM)]
+
+    def stop_leader(self, queue: str) -> None:
+        """Leave a quorum queue without a leader."""
+        call = (
+            f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, <<"{queue}">>)), '
+            "ok = ra:stop_server(quorum_queues, amqqueue:get_pid(Q))."
+        )
+        port = free_port()
+        settings = [
+            *(f"RABBITMQ_CTL_DIST_PORT_{it}={port}" for it in ("MIN", "MAX")),
+            "RABBITMQ_CTL_ERL_ARGS=-kernel inet_dist_use_interface {127,0,0,1}",
+        ]
+        control = [str(_PROGRAM.with_name("rabbitmqctl")), "eval", call]
+        subprocess.run([*self._command()[:-1], *settings, *control], check=True)
 
     def _answers(self) -> bool:
         """The server responds to a protocol header with a greeting."""

@@ -33,6 +33,21 @@ class Position:
         # The delivery tags of the unacknowledged messages.
         self._held: list[int] = []
 
+    async def probe(self) -> None:
+        """Raise unless the queue accepts messages. It can be declared even if it has no leader."""
+        try:
+            # Owners ignore an empty position.
+            await self._put({}, uuid.uuid4().hex)
+        except Disconnected as error:
+            if not self._link.connection.is_opened:
+                raise
+            raise Disconnected(
+                f"the queue {self._queue} does not accept messages ({error}), so its consumer "
+                "group cannot receive events. Start any RabbitMQ nodes that are down. If all are "
+                "running and the queue still has no leader, delete that queue; the group then "
+                "receives the stored events of its partition again"
+            ) from error
+
     async def acquire(self) -> dict[str, Any] | None:
         """Wait until this process owns the position, and return it. It is empty for a new group.
 

@@ -204,6 +204,7 @@ class Member:
                     await await_response(
                         channel.queue_declare(queue, durable=True, arguments=arguments)
                     )
+                await together(*(Position(link, channel, queue).probe() for queue in queues))
             if is_new:
                 await asyncio.sleep(NEW_QUEUE_SECONDS)
         except Refusal as refusal:
