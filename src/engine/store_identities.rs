@@ -10,6 +10,7 @@ use crate::model::history::StoreIdentities;
 use crate::model::ids::StoreName;
 use crate::model::request::CoordinationRequest;
 use crate::model::time::Timestamp;
+use crate::participants::SUBCLASS_IDENTITY;
 
 use super::core::Core;
 use super::table::Entry;
@@ -27,6 +28,8 @@ impl Core {
         let stores = self.ports.stores.iter();
         let identified =
             stores.filter_map(|(name, store, _)| store.created_at().map(|at| (name.clone(), at)));
+        // A change of class affects only the coordinations that are open in the store.
+        let identified = identified.filter(|(_, at)| *at != SUBCLASS_IDENTITY);
         identified.take(STORES_OF_RUNS_MAX).collect()
     }
 
@@ -46,7 +49,7 @@ impl Core {
         if !entry.locks.is_resumed {
             return None;
         }
-        if self.identity_of(store).is_some() {
+        if self.identity_of(store).is_some_and(|at| at != SUBCLASS_IDENTITY) {
             return self.own_mismatch(entry, store);
         }
         let stores = &entry.machine.request().stores;
@@ -60,6 +63,13 @@ impl Core {
         let is_newer = created_at > entry.machine.began_at();
         let evidence = match entry.store_identities.get(position).copied().flatten() {
             Some(recorded) if recorded == created_at => return None,
+            Some(recorded) if recorded == SUBCLASS_IDENTITY || created_at == SUBCLASS_IDENTITY => {
+                return Some(format!(
+                    "store '{store}' was switched between a built-in class and a subclass after \
+                     this coordination started, and neither sees the transactions of the other; \
+                     run the service with the previous class until the coordination has finished"
+                ));
+            }
             _ if is_newer => "after this coordination started".to_owned(),
             Some(recorded) => format!("not at {recorded}"),
             None => return None,

@@ -273,6 +273,10 @@ pub fn mistake_in(store: &dyn Participant, operation: &Operation) -> Option<Stri
     store.check_operation(operation).err()
 }
 
+/// The identity of a Python subclass of a built-in store. It keeps its transactions and steps under
+/// other ids than the built-in store, so neither can finish a coordination of the other.
+pub const SUBCLASS_IDENTITY: Timestamp = Timestamp(1);
+
 /// Parses the time at which a store was created, which is its identity. An empty text is none.
 fn parse_creation(text: &str) -> Result<Option<Timestamp>, String> {
     let invalid = |_| {

@@ -13,12 +13,13 @@ use unanimity::model::operation::Operation;
 use unanimity::model::outcome::{Acknowledgement, Decision, Vote};
 use unanimity::model::request::CoordinationType;
 use unanimity::model::step::{StepAnswer, Work};
+use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::observe;
 use unanimity::participants::workflows::WorkflowWorker;
 use unanimity::participants::{
     Abilities, DeliveryCall, EndedCoordination, EventCall, ExecuteCall, Participant,
-    ParticipantError, PrepareCall,
+    ParticipantError, PrepareCall, SUBCLASS_IDENTITY,
 };
 
 use crate::answers::done_of;
@@ -48,6 +49,8 @@ pub(crate) struct PythonStore {
     compensation_types: Option<HashSet<String>>,
     /// Whether the store's messages number the operations that it receives from 0.
     numbers_operations: bool,
+    /// Whether it overrides methods of a durable native store.
+    is_native_subclass: bool,
     /// Set if the store stands for a workflow.
     worker: Option<PythonWorker>,
 }
@@ -90,6 +93,7 @@ impl PythonStore {
             compensable: adapter.getattr("compensable")?.extract()?,
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
             numbers_operations: adapter.getattr("numbers_operations")?.extract()?,
+            is_native_subclass: adapter.getattr("is_native_subclass")?.extract()?,
             worker: worker.map(|it| PythonWorker::adapt(bridge, it, owner.clone())).transpose()?,
             name,
         })
@@ -208,6 +212,10 @@ impl Participant for PythonStore {
 
     fn attach(&self, _cluster: &ClusterId, _name: &StoreName) -> Result<(), ParticipantError> {
         Ok(())
+    }
+
+    fn created_at(&self) -> Option<Timestamp> {
+        self.is_native_subclass.then_some(SUBCLASS_IDENTITY)
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {

@@ -351,6 +351,8 @@ class PythonStore:
     list_is_exclusive: bool
     numbers_operations: bool
     """Whether the store's messages number the operations that it receives from 0."""
+    is_native_subclass: bool = False
+    """Whether it overrides methods of a durable native store, and so has other transaction ids."""
     worker: object | None = None
     """If the store stands for a workflow: the object that runs its code."""
 
@@ -385,6 +387,11 @@ class PythonStore:
             compensation_types=_types_in(store, "compensation_types"),
             list_is_exclusive=getattr(store, "prepared_list_is_exclusive", False) is True,
             numbers_operations=getattr(store, "_numbers_operations", False) is True,
+            is_native_subclass=(
+                isinstance(store, IStorageStore)
+                and hasattr(store, "_native")
+                and not store.is_volatile
+            ),
         )
 
 

@@ -28,6 +28,13 @@ from unanimity import (
     Saga,
 )
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, RedisStore, SqliteStore
+from waiting import PATIENCE, until
+
+
+class LoggedFiles(FileStore):
+    async def commit_transaction(self, transaction_id: str) -> CommitResult:
+        return await super().commit_transaction(transaction_id)
+
 
 STORES: dict[str, Callable[[str], Any]] = {
     "files": lambda address: FileStore(address, "data"),
@@ -36,6 +43,7 @@ STORES: dict[str, Callable[[str], Any]] = {
     "mysql": lambda address: MySqlStore(address, "data"),
     "redis": lambda address: RedisStore(address, "data"),
 }
+CLASSES = {"files": STORES["files"], "subclass": lambda address: LoggedFiles(address, "data")}
 TABLE = "CREATE TABLE facts (id INTEGER PRIMARY KEY)"
 
 
@@ -69,7 +77,7 @@ async def refuse(request: Any) -> None:
 
 def change(kind: str) -> tuple[str, dict[str, Any], dict[str, Any]]:
     """Return the type, fields and compensation of an operation that adds a fact."""
-    if kind in ("files", "redis"):
+    if kind in ("files", "subclass", "redis"):
         return "put", {"key": "7", "value": "x"}, {"type": "delete", "key": "7"}
     undo = {"type": "execute", "statement": "DELETE FROM facts"}
     return "execute", {"statement": "INSERT INTO facts VALUES (7)"}, undo
@@ -82,7 +90,7 @@ async def has_fact(kind: str, store: Any) -> bool:
 
 
 async def die(kind: str, address: str, journal: str, is_saga: str) -> None:
-    stores = {"data": STORES[kind](address), "mail": Mail(), "shop": shop}
+    stores = {"data": (STORES | CLASSES)[kind](address), "mail": Mail(), "shop": shop}
     async with CoordinationService(stores, journal=journal) as service:
         if kind == "sqlite":
             async with service.transaction() as tx:
@@ -96,6 +104,15 @@ async def die(kind: str, address: str, journal: str, is_saga: str) -> None:
         async with service.transaction(coordination_id="order") as tx:
             tx.add("data", type_, **fields)
             tx.add("mail", "send")
+
+
+def die_in_child(*arguments: str) -> None:
+    script = "import sys, asyncio, test_mistyped_store as t; asyncio.run(t.die(*sys.argv[1:5]))"
+    ended = subprocess.run(
+        [sys.executable, "-c", script, *arguments, "dies"],
+        env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)},
+    )
+    assert ended.returncode == -signal.SIGKILL
 
 
 @pytest.fixture(params=STORES)
@@ -117,12 +134,7 @@ def test_what_was_begun_waits_for_the_right_store(
     addresses: tuple[str, str, str], is_saga: str, tmp_path: Path
 ) -> None:
     (kind, right, wrong), journal = addresses, str(tmp_path / "journal.db")
-    script = "import sys, asyncio, test_mistyped_store as t; asyncio.run(t.die(*sys.argv[1:5]))"
-    command = [sys.executable, "-c", script, kind, right, journal, is_saga, "dies"]
-    ended = subprocess.run(
-        command, env=os.environ | {"PYTHONPATH": python_path(Path(__file__).parent)}
-    )
-    assert ended.returncode == -signal.SIGKILL
+    die_in_child(kind, right, journal, is_saga)
 
     async def start(address: str, *, is_right: bool) -> None:
         stores = {"data": STORES[kind](address), "mail": Mail(), "shop": shop}
@@ -147,3 +159,28 @@ def test_what_was_begun_waits_for_the_right_store(
     for _ in range(2):
         asyncio.run(start(wrong, is_right=False))
     asyncio.run(start(right, is_right=True))
+
+
+@pytest.mark.parametrize(("old", "new"), [("files", "subclass"), ("subclass", "files")])
+async def test_an_open_saga_waits_for_the_class_that_it_began_with(
+    old: str, new: str, tmp_path: Path
+) -> None:
+    address, journal = str(tmp_path / "invoices"), str(tmp_path / "journal.db")
+    die_in_child(old, address, journal, "saga")
+    service = CoordinationService({"data": CLASSES[new](address), "shop": shop}, journal=journal)
+    await service.start()
+
+    async def is_explained() -> bool:
+        found = await service.get_coordination_status("order")
+        assert found is not None
+        assert found.final_state.value not in ("committed", "aborted", "failed")
+        return "with the previous class" in (found.error_message or "")
+
+    try:
+        await until(is_explained)
+    finally:
+        await service.close(timeout=0)
+    store = CLASSES[old](address)
+    async with CoordinationService({"data": store, "shop": shop}, journal=journal) as service:
+        result = await asyncio.wait_for(service.wait_for("order"), PATIENCE)
+        assert (result.outcome.name, await store.get("7")) == ("ABORTED", None)
