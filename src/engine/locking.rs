@@ -263,7 +263,7 @@ impl EngineState {
         };
         entry.locks.wait = None;
         let lost_early = std::mem::take(&mut entry.locks.lost_early);
-        if !lost_early.is_empty() {
+        if !lost_early.is_empty() || matches!(result, Err(LockError::Lost { .. })) {
             // The server keeps a lost lock as an orphan.
             core.release_if_over(entry.id());
         }

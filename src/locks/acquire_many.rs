@@ -31,6 +31,11 @@ pub trait SingleLocks: Send + Sync + 'static {
 
     /// See [`super::LockManager::cancel`].
     fn cancel_one(&self, wait: WaitId);
+
+    /// Whether a lock that was granted is known to be lost.
+    fn has_lost(&self, _lock_id: &LockId) -> bool {
+        false
+    }
 }
 
 /// Settings for the parallel attempt.
@@ -181,7 +186,7 @@ impl Acquisition {
             return;
         }
         if state.failure.is_none() {
-            return self.finish(state);
+            return self.complete(state);
         }
         let skips = self.shared.parallel.map_or(0, |parallel| parallel.skips_after_failure);
         self.shared.skips_left.store(skips, Ordering::Relaxed);
@@ -198,7 +203,7 @@ impl Acquisition {
                     return self.release(state);
                 }
                 let Some(at) = self.order.get(state.grants.len()).copied() else {
-                    return self.finish(state);
+                    return self.complete(state);
                 };
                 state.step = Step::Requesting;
                 (at, self.with_time_left(&self.requests[at]))
@@ -217,6 +222,18 @@ impl Acquisition {
                 return;
             }
         }
+    }
+
+    /// Returns the locks, unless an earlier one was lost during the wait for a later one.
+    fn complete(self: &Arc<Self>, mut state: MutexGuard<'_, AcquisitionState>) {
+        let mut ids = state.grants.iter().map(|(_, grant)| &grant.lock_id);
+        let Some(lock_id) = ids.find(|id| self.manager.has_lost(id)).cloned() else {
+            return self.finish(state);
+        };
+        let reason =
+            "its lease or its session ended during the wait for the other locks".to_owned();
+        state.failure = Some(LockError::Lost { lock_id, reason });
+        self.release(state);
     }
 
     /// The timeout is measured from the start of the entire request.

@@ -314,6 +314,10 @@ impl ManagerState {
 }
 
 impl SingleLocks for SharedManager {
+    fn has_lost(&self, lock_id: &LockId) -> bool {
+        !self.lock().table.is_held(lock_id)
+    }
+
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
         let (wait, at_once) = self.step(|state, now, effects| {
             state.last_wait += 1;

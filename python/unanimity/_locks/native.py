@@ -187,8 +187,8 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         """Acquire several locks, all or none, and return them in the order of `wishes`.
 
         The locks are acquired in order of resource name, so two such calls cannot deadlock with
-        each other. On failure, raises LockTimeout, DeadlockDetected or LockError, and none of the
-        locks is held.
+        each other. On failure, raises LockTimeout, DeadlockDetected, LockLost or LockError, and
+        none of the locks is held.
         """
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()

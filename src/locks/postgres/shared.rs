@@ -235,6 +235,10 @@ impl Wire for Inner {
 }
 
 impl SingleLocks for Inner {
+    fn has_lost(&self, lock_id: &LockId) -> bool {
+        self.state().client.standing(lock_id) != Some(lock_client::Standing::Held)
+    }
+
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
         let queue = self.queue_index(&request.resource);
         let wait = self.step(|state| state.client.begin(self.now(), request, reply));

@@ -18,7 +18,9 @@
 //!
 //! Invariant: an error is never treated as a grant.
 
+use std::future::poll_fn;
 use std::pin::Pin;
+use std::task::Poll;
 use std::time::Instant;
 
 use tokio::time::sleep;
@@ -135,15 +137,15 @@ impl LockNode {
         watchers: Vec<OneshotWatcher>,
         own_watch: &mut Option<Watch>,
     ) -> Result<(), AttemptError> {
-        let mut watchers = watchers.into_iter();
-        let (one, other) = (watchers.next(), watchers.next());
-        let (one, other) = (watcher_fired(one), watcher_fired(other));
-        tokio::pin!(one, other);
+        let mut changes: Vec<_> = watchers.into_iter().map(|it| Box::pin(it.changed())).collect();
+        let mut any_change = poll_fn(|context| {
+            let has_fired = changes.iter_mut().any(|it| it.as_mut().poll(context).is_ready());
+            if has_fired { Poll::Ready(()) } else { Poll::Pending }
+        });
         let watched = self.watched()?;
         loop {
             tokio::select! {
-                () = &mut one => return Ok(()),
-                () = &mut other => return Ok(()),
+                () = &mut any_change => return Ok(()),
                 () = node_deleted(own_watch) => return Ok(()),
                 () = sleep(session.client.session_timeout()) => {
                     // A read this recent is newer than this wait, and therefore newer than the
@@ -225,13 +227,6 @@ impl LockNode {
                 Err(error) => unless_transient(error)?,
             }
         }
-    }
-}
-
-async fn watcher_fired(watcher: Option<OneshotWatcher>) {
-    match watcher {
-        Some(watcher) => drop(watcher.changed().await),
-        None => std::future::pending().await,
     }
 }
 

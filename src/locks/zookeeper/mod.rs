@@ -197,6 +197,10 @@ impl SharedManager {
 struct SingleLockClient(Arc<SharedManager>);
 
 impl SingleLocks for SingleLockClient {
+    fn has_lost(&self, lock_id: &LockId) -> bool {
+        self.0.state().client.standing(lock_id) != Some(Standing::Held)
+    }
+
     fn acquire_one(&self, mut request: LockRequest, reply: LockReply<Grant>) -> WaitId {
         request.working_since.get_or_insert_with(clock::now);
         let (cancellation, cancelled) = oneshot::channel();

@@ -138,7 +138,20 @@ impl Queue {
     pub(super) fn nodes_to_watch(&self, index: usize) -> Vec<&str> {
         let Some((waiter, ahead)) = self.entries[index].waits_for else { return Vec::new() };
         let child = |index: usize| self.entries[index].child.as_str();
-        if waiter == index { vec![child(ahead)] } else { vec![child(ahead), child(waiter)] }
+        let mut nodes = vec![child(ahead)];
+        nodes.extend((waiter != index).then(|| child(waiter)));
+        // Once the first node is granted, this one must move ahead, like an upgrade.
+        let of_first = self.repeated(index).map(|first| self.nodes_to_watch(first));
+        nodes.extend(of_first.into_iter().flatten());
+        nodes
+    }
+
+    /// The first entry with the requester and the mode of this one, unless it is this one.
+    pub(super) fn repeated(&self, index: usize) -> Option<usize> {
+        let own = &self.entries[index].name;
+        self.entries[..index]
+            .iter()
+            .position(|it| it.name.mode == own.mode && it.name.requester_hash == own.requester_hash)
     }
 
     /// Whether the entry at `index` will be granted as soon as the current holders leave.

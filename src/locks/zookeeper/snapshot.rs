@@ -274,7 +274,8 @@ impl QueueSnapshot {
     /// All (waiter, blocker) pairs among the entries whose data is known.
     fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + '_ {
         let waiters = self.details.range(self.queue.granted()..).map(|(at, _)| *at);
-        waiters.flat_map(move |waiter| {
+        // A repeated request waits only for what blocks the first one.
+        waiters.filter(|at| self.queue.repeated(*at).is_none()).flat_map(move |waiter| {
             let ahead = self.details.range(..waiter).map(|(at, _)| *at);
             let blockers = ahead.filter(move |ahead| self.queue.blocks(*ahead, waiter));
             blockers.map(move |blocker| (waiter, blocker))

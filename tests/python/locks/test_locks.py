@@ -439,3 +439,60 @@ def test_closing_ends_waits_and_a_closed_manager_says_so(request: pytest.Fixture
             assert "closed" in repr(manager)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("oldest", ["ann", pytest.param("bob", marks=pytest.mark.long)])
+def test_a_repeated_wait_is_not_a_deadlock(run: Run, oldest: str) -> None:
+    """Two processes that received the same request wait under one name, around another waiter."""
+
+    async def scenario(manager: Manager) -> None:
+        hot, left, right = fresh(), fresh(), fresh()
+
+        async def use(name: str, who: str) -> None:
+            async with manager.lock(name, X, who):
+                pass
+
+        async def queued(name: str, who: str) -> asyncio.Task[None]:
+            before = len(await manager.check_lock_status(name))
+            task = asyncio.create_task(use(name, who))
+
+            async def has_arrived() -> bool:
+                return task.done() or len(await manager.check_lock_status(name)) > before
+
+            await wait_until(has_arrived)
+            return task
+
+        async with manager.lock(fresh(), X, oldest), manager.lock(hot, X, "holder"):
+            # A new cluster adopts the latest rules within a few heartbeats.
+            assert not (await try_lock(manager, hot, X, "cy", 0.3)).acquired
+            waits = [await queued(hot, who) for who in ("eve", "ann", "bob", "ann", "eve")]
+            # The detection of a real deadlock shows that the waits above have been searched.
+            async with manager.lock(left, X, "cy"), manager.lock(right, X, "di"):
+                real = [await queued(right, "cy"), await queued(left, "di")]
+                await asyncio.wait(real, return_when=asyncio.FIRST_COMPLETED)
+            errors = await asyncio.gather(*real, return_exceptions=True)
+            assert sum(isinstance(it, DeadlockDetected) for it in errors) == 1
+        await asyncio.gather(*waits)
+
+    run(scenario)
+
+
+def test_acquire_many_never_returns_a_lock_that_expired_during_the_wait(run: Run) -> None:
+    async def scenario(manager: Manager) -> None:
+        first, second = sorted([fresh(), fresh()])
+        async with manager.lock(second, X, "bob"):
+            both = [(first, X), (second, X)]
+            waiting = asyncio.create_task(manager.acquire_many(both, "ann", lease_seconds=0.2))
+
+            async def is_waiting() -> bool:
+                return len(await manager.check_lock_status(second)) == 2
+
+            await wait_until(is_waiting)
+            # A cluster starts the leases with the last grant, so that the lock does not expire.
+            taken = await manager.acquire_lock(first, X, "cy", ANSWER_SECONDS)
+        (result,) = await asyncio.gather(waiting, return_exceptions=True)
+        assert isinstance(result, LockLost) == taken.acquired
+        for who in ("ann", "cy"):
+            await manager.release_all(who)
+
+    run(scenario)

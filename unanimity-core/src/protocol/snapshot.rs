@@ -30,6 +30,8 @@ struct ClaimQueue {
     claims: Vec<Claim>,
     /// The number of granted claims, which come first.
     granted: usize,
+    /// The index of each waiting claim.
+    waiting: HashMap<(RequesterId, LockMode), usize>,
 }
 
 /// What is known so far about one requester.
@@ -41,15 +43,24 @@ struct Involvement {
 }
 
 impl Snapshot {
-    /// Appends the next claim on a resource. Granted claims must come first.
+    /// Appends the next claim on a resource. Granted claims must come first. A wait that repeats an
+    /// earlier one is merged into it, because the two are granted together.
     pub fn add(&mut self, resource: &ResourceId, claim: Claim, waits: bool) {
         if !self.queues.contains_key(resource) {
             self.queues.insert(resource.clone(), ClaimQueue::default());
         }
-        if let Some(queue) = self.queues.get_mut(resource) {
-            queue.granted += usize::from(!waits);
-            queue.claims.push(claim);
+        let Some(queue) = self.queues.get_mut(resource) else { return };
+        if waits {
+            let key = (claim.requester.clone(), claim.mode);
+            let index = *queue.waiting.entry(key).or_insert(queue.claims.len());
+            if let Some(first) = queue.claims.get_mut(index) {
+                first.working_since = first.working_since.min(claim.working_since);
+                first.is_protected |= claim.is_protected;
+                return;
+            }
         }
+        queue.granted += usize::from(!waits);
+        queue.claims.push(claim);
     }
 
     /// All cycles, with their victims.

@@ -59,11 +59,35 @@ impl LockTable {
             });
         }
         self.record(rule, State::Requested);
-        let rank = Rank { is_no_upgrade: rule != Rule::QueuedUpgrade, order: self.next_order };
+        let (is_no_upgrade, order) = (rule != Rule::QueuedUpgrade, self.next_order);
         self.next_order += 1;
+        let (ahead, rank) = match self.last_equal_wait(at, request, is_no_upgrade) {
+            Some((position, rank)) => (position + 1, Rank { repeat: Some(order), ..rank }),
+            None => (ahead, Rank { is_no_upgrade, order, repeat: None }),
+        };
         let requester = self.enqueue(now, (at, ahead, rank), wait, request);
         self.break_cycles(now, requester, effects);
         Answer::Waits
+    }
+
+    /// The position and rank of the last wait that a request repeats. At the end of the queue, the
+    /// request would seem to deadlock with every waiter between the two.
+    fn last_equal_wait(
+        &self,
+        at: Slot,
+        request: &AcquireRequest<'_>,
+        is_no_upgrade: bool,
+    ) -> Option<(usize, Rank)> {
+        let requester = self.requesters.find(request.requester.as_str());
+        let waiting = &self.requesters[requester.filter(|_| self.groups_repeats)?].waiting;
+        let here = waiting.iter().filter(|(queue, _)| *queue == at);
+        let equal = here.filter_map(|(_, wait)| {
+            let (_, position) = self.position_of(*wait)?;
+            let Waiter { mode, rank, .. } = self.queues[at].waiters[position];
+            (mode == request.mode && rank.is_no_upgrade == is_no_upgrade)
+                .then_some((position, rank))
+        });
+        equal.max()
     }
 
     /// Acquires a lock if it is free. This is fast but gives no reason on failure. To get one, use

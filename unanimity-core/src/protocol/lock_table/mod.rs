@@ -9,8 +9,9 @@
 //! granted together, and no request overtakes one that it would block. A request that is covered by
 //! a lock its requester already holds is granted immediately. If the requester holds a weaker lock,
 //! the request is an *upgrade* and goes to the front, because the queue is waiting for that
-//! requester. A deadlock is detected when the wait that completes it starts, and its youngest
-//! unprotected member is rejected.
+//! requester. A request that repeats a wait of its requester goes directly behind that wait. A
+//! deadlock is detected when the wait that completes it starts, and its youngest unprotected member
+//! is rejected.
 //!
 //! Each grant has a token, drawn from one monotonic counter for all resources. The token fences off
 //! earlier holders and makes the grant's id unique.
@@ -141,6 +142,9 @@ pub struct LockTable {
     /// of a cluster.
     #[serde(skip, default = "always")]
     detects_deadlocks: bool,
+    /// Whether a wait is placed directly behind an equal wait of its requester.
+    #[serde(skip, default = "always")]
+    pub(super) groups_repeats: bool,
 }
 
 fn always() -> bool {
@@ -161,6 +165,7 @@ impl LockTable {
             next_order: 0,
             taken: 0,
             detects_deadlocks: true,
+            groups_repeats: true,
         }
     }
 

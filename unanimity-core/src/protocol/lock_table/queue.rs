@@ -28,6 +28,9 @@ pub(super) struct Holder {
 pub(super) struct Rank {
     pub(super) is_no_upgrade: bool,
     pub(super) order: u64,
+    /// For a wait that shares the `order` of an earlier one: its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) repeat: Option<u64>,
 }
 
 /// A waiter for the resource.

@@ -196,6 +196,11 @@ impl LockTable {
         self.remove_holder(at, token);
     }
 
+    /// Whether a lock is held.
+    pub fn is_held(&self, lock_id: &LockId) -> bool {
+        self.held_by(lock_id, None).is_some()
+    }
+
     fn not_held(&mut self) -> bool {
         self.record(Rule::NotHeld, State::Gone);
         false

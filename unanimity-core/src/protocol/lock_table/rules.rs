@@ -34,7 +34,7 @@ transitions! {
     RefusedAtOnce: [Requested] "acquire", "something conflicts, and its timeout is zero" => Gone,
         "reject as timed out";
     Queued: [Requested] "acquire", "something conflicts" => Waiting,
-        "append it to the queue; check for a deadlock";
+        "append it to the queue, or to an equal wait of its requester; check for a deadlock";
     QueuedUpgrade: [Requested] "acquire", "its requester holds a weaker lock, and something conflicts" => Waiting,
         "insert it after earlier upgrades and before all other waiters; check for a deadlock";
     GrantedFromQueue: [Waiting] "any", "the last conflicting request is gone" => Held,

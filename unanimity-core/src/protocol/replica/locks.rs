@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Answer, Effect};
+use super::rules::Rules;
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId};
 use crate::model::lock::{Grant, LockError, LockId, LockMode, RequesterId, ResourceId, WaitId};
 use crate::model::time::Timestamp;
@@ -118,7 +119,8 @@ impl Locks {
     }
 
     /// Prepares the table for the log entry at this index.
-    pub(super) fn begin(&mut self, index: u64, mut step: Step<'_>) {
+    pub(super) fn begin(&mut self, index: u64, rules: Rules, mut step: Step<'_>) {
+        self.table.groups_repeats = rules >= Rules::REPEATED_WAITS;
         self.table.raise_tokens(index);
         if self.table_waits.len() != self.requests.len() {
             let table_waits =

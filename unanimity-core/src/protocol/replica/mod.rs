@@ -120,7 +120,7 @@ impl Replica {
         }
         self.now = self.now + entry.elapsed.min(STEP_MAX);
         self.applied = position;
-        self.locks.begin(position.index, Step::new(self.now, effects));
+        self.locks.begin(position.index, self.rules, Step::new(self.now, effects));
         let last_event = self.events.last();
         let proposals = entry.proposals.iter();
         let answered = proposals.map(|proposal| self.apply_proposal(proposal, effects)).collect();

@@ -26,8 +26,10 @@ impl Rules {
     pub const MOVES: Self = Self(4);
     /// Workflow runs have a history and an inbox.
     pub const RUNS: Self = Self(5);
+    /// A wait for a lock goes directly behind an equal wait of its requester.
+    pub const REPEATED_WAITS: Self = Self(6);
     /// The latest version that this release supports.
-    pub const LATEST: Self = Self::RUNS;
+    pub const LATEST: Self = Self::REPEATED_WAITS;
 
     /// The latest rules supported by both this release and a member that supports up to `number`.
     pub fn of_member(number: u32) -> Self {

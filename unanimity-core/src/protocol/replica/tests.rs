@@ -335,6 +335,20 @@ fn a_cluster_follows_newer_rules_from_an_entry_on_and_older_releases_stop_there(
 }
 
 #[test]
+fn a_repeated_wait_goes_behind_the_first_once_the_cluster_is_upgraded() {
+    for (rules, waiting) in [(Rules::RUNS, 2), (Rules::REPEATED_WAITS, 3)] {
+        let mut feed = Feed::of(&["a"]);
+        feed.put("a", Command::Upgrade { rules });
+        for (wait, who) in (1..).zip(["holder", "ann", "bob", "ann"]) {
+            feed.replica = Replica::restore(&feed.replica.snapshot()).unwrap();
+            feed.put("a", acquire(wait, who, &[("r", Exclusive)], None));
+        }
+        let restored = Replica::restore(&feed.replica.snapshot()).unwrap();
+        assert_eq!(restored.lock_table().waiting(), waiting, "{rules:?}");
+    }
+}
+
+#[test]
 fn events_of_an_id_that_was_decided_to_abort_are_not_appended() {
     let mut feed = Feed::of(&["a"]);
     feed.put("a", Command::Upgrade { rules: Rules::LATEST });

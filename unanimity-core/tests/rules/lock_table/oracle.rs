@@ -184,8 +184,12 @@ impl Oracle {
         self.break_cycles(who, follow, notices)
     }
 
-    /// The position of a waiter: behind the holders, with upgrades first.
+    /// The position of a waiter: behind the holders, with upgrades first, and next to an equal one.
     fn position_for(&self, claim: &Claim) -> usize {
+        let key = |it: &Claim| (it.who, it.on, it.mode, it.is_upgrade, it.is_held);
+        if let Some(equal) = self.claims.iter().rposition(|other| key(other) == key(claim)) {
+            return equal + 1;
+        }
         let goes_ahead = claim.is_upgrade && self.bug != Some(Bug::UpgradesGoToTheEnd);
         let is_behind = |other: &Claim| {
             goes_ahead && other.on == claim.on && !other.is_held && !other.is_upgrade
