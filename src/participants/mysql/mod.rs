@@ -117,7 +117,8 @@ impl MySqlStore {
         }
         let server = Server::parse(dsn)
             .map_err(|reason| ParticipantError::new(format!("the dsn of {store} {reason}")))?;
-        let pool = Pool::new(MySqlConnector { server, store }, min_connections, max_connections);
+        let connector = MySqlConnector { server, store, has_sequence_readers: None.into() };
+        let pool = Pool::new(connector, min_connections, max_connections);
         let store = Store::new(MySql::default(), pool, handle);
         Ok(Self { store, outbox: ServedOutbox::default() })
     }

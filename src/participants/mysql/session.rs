@@ -5,13 +5,15 @@
 //! (see `marker.rs`). Invariant: the cached settings match those of the connection.
 
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, Error, OptsBuilder};
 use tokio::time::timeout;
 
-use crate::participants::sql::generated_ids::contains;
+use crate::base::sync::lock;
+use crate::participants::sql::generated_ids::{CATALOG_AGE_MAX, contains};
 use crate::participants::sql::hex;
 use crate::participants::sql::pool::Connector;
 
@@ -24,12 +26,28 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that was used within this time is not pinged.
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Finds the stored code of a MariaDB database that reads the last value of a sequence.
+const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
+     SELECT routine_definition AS code FROM information_schema.routines \
+     WHERE routine_schema = DATABASE() \
+     UNION ALL SELECT action_statement FROM information_schema.triggers \
+     WHERE trigger_schema = DATABASE() \
+     UNION ALL SELECT view_definition FROM information_schema.views \
+     WHERE table_schema = DATABASE() \
+     UNION ALL SELECT column_default FROM information_schema.columns \
+     WHERE table_schema = DATABASE()) AS stored_code \
+     WHERE LOWER(code) RLIKE 'lastval|currval|previous[[:space:]]+value' LIMIT 1";
+/// Whether the database has a sequence, which is much cheaper to find out.
+const SEQUENCES: &str = "SELECT 1 FROM information_schema.tables \
+     WHERE table_schema = DATABASE() AND table_type = 'SEQUENCE' LIMIT 1";
 
 /// Opens a store's connections.
 pub(crate) struct MySqlConnector {
     pub(super) server: Server,
     /// Describes the store in messages.
     pub(super) store: String,
+    /// Whether stored code reads the last value of a sequence, and when that was checked.
+    pub(super) has_sequence_readers: Mutex<Option<(bool, Instant)>>,
 }
 
 /// A connection.
@@ -122,10 +140,29 @@ impl MySqlConnector {
                 || contains(text, "currval")
                 || contains(text, "previous") && is_previous()
         };
-        if session.is_mariadb && statements.iter().any(reads_sequence) {
+        if session.is_mariadb
+            && (statements.iter().any(reads_sequence) || self.may_read_sequences(session).await)
+        {
             *session = self.open().await?;
         }
         Ok(())
+    }
+
+    /// Whether stored code may read a sequence. After an error, the session must be replaced anyway.
+    async fn may_read_sequences(&self, session: &mut Session) -> bool {
+        let known = *lock(&self.has_sequence_readers);
+        if let Some((found, _)) = known.filter(|(_, at)| at.elapsed() < CATALOG_AGE_MAX) {
+            return found;
+        }
+        let mut found = true;
+        for query in [SEQUENCES, SEQUENCE_READERS] {
+            if found {
+                let Ok(results) = text::run(&mut session.conn, query).await else { return true };
+                found = results.iter().any(|result| !result.rows.is_empty());
+            }
+        }
+        *lock(&self.has_sequence_readers) = Some((found, Instant::now()));
+        found
     }
 
     async fn connect(&self) -> Result<Session, String> {

@@ -77,7 +77,7 @@ impl Connector for PostgresConnector {
     }
 
     async fn is_alive(&self, session: &mut Session, idle: Duration) -> bool {
-        if session.client.is_closed() || session.is_replaceable() {
+        if session.client.is_closed() || session.is_replaceable() || session.is_outdated() {
             return false;
         }
         let ping = session.client.simple_query("");
@@ -180,6 +180,11 @@ impl Session {
 
     fn is_replaceable(&self) -> bool {
         self.is_standby && self.opened.elapsed() > STANDBY_MAX
+    }
+
+    /// Whether a function that reads generated ids may have been created since the session began.
+    fn is_outdated(&self) -> bool {
+        self.keeps_sequences && self.opened.elapsed() > generated_ids::CATALOG_AGE_MAX
     }
 
     /// Sends an internal statement, using its prepared form if there is one.

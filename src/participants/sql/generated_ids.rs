@@ -3,7 +3,12 @@
 //! A connection serves many transactions. Invariant: such a function sees only the ids of its own
 //! transaction, because the stores reset them first, and reject the function in a plain query.
 
+use std::time::Duration;
+
 use crate::model::sql::{Kind, Syntax, Token, tokens};
+
+/// How long a store relies on a search of the database's stored code for such functions.
+pub(crate) const CATALOG_AGE_MAX: Duration = Duration::from_secs(60);
 
 const FUNCTIONS: [&str; 4] = ["currval", "lastval", "last_insert_id", "last_insert_rowid"];
 

@@ -117,3 +117,29 @@ async def test_mariadb_forgets_the_values_of_sequences(request: pytest.FixtureRe
                 await served.execute(route, "INSERT INTO orders VALUES (NEXTVAL(numbers), 1)")
                 await served.execute(route, f"INSERT INTO items VALUES ({previous})")
     assert database.sql("SELECT DISTINCT order_id FROM items") == [{"order_id": None}]
+
+
+@pytest.mark.parametrize("reader", ["function", "trigger", "default"])
+async def test_stored_code_in_mariadb_sees_no_earlier_value_of_a_sequence(reader, request):
+    database = with_tables("mysql", request)
+    if "MariaDB" not in database.driver.get_server_info():
+        pytest.skip("MySQL has no sequences")
+    database.sql("CREATE SEQUENCE numbers")
+    definition, value = {
+        "function": (
+            "CREATE FUNCTION newest() RETURNS int NO SQL RETURN LASTVAL(numbers)",
+            "newest()",
+        ),
+        "trigger": (
+            "CREATE TRIGGER newest BEFORE INSERT ON items FOR EACH ROW "
+            "SET NEW.order_id = PREVIOUS VALUE FOR numbers",
+            "0",
+        ),
+        "default": ("ALTER TABLE items ALTER order_id SET DEFAULT (LASTVAL(numbers))", "DEFAULT"),
+    }[reader]
+    database.sql(definition)
+    async with database.served() as served:
+        for route in ROUTES:
+            await served.execute(route, "INSERT INTO orders VALUES (NEXTVAL(numbers), 1)")
+            await served.execute(route, f"INSERT INTO items VALUES ({value})")
+    assert database.sql("SELECT DISTINCT order_id FROM items") == [{"order_id": None}]
