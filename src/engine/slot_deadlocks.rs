@@ -1,5 +1,5 @@
 //! Periodically looks for deadlocks in the queues of this process's workflows, and breaks them.
-//! It logs the cycles that it must not break.
+//! It logs the cycles that it must not break, which `stuck` finds with the same examination.
 //!
 //! The examination decides; this task only reads and sends. Several processes may break the same
 //! deadlock, because they choose the same victim. Invariant: a queue's history is read only while
@@ -138,8 +138,7 @@ impl Core {
         }
         for ids in summaries.chunks(BATCH_SIZE) {
             for stored in self.find_open(ids.to_vec()).await? {
-                let run = stored.run.map(|summary| (stored.created_at, *summary));
-                to.add_summary(stored.request.id.clone(), run);
+                to.add_summary(stored.request.id.clone(), stored.outline());
             }
         }
         Ok(())

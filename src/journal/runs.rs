@@ -25,6 +25,7 @@ use crate::model::outcome::{Decision, TransactionState};
 use crate::model::record::Record;
 use crate::model::run::{Kept, RunLog, RunState};
 use crate::model::time::Timestamp;
+use crate::protocol::workflow::Outline;
 
 /// Whether a journal accepts the records of runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -320,5 +321,13 @@ pub(super) fn is_kept(kept: Kept, (kind, number): (&str, i64)) -> bool {
 pub(super) fn number_message(stored: &StoredCoordination, record: &mut Record) {
     if let Record::Message { number, .. } = record {
         *number = stored.run.as_ref().map_or(0, |run| run.messages);
+    }
+}
+
+impl StoredCoordination {
+    /// What the search for deadlocks needs to know about an open run.
+    pub fn outline(&self) -> Option<Outline> {
+        let summary = (**self.run.as_ref().filter(|_| self.completed_at.is_none())?).clone();
+        Some(Outline { created_at: self.created_at, parent: self.request.parent(), summary })
     }
 }

@@ -9,18 +9,26 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import moment
 from .._base.shell import command, quoted
 from .._base.times import utc_time
-from .._base.workflow_names import NEEDS_CODE, NOBODY, is_asleep, is_run_of_workflow, workflows_in
-from .._engine import SCHEDULE_WORKFLOW
+from .._base.workflow_names import (
+    NEEDS_CODE,
+    NOBODY,
+    call_in,
+    is_asleep,
+    is_run_of_workflow,
+    workflows_in,
+)
+from .._engine import SCHEDULE_WORKFLOW, slot_stalls
 from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
-from .._workflows.dispatchers import schedule_of
+from .._workflows.dispatchers import ScheduleSummary, find_queues, schedule_of
 from .._workflows.listing import OPEN_STATES, read_runs, run_filter
 from .._workflows.unserved import Roster, needs_process, no_process_has, read_roster
 from .causes import grouped
@@ -28,6 +36,8 @@ from .store_states import States, StoreState, one_per_store, states_of
 
 if TYPE_CHECKING:
     from .source import Reader, Service
+
+_Schedules = list[tuple[dict[str, Any], ScheduleSummary]]
 AFTER_SECONDS = 30.0
 # A schedule may be this late while processes are merely busy.
 _SCHEDULE_LAG_SECONDS = 2.0
@@ -121,10 +131,18 @@ def find_open_work(
     stuck += [
         it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
     ]
-    if only is None and owners and roster.served is not None:
-        stuck += _overdue_schedules(reader, roster, after_seconds)
-    if only is None and stuck:
-        stuck += _blocked_schedules(reader, stuck.copy())
+    if only is None or (only._run or {}).get("calls"):
+        listed = {one.coordination_id for one in stuck}
+        stuck += _stalled(reader, [it for it in records if it.coordination_id not in listed], alive)
+    if only is None and (owners or stuck):
+        rows = read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None))
+        schedules = [
+            (it, found) for it in rows if (found := schedule_of(reader.read_run(it["id"])))
+        ]
+        blocked = list(_blocked_schedules(schedules, stuck, records))
+        if owners and roster.served is not None:
+            stuck += _overdue_schedules(schedules, roster, after_seconds)
+        stuck += blocked
     # Only a reader of a file journal has `is_backup`.
     if getattr(reader, "is_backup", bool)():
         stuck = [_as_backup_entry(one) for one in stuck]
@@ -156,14 +174,46 @@ def _unserved(
             yield Stuck("waiting", row["id"], None, row["state"], since, why, step, why, None, step)
 
 
-def _overdue_schedules(reader: Reader, roster: Roster, after_seconds: float) -> Iterator[Stuck]:
+def _stalled(
+    reader: Reader, records: list[CoordinationRecord], alive: Collection[str]
+) -> Iterator[Stuck]:
+    """Yield the runs that wait for each other's slots, if the engine may fail none of them."""
+    runs = {it.coordination_id: it._run for it in records if it._run is not None}
+    if not any(run["calls"] for run in runs.values()):
+        return
+
+    def outline_of(id: str, known: Mapping[str, Any]) -> str | None:
+        run = known.get(id) or (reader.describe(id) or {}).get("run")
+        return None if run is None else run.get("outline")
+
+    busy = [queue.name for queue in find_queues(reader) if queue.waiting]
+    examine = partial(slot_stalls, busy, list(alive), reader.read_run)
+    suspected = examine(partial(outline_of, known=runs)) if busy else []
+    # The reads are not a snapshot.
+    for ids, queues in examine(partial(outline_of, known={})) if suspected else ():
+        cause = f"runs wait for each other's slots in the queue {' and '.join(queues)}"
+        step = (
+            "raise the queue's limit, or cancel one of the runs; give children and steps a queue "
+            "or a key that their callers do not use"
+        )
+        for run in (runs[id] for id in ids if id in runs and (ids, queues) in suspected):
+            since, why = utc_time(run["started_at"]), f"{len(ids)} {cause}"
+            yield Stuck(
+                "waiting", run["id"], None, run["state"], since, why, step, cause, None, step
+            )
+
+
+def _overdue_schedules(
+    schedules: _Schedules, roster: Roster, after_seconds: float
+) -> Iterator[Stuck]:
     """Yield the schedules that have not started the run for a time that is long past."""
     limit = datetime.now(timezone.utc) - timedelta(
         seconds=max(after_seconds, _SCHEDULE_LAG_SECONDS)
     )
-    for row in filter(needs_process, read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None))):
-        found = schedule_of(reader.read_run(row["id"]))
-        if found is None or found.is_running or found.next_time is None or found.next_time > limit:
+    for row, found in schedules:
+        if not needs_process(row) or found.is_running:
+            continue
+        if found.next_time is None or found.next_time > limit:
             continue
         if roster.lacks(found.workflow):
             why = f"the schedule '{found.id}' is due, but {no_process_has(found.workflow)}"
@@ -179,13 +229,21 @@ def _overdue_schedules(reader: Reader, roster: Roster, after_seconds: float) -> 
         )
 
 
-def _blocked_schedules(reader: Reader, stuck: list[Stuck]) -> Iterator[Stuck]:
+def _blocked_schedules(
+    schedules: _Schedules, stuck: list[Stuck], records: list[CoordinationRecord]
+) -> Iterator[Stuck]:
     """Yield the schedules whose latest run needs an operator, since their runs never overlap."""
-    # The id of a step or a child begins with that of its run.
-    runs = {it.coordination_id.partition("//")[0]: it for it in stuck if it.kind != "orphaned"}
-    for row in read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None)):
-        found = schedule_of(reader.read_run(row["id"]))
-        if found is None or found.is_paused or not found.is_running:
+    parents = {it.coordination_id: it._run["parent"] for it in records if it._run is not None}
+    runs: dict[str, Stuck] = {}
+    for one in (it for it in stuck if it.kind != "orphaned"):
+        id: str | None = one.coordination_id
+        # Steps and transactions cannot choose their ids.
+        if one.coordination_id not in parents and (call := call_in(one.coordination_id)):
+            id = call[0]
+        while id is not None and id not in runs:
+            runs[id], id = one, parents.get(id)
+    for row, found in schedules:
+        if found.is_paused or not found.is_running:
             continue
         if (run := runs.get(found.last_run or "")) is not None:
             why = (

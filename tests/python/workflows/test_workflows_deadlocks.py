@@ -1,6 +1,8 @@
 """Runs that wait for each other's slots get an error, or a warning if they may still continue."""
 
 import asyncio
+from datetime import datetime
+from functools import partial
 
 import pytest
 
@@ -12,8 +14,14 @@ from workflow_journals import shows
 QUICK = {"recovery": {"recovery_interval_seconds": 0.02}}
 
 
-def service_of(*workflows):
-    return CoordinationService({}, journal="memory:", workflows=workflows, config=QUICK)
+def service_of(*workflows, journal="memory:"):
+    return CoordinationService({}, journal=journal, workflows=workflows, config=QUICK)
+
+
+async def is_listed(service, queue, *ids):
+    found = {it.coordination_id: it for it in await service.stuck(after_seconds=0)}
+    for id in ids:
+        assert f"each other's slots in the queue {queue}" in found[id].why
 
 
 async def start_together(service, parent):
@@ -88,12 +96,13 @@ async def test_runs_whose_steps_wait_for_each_others_queues_get_an_error():
         await older.result(30)
 
 
-async def test_a_cycle_that_another_worker_would_end_is_reported(caplog):
+async def test_a_cycle_that_another_worker_would_end_is_reported(caplog, tmp_path):
     workflows = crossed_workflows(max_per_process=1)
-    async with service_of(*workflows) as service:
+    async with service_of(*workflows, journal=tmp_path / "journal.db") as service:
         older, younger = [await service.start_workflow(it, id=it.name) for it in workflows]
         await until(lambda: "in the queue left and right (one, other)" in caplog.text, seconds=30)
         assert "another worker" in caplog.text and "DeadlockDetected" not in caplog.text
+        await is_listed(service, "left and right", "one", "other")
         await younger.cancel("make room")
         await older.result(30)
 
@@ -115,12 +124,16 @@ async def test_a_cycle_that_a_timer_or_a_message_may_end_is_reported(caplog, als
     async with service_of(parent, child) as service:
         older, younger = await start_together(service, parent)
         await until(lambda: "slots in the queue tenants (older, " in caplog.text, seconds=30)
+        await is_listed(service, "tenants", "older", "younger")
         await younger.cancel("make room")
         await older.result(30)
+        assert not await service.stuck()
     assert caplog.text.count("each other's slots") == 1 and "DeadlockDetected" not in caplog.text
 
 
-@pytest.mark.parametrize("who", [pytest.param("shipment", marks=pytest.mark.long), "parent"])
+@pytest.mark.parametrize(
+    "who", [pytest.param("shipment", marks=pytest.mark.long), "parent", "order"]
+)
 async def test_a_cycle_past_the_pivots_is_logged_and_ends_with_a_higher_limit(
     tmp_path, caplog, who
 ):
@@ -147,13 +160,30 @@ async def test_a_cycle_past_the_pivots_is_logged_and_ends_with_a_higher_limit(
                 await ship()
             return await shipment(tenant)
 
-        workflows, journal = [parent, shipment, label], tmp_path / "journal.db"
+        @durable.workflow
+        async def order(tenant: str) -> str:
+            await ship()
+            return await parent.options(id=durable.run_id().removeprefix("for "))(tenant)
+
+        workflows, journal = [parent, shipment, label, order], tmp_path / "journal.db"
         return parent, CoordinationService({}, journal=journal, workflows=workflows, config=QUICK)
 
     parent, service = release(2)
     async with service:
-        runs = await start_together(service, parent)
-        await until(lambda: "raise the queue's limit" in caplog.text, seconds=30)
+        if who == "order":
+            # These ancestors hold no slot, so they are not part of the cycle.
+            runs = [service.get_workflow(id) for id in ("older", "younger")]
+            for run in runs:
+                await service.start_workflow("order", "ann", id=f"for {run.id}")
+                await until(partial(service.get_coordination_status, run.id))
+                await shows(run, "'go'")
+            for run in runs:
+                await run.send("go")
+        else:
+            runs = await start_together(service, parent)
+        await until(lambda: "each other's slots" in caplog.text, seconds=30)
+        assert "raise the queue's limit" in caplog.text
+        await is_listed(service, "tenants", "older", "younger")
     async with release(3)[1] as service:
         assert [await service.get_workflow(it.id).result(30) for it in runs] == ["labelled"] * 2
 
@@ -177,3 +207,21 @@ async def test_the_reason_of_an_operator_is_not_taken_for_a_deadlock(outcome):
         await shows(run, "retrying")
         await service.resolve("job//0", outcome, "deadlock: in the bank's database")
         assert await run.result(30) == outcome
+
+
+async def test_a_schedule_is_listed_while_a_descendant_of_its_run_is_stuck():
+    @durable.workflow
+    async def child() -> None:
+        raise TypeError("a bug")
+
+    @durable.workflow
+    async def nightly(at: datetime) -> None:
+        await child.options(id="chosen")()
+
+    async with service_of(nightly, child) as service:
+        await service.schedule(nightly, id="nightly", every_seconds=0.05)
+        await until(partial(service.get_coordination_status, "chosen"))
+        await shows(service.get_workflow("chosen"), "parked")
+        assert "the schedule 'nightly' starts nothing" in str(
+            [it.why for it in await service.stuck()]
+        )

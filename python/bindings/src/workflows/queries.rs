@@ -319,6 +319,8 @@ pub(crate) fn row_of(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
         "load",
         status.load.as_ref().map(serde_json::to_string).transpose().map_err(json_error)?,
     )?;
+    let outline = stored.outline().map(|it| serde_json::to_string(&it));
+    row.set_item("outline", outline.transpose().map_err(json_error)?)?;
     row.set_item("is_stuck", status.is_stuck)?;
     row.set_item("is_past_pivot", status.is_past_pivot)?;
     row.set_item("is_recorded", stored.run.as_ref().is_some_and(|run| run.batches > 0))?;

@@ -9,6 +9,9 @@
 //! begun, so it aborts no run that has had an effect.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
+
+use serde::{Deserialize, Serialize};
 
 use super::dispatch::{Limit, Occupancy, Roster};
 use super::history::{Call, History};
@@ -56,7 +59,7 @@ pub struct SlotDeadlock {
     pub stall: Stall,
     /// The numbers of batches and messages of its runs.
     versions: Vec<(u64, u64)>,
-    /// The run whose calls fail: the youngest with queued calls that is not past its pivot.
+    /// The run whose calls fail: the youngest with queued calls and no pivot behind it.
     pub victim: CoordinationId,
     /// The messages that stop those calls.
     pub remedy: Vec<(CoordinationId, MessageBody)>,
@@ -89,8 +92,20 @@ impl Waits {
     }
 }
 
+/// An open run, without its records.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Outline {
+    /// When it was started.
+    pub created_at: Timestamp,
+    /// The run that has called it.
+    pub parent: Option<CoordinationId>,
+    /// Its state in the journal.
+    pub summary: RunSummary,
+}
+
 struct Run {
     created_at: Timestamp,
+    parent: Option<CoordinationId>,
     summary: RunSummary,
     history: Option<History>,
 }
@@ -115,9 +130,14 @@ impl Examination {
         self.queues.insert(name, Occupancy::of(log, roster));
     }
 
-    /// Adds the start time and the summary of a run, or `None` unless it is open.
-    pub fn add_summary(&mut self, id: CoordinationId, run: Option<(Timestamp, RunSummary)>) {
-        let run = run.map(|(created_at, summary)| Run { created_at, summary, history: None });
+    /// Adds the outline of a run, or `None` unless it is open.
+    pub fn add_summary(&mut self, id: CoordinationId, run: Option<Outline>) {
+        let run = run.map(|Outline { created_at, parent, summary }| Run {
+            created_at,
+            parent,
+            summary,
+            history: None,
+        });
         self.runs.insert(id, run);
     }
 
@@ -131,8 +151,14 @@ impl Examination {
     /// The findings, or else the records that must be added first.
     pub fn result(&self) -> Result<Findings, BTreeSet<Need>> {
         let mut stalls = self.cycles(false)?;
-        let certain = self.cycles(true)?.into_iter();
-        let deadlocks: Vec<_> = certain.filter_map(|it| self.deadlock_of(it)).collect();
+        let certain = self.cycles(true)?;
+        let ancestors = certain.iter().flat_map(|it| &it.runs).flat_map(|id| self.lineage(id));
+        let unknown = ancestors.filter(|id| !self.runs.contains_key(*id));
+        let needs: BTreeSet<_> = unknown.cloned().map(Need::Summary).collect();
+        if !needs.is_empty() {
+            return Err(needs);
+        }
+        let deadlocks: Vec<_> = certain.into_iter().filter_map(|it| self.deadlock_of(it)).collect();
         let is_broken = |run| deadlocks.iter().any(|it| it.victim == run);
         stalls.retain(|stall| !stall.runs.iter().cloned().any(is_broken));
         Ok(Findings { deadlocks, stalls })
@@ -161,6 +187,12 @@ impl Examination {
 
     fn run(&self, id: &CoordinationId) -> Option<&Run> {
         self.runs.get(id)?.as_ref()
+    }
+
+    /// A run and its ancestors, as far as they have been read.
+    fn lineage<'a>(&'a self, id: &'a CoordinationId) -> impl Iterator<Item = &'a CoordinationId> {
+        // With reused ids, a run can seem to be its own ancestor.
+        successors(Some(id), |id| self.run(id)?.parent.as_ref()).take(self.runs.len() + 1)
     }
 
     fn waits_of(&self, node: &Node, is_strict: bool) -> Waits {
@@ -225,16 +257,9 @@ impl Examination {
         let candidates = runs().filter(|(id, run)| self.queued_calls(id, run).next().is_some());
         // After its pivot, a run could neither compensate nor repeat a call that has failed. The
         // failure of a descendant would reach it too.
-        let past_pivot = runs().filter(|(_, run)| run.summary.status.is_past_pivot);
-        let mut unvisited: Vec<_> = past_pivot.map(|(id, _)| id.clone()).collect();
-        let mut protected = BTreeSet::new();
-        while let Some(id) = unvisited.pop() {
-            if protected.insert(id.clone()) {
-                let calls = self.run(&id).into_iter().flat_map(Run::open_calls);
-                unvisited.extend(calls.filter_map(|(number, call)| child_of(&id, number, call)));
-            }
-        }
-        let candidates = candidates.filter(|(id, _)| !protected.contains(*id));
+        let is_past_pivot =
+            |id: &CoordinationId| self.run(id).is_some_and(|it| it.summary.status.is_past_pivot);
+        let candidates = candidates.filter(|(id, _)| !self.lineage(id).any(is_past_pivot));
         let (victim, run) = candidates.max_by_key(|(id, run)| (run.created_at, *id))?;
         let names: Vec<_> = stall.queues.iter().map(|name| format!("'{name}'")).collect();
         let stop = |(queued, to, call): (&Call, CoordinationId, CallNumber)| {

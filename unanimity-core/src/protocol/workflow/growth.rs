@@ -11,7 +11,6 @@ use crate::protocol::Effect;
 
 /// The first warning is logged at this percentage of the limit, and others at each doubling.
 const WARNING_FROM: u64 = 10;
-const ADVICE: &str = "call durable.continue_as_new(), or move work into child workflows";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Growth {
@@ -61,9 +60,10 @@ impl Workflow {
         self.growth.is_full |= is_beyond && commands.iter().any(adds);
         self.growth.is_full.then(|| {
             format!(
-                "its history has reached the limit of {}; {ADVICE}; to let this run exceed the \
-                 limit, {RETRY_HINT}",
-                self.described_limit()
+                "its history has reached the limit of {}; {}; to let this run exceed the limit, \
+                 {RETRY_HINT}",
+                self.described_limit(),
+                self.advice()
             )
         })
     }
@@ -74,11 +74,26 @@ impl Workflow {
             self.growth.warnings = due;
             effects.early.push(Effect::Run(RunEffect::Warn(format!(
                 "the history of the run {} has reached {}% of its limit of {}, at which the run is \
-                 parked; {ADVICE}",
+                 parked; {}",
                 self.assignment.request.id,
                 self.percent_used(),
-                self.described_limit()
+                self.described_limit(),
+                self.advice()
             ))));
+        }
+    }
+
+    fn advice(&self) -> String {
+        let unread: u64 = self.buffered.iter().map(|(_, count)| count).sum();
+        let items = (self.history.calls.len() + self.history.events.len()) as u64;
+        if 2 * unread > items {
+            // A new generation would inherit them.
+            format!(
+                "{unread} messages are waiting for durable.receive(), so receive them, or send \
+                 them more slowly or to several runs"
+            )
+        } else {
+            "call durable.continue_as_new(), or move work into child workflows".to_owned()
         }
     }
 

@@ -61,7 +61,7 @@ pub use boundary::{
     Policy, Purpose, RunEffect, RunInput, Sent, Task, TaskAnswer, Wait,
 };
 pub use capacity::{Capacity, Reserver};
-pub use deadlocks::{Examination, Findings, Need, SlotDeadlock, Stall};
+pub use deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
 pub use roles::Role;

@@ -10,8 +10,6 @@ use crate::model::history::{Entry, HISTORY_VERSION, StoreIdentities};
 use crate::model::ids::StoreName;
 use crate::model::time::Timestamp;
 
-const OTHER_STORE: &str = "so the run began with a different store";
-
 fn find(identities: &[(StoreName, Timestamp)], store: &StoreName) -> Option<Timestamp> {
     identities.iter().find(|(name, _)| name == store).map(|(_, at)| *at)
 }
@@ -27,9 +25,9 @@ impl Workflow {
         self.stores.iter().filter_map(|(store, at)| {
             let recorded = find(&self.history.stores, store).filter(|it| it != at)?;
             let message = format!(
-                "store '{store}' was created at {at}, not at {recorded}, {OTHER_STORE}; correct \
-                 the store's path or address, or start the service that the run belongs to; to \
-                 continue with this store, {RETRY_HINT}"
+                "store '{store}' was created at {at}, not at {recorded}, so the run began with a \
+                 different store; correct the store's path or address, or start the service that \
+                 the run belongs to; to continue with this store, {RETRY_HINT}"
             );
             Some((store.clone(), message))
         })
@@ -46,8 +44,9 @@ impl Workflow {
 
     /// Adopts this service's stores, if an operator retries a run that is parked because of them.
     pub(super) fn rebind_stores(&mut self) {
-        let is_reported = self.status.message.as_ref().is_some_and(|it| it.contains(OTHER_STORE));
-        if is_reported && self.has_code() && self.other_stores().next().is_some() {
+        // The explanation has both identities, so the operator has seen exactly this replacement.
+        let shown = self.status.message.as_deref().unwrap_or_default();
+        if self.has_code() && self.other_stores().any(|(_, message)| shown.ends_with(&message)) {
             self.note(self.binding(self.stores.clone()));
         }
     }

@@ -201,3 +201,14 @@ fn the_stored_form_of_the_stores_and_the_counts_stays_readable() {
     let read: RunStatus = serde_json::from_str(status).unwrap();
     assert_eq!(serde_json::to_string(&read).unwrap(), status);
 }
+
+#[test]
+fn a_history_that_is_full_of_unread_messages_gets_advice_about_them() {
+    let mut run = waiting();
+    run.adopt(with_small_limit);
+    run.replay();
+    run.tick(99);
+    run.machine.buffered = vec![("orders".into(), 90)];
+    run.tick(1);
+    assert!(run.message().contains("90 messages are waiting"), "{}", run.message());
+}
