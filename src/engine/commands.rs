@@ -7,7 +7,7 @@
 use crate::base::reply::Reply;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::Decision;
-use crate::protocol::Input;
+use crate::protocol::{Input, ProtocolError};
 
 use super::Waiter;
 use super::core::{Core, Message};
@@ -116,7 +116,7 @@ impl EngineState {
                 let input = Input::Resolved { decision, reason: reason.clone() };
                 let effects = match entry.machine.step(now, input) {
                     Ok(effects) => effects,
-                    Err(error) => return waiter.send(Err(cannot_resolve(entry.id(), &error))),
+                    Err(error) => return waiter.send(Err(not_resolvable(entry.id(), &error))),
                 };
                 entry.commands.push(Command::Resolve { decision, reason, waiter });
                 effects
@@ -166,7 +166,7 @@ impl EngineState {
                         self.effects(core, key, effects);
                         Ok(result)
                     }
-                    Err(error) => Err(cannot_resolve(&id, &error)),
+                    Err(error) => Err(not_resolvable(&id, &error)),
                 };
                 self.flush(core);
                 core.resolve_elsewhere(id, (decision, reason), if_unknown, waiter);
@@ -194,6 +194,17 @@ impl Core {
 
 pub(super) fn cannot_resolve(id: &CoordinationId, reason: &impl ToString) -> EngineError {
     EngineError::CannotResolve { id: id.to_string(), reason: reason.to_string() }
+}
+
+/// Explains why a state machine has rejected an operator's decision.
+pub(super) fn not_resolvable(id: &CoordinationId, error: &ProtocolError) -> EngineError {
+    match error {
+        ProtocolError::Impossible { .. } => cannot_resolve(
+            id,
+            &"it is not waiting for an operator; wait for it to finish, or abort it",
+        ),
+        other => cannot_resolve(id, other),
+    }
 }
 
 fn not_resumed(id: &CoordinationId, operation: String) -> EngineError {

@@ -26,7 +26,9 @@ pub enum EngineError {
         error: ParticipantError,
     },
     /// The coordination does not exist.
-    #[error("no coordination '{id}' is known to this journal")]
+    #[error(
+        "no coordination '{id}' is known to this journal; it never started, or retention has removed it"
+    )]
     NotFound {
         /// The coordination id.
         id: String,

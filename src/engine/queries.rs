@@ -17,7 +17,7 @@ use crate::model::request::{ConsistencyLevel, CoordinationRequest, CoordinationT
 use crate::model::time::Timestamp;
 use crate::protocol::{Effect, Input};
 
-use super::commands::cannot_resolve;
+use super::commands::not_resolvable;
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::error::EngineError;
@@ -356,7 +356,7 @@ impl EngineState {
         let mut machine = entry.machine.clone();
         let input = Input::Resolved { decision, reason: String::new() };
         let effects =
-            machine.step(core.clock.now(), input).map_err(|error| cannot_resolve(id, &error))?;
+            machine.step(core.clock.now(), input).map_err(|error| not_resolvable(id, &error))?;
         let steps = machine.view().steps;
         let records = effects.iter().filter_map(|effect| match effect {
             Effect::Record { record, .. } => describe(&steps, record),

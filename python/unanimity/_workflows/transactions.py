@@ -77,7 +77,9 @@ class Collected:
 
     def _add(self, store: str, type: str, fields: dict[str, Any]) -> OperationId:
         if self._has_ended:
-            raise InvalidUse("the transaction has ended; add operations inside its block")
+            raise InvalidUse(
+                "the transaction has already finished; add operations inside its block"
+            )
         return add_to(self._request, store, type, fields)
 
     def start_workflow(

@@ -194,7 +194,11 @@ pub(super) fn needed_majority(metrics: &Metrics) -> String {
     let members = members(metrics);
     let configurations = metrics.membership_config.membership().get_joint_config().iter();
     let needed: Vec<_> = configurations.map(|voters| majority_of(voters, &members)).collect();
-    if needed.is_empty() { "to be added to a cluster".to_owned() } else { needed.join(", and ") }
+    if needed.is_empty() {
+        "the other initial nodes to start, or to be added to a cluster".to_owned()
+    } else {
+        needed.join(", and ")
+    }
 }
 
 fn majority_of(voters: &BTreeSet<Number>, members: &BTreeMap<Number, Member>) -> String {

@@ -212,7 +212,7 @@ fn from_sqlite(path: &str, error: &rusqlite::Error) -> JournalError {
             "give this process write permission on the file and its folder, and writing will \
              resume automatically"
         }
-        _ => "check the disk; the operation is retried until it succeeds",
+        _ => "check the disk",
     };
     let reason = format!("{error}; {advice}");
     JournalError::Unavailable { path: path.to_owned(), reason }
