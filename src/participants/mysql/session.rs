@@ -26,10 +26,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that was used within this time is not pinged.
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Finds the stored code of a MariaDB database that reads the last value of a sequence.
+/// Finds the stored code in MariaDB that reads the last value of a sequence. Only routines are cheap
+/// to search in all databases.
 const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
      SELECT routine_definition AS code FROM information_schema.routines \
-     WHERE routine_schema = DATABASE() \
      UNION ALL SELECT action_statement FROM information_schema.triggers \
      WHERE trigger_schema = DATABASE() \
      UNION ALL SELECT view_definition FROM information_schema.views \
@@ -37,9 +37,6 @@ const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
      UNION ALL SELECT column_default FROM information_schema.columns \
      WHERE table_schema = DATABASE()) AS stored_code \
      WHERE LOWER(code) RLIKE 'lastval|currval|previous[[:space:]]+value' LIMIT 1";
-/// Whether the database has a sequence, which is much cheaper to find out.
-const SEQUENCES: &str = "SELECT 1 FROM information_schema.tables \
-     WHERE table_schema = DATABASE() AND table_type = 'SEQUENCE' LIMIT 1";
 
 /// Opens a store's connections.
 pub(crate) struct MySqlConnector {
@@ -154,13 +151,8 @@ impl MySqlConnector {
         if let Some((found, _)) = known.filter(|(_, at)| at.elapsed() < CATALOG_AGE_MAX) {
             return found;
         }
-        let mut found = true;
-        for query in [SEQUENCES, SEQUENCE_READERS] {
-            if found {
-                let Ok(results) = text::run(&mut session.conn, query).await else { return true };
-                found = results.iter().any(|result| !result.rows.is_empty());
-            }
-        }
+        let Ok(results) = text::run(&mut session.conn, SEQUENCE_READERS).await else { return true };
+        let found = results.iter().any(|result| !result.rows.is_empty());
         *lock(&self.has_sequence_readers) = Some((found, Instant::now()));
         found
     }
