@@ -59,6 +59,7 @@ PAGES = (
             "unanimity.durable",
             "workflow step transaction saga sleep receive now random uuid4 run_id patched "
             "call map remote start_child continue_as_new publish Queue QueueSummary Schedule "
+            "QueueHandle QueueChange RerunPlan PlannedStep BulkResult "
             "ScheduleSummary ChildRun StreamItem Draft DraftDecision KeyChange Proposal "
             "ServiceDraft DraftOutdated "
             "idempotency_key logger Backoff RetryAfter WorkflowRun WorkflowDescription "

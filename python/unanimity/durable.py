@@ -37,6 +37,7 @@ from ._drafts.in_workflow import Draft, DraftDecision
 from ._drafts.proposal import Proposal
 from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
 from ._workflows import fan_out, streams
+from ._workflows.bulk import BulkResult
 from ._workflows.callables import as_function
 from ._workflows.closures import call_closure
 from ._workflows.definitions import (
@@ -53,14 +54,16 @@ from ._workflows.description import (
     WorkflowMessage,
     WorkflowStep,
 )
-from ._workflows.dispatchers import QueueSummary, ScheduleSummary
+from ._workflows.dispatchers import QueueChange, QueueSummary, ScheduleSummary
 from ._workflows.errors import StepFailed, WorkflowCancelled
 from ._workflows.fan_out import ChildRun
 from ._workflows.handle import WorkflowRun
-from ._workflows.keys import CURRENT_KEY, run_of_key
+from ._workflows.keys import CURRENT_KEY, CURRENT_TASK
 from ._workflows.listing import WorkflowSummary
+from ._workflows.queue_handle import QueueHandle
 from ._workflows.queues import Queue
 from ._workflows.remote import remote_workflow
+from ._workflows.reruns import PlannedStep, RerunPlan
 from ._workflows.retries import Backoff, RetryAfter
 from ._workflows.run import current_run, run_here
 from ._workflows.run_options import RunOptions
@@ -90,6 +93,11 @@ __all__ = [
     "ServiceDraft",
     "Queue",
     "QueueSummary",
+    "QueueChange",
+    "QueueHandle",
+    "BulkResult",
+    "PlannedStep",
+    "RerunPlan",
     "Schedule",
     "ScheduleSummary",
     "StreamItem",
@@ -664,8 +672,8 @@ def run_id() -> str:
         >>> await run.result()
         'order-7'
     """
-    key = CURRENT_KEY.get()
-    return current_run("durable.run_id()").id if key is None else run_of_key(key)
+    in_step = CURRENT_TASK.get(None)
+    return current_run("durable.run_id()").id if in_step is None else in_step[1].run_id
 
 
 def uuid4() -> UUID:

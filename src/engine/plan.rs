@@ -139,8 +139,11 @@ impl Core {
         }
         let invalid = |error| refusal(format!("the options of the run are invalid: {error}"));
         let options = request.run_options().map_err(invalid)?;
+        let unreadable = |error| refusal(format!("the inherited results are invalid: {error}"));
+        let inheritance = request.inheritance().map_err(unreadable)?;
         let (queue, request) = (self.declared_queue(request, &options), Arc::clone(request));
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
+        let machine = machine.with_inheritance(inheritance);
         let code = self.worker_of(&request).map(WorkflowWorker::code).unwrap_or_default();
         let machine = machine.with_code(code).with_stores(self.identities_for_runs());
         let role = self.role_for(&request, machine.awaits_response());

@@ -63,7 +63,7 @@ pub(super) async fn run(this: Weak<Core>) {
             if *sightings.entry(stall.clone()).and_modify(|it| *it += 1).or_insert(1) == 2 {
                 let ends = "and no call is failed, because they are past their pivots, or a \
                     timer, a message or another worker process may still end that; if none \
-                    does, raise the queue's limit or cancel one of them";
+                    does, raise the queue's limit or cancel a run that is not past its pivot";
                 warn(&stall, ends);
             }
         }

@@ -6,10 +6,9 @@ running services. It changes nothing. Invariant: every row has a reason and a ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -24,11 +23,11 @@ from .._base.workflow_names import (
     is_run_of_workflow,
     workflows_in,
 )
-from .._engine import SCHEDULE_WORKFLOW, slot_stalls
+from .._engine import SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
-from .._workflows.dispatchers import ScheduleSummary, find_queues, schedule_of
+from .._workflows.dispatchers import QueueSummary, ScheduleSummary, find_queues, schedule_of
 from .._workflows.listing import OPEN_STATES, read_runs, run_filter
 from .._workflows.unserved import Roster, needs_process, no_process_has, read_roster
 from .causes import grouped
@@ -131,15 +130,22 @@ def find_open_work(
     stuck += [
         it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
     ]
-    if only is None or (only._run or {}).get("calls"):
-        listed = {one.coordination_id for one in stuck}
-        stuck += _stalled(reader, [it for it in records if it.coordination_id not in listed], alive)
+    queues = find_queues(reader) if only is None or (only._run or {}).get("calls") else []
+    if only is None:
+        stuck += _paused_queues(queues, after_seconds)
+    listed = {one.coordination_id for one in stuck}
+    stalled = _stalled(reader, [it.name for it in queues if it.waiting], alive)
+    stuck += [
+        it
+        for it in stalled
+        if it.coordination_id not in listed and only_id in (None, it.coordination_id)
+    ]
     if only is None and (owners or stuck):
         rows = read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None))
         schedules = [
             (it, found) for it in rows if (found := schedule_of(reader.read_run(it["id"])))
         ]
-        blocked = list(_blocked_schedules(schedules, stuck, records))
+        blocked = list(_blocked_schedules(reader, schedules, stuck))
         if owners and roster.served is not None:
             stuck += _overdue_schedules(schedules, roster, after_seconds)
         stuck += blocked
@@ -174,29 +180,49 @@ def _unserved(
             yield Stuck("waiting", row["id"], None, row["state"], since, why, step, why, None, step)
 
 
-def _stalled(
-    reader: Reader, records: list[CoordinationRecord], alive: Collection[str]
-) -> Iterator[Stuck]:
+def _paused_queues(queues: Iterable[QueueSummary], after_seconds: float) -> Iterator[Stuck]:
+    """Yield the queues in which work has been waiting for an operator to end a pause."""
+    limit = datetime.now(timezone.utc) - timedelta(seconds=after_seconds)
+    for queue in queues:
+        if queue.is_paused and queue.waiting and (pause := queue._current[0]).at <= limit:
+            why = f"{queue.waiting:,} waiting in the queue '{queue.name}', which was {pause}"
+            step = f"run `{command('queue resume', queue.name)}`"
+            yield Stuck(
+                "waiting",
+                queue_id(queue.name),
+                None,
+                "paused",
+                pause.at,
+                why,
+                step,
+                why,
+                None,
+                step,
+            )
+
+
+def _run_row(reader: Reader, id: str) -> dict[str, Any]:
+    """Return the engine's row of a run, even if it is suspended. Empty if there is no such run."""
+    return (reader.describe(id) or {}).get("run") or {}
+
+
+def _stalled(reader: Reader, busy: list[str], alive: Collection[str]) -> Iterator[Stuck]:
     """Yield the runs that wait for each other's slots, if the engine may fail none of them."""
-    runs = {it.coordination_id: it._run for it in records if it._run is not None}
-    if not any(run["calls"] for run in runs.values()):
-        return
 
-    def outline_of(id: str, known: Mapping[str, Any]) -> str | None:
-        run = known.get(id) or (reader.describe(id) or {}).get("run")
-        return None if run is None else run.get("outline")
+    def examine() -> list[tuple[list[str], list[str]]]:
+        return slot_stalls(
+            busy, list(alive), reader.read_run, lambda id: _run_row(reader, id).get("outline")
+        )
 
-    busy = [queue.name for queue in find_queues(reader) if queue.waiting]
-    examine = partial(slot_stalls, busy, list(alive), reader.read_run)
-    suspected = examine(partial(outline_of, known=runs)) if busy else []
+    suspected = examine() if busy else []
     # The reads are not a snapshot.
-    for ids, queues in examine(partial(outline_of, known={})) if suspected else ():
+    for ids, queues in filter(suspected.__contains__, examine() if suspected else ()):
         cause = f"runs wait for each other's slots in the queue {' and '.join(queues)}"
         step = (
-            "raise the queue's limit, or cancel one of the runs; give children and steps a queue "
-            "or a key that their callers do not use"
+            "raise the queue's limit, or cancel a run that is not past its pivot; give children "
+            "and steps a queue or a key that their callers do not use"
         )
-        for run in (runs[id] for id in ids if id in runs and (ids, queues) in suspected):
+        for run in filter(None, (_run_row(reader, id) for id in ids)):
             since, why = utc_time(run["started_at"]), f"{len(ids)} {cause}"
             yield Stuck(
                 "waiting", run["id"], None, run["state"], since, why, step, cause, None, step
@@ -230,21 +256,18 @@ def _overdue_schedules(
 
 
 def _blocked_schedules(
-    schedules: _Schedules, stuck: list[Stuck], records: list[CoordinationRecord]
+    reader: Reader, schedules: _Schedules, stuck: list[Stuck]
 ) -> Iterator[Stuck]:
     """Yield the schedules whose latest run needs an operator, since their runs never overlap."""
-    parents = {it.coordination_id: it._run["parent"] for it in records if it._run is not None}
+    running = [(row, it) for row, it in schedules if it.is_running and not it.is_paused]
     runs: dict[str, Stuck] = {}
-    for one in (it for it in stuck if it.kind != "orphaned"):
+    for one in (it for it in stuck if running and it.kind != "orphaned"):
         id: str | None = one.coordination_id
-        # Steps and transactions cannot choose their ids.
-        if one.coordination_id not in parents and (call := call_in(one.coordination_id)):
-            id = call[0]
         while id is not None and id not in runs:
-            runs[id], id = one, parents.get(id)
-    for row, found in schedules:
-        if found.is_paused or not found.is_running:
-            continue
+            runs[id], row = one, _run_row(reader, id)
+            # Steps and transactions cannot choose their ids.
+            id = row["parent"] if row else (call_in(id) or (None,))[0]
+    for row, found in running:
         if (run := runs.get(found.last_run or "")) is not None:
             why = (
                 f"the schedule '{found.id}' starts nothing while its run {found.last_run} is stuck"

@@ -143,12 +143,16 @@ class Draft:
                 "durable.Draft can be used only in a workflow; elsewhere, use service.draft(title)"
             )
         self._run, self.title = run, limited_text(title, "title")
-        # A draft outlives its run, whose id can be used again.
-        unique = f"{run.id} {run.now:.3f} {run.unique_bits(128)}"
-        self.id = sha256(unique.encode()).hexdigest()[:32]
+        self._choose_id()
         self._is_created = self._is_submitted = False
         self._positions, self._turn = count(1), asyncio.Lock()
         self._stored: StoredDraft | None = None
+
+    def _choose_id(self) -> None:
+        # A draft outlives its run, whose id can be used again.
+        run, self._seed = self._run, self._run.seed
+        unique = f"{run.seed[0]} {run.now:.3f} {run.unique_bits(128)}"
+        self.id = sha256(unique.encode()).hexdigest()[:32]
 
     def add(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         """Call `function(tx, *args, **kwargs)`, record its changes, and return its result."""
@@ -225,6 +229,9 @@ class Draft:
         async def run() -> _Result:
             async with self._turn:
                 if not self._is_created:
+                    if self._seed != self._run.seed:
+                        # This is a rerun, and the original's draft has that id.
+                        self._choose_id()
                     await _create_step(self.id, self.title)
                     self._is_created = True
                 return await work()

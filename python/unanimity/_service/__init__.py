@@ -32,15 +32,18 @@ from .._types import (
 from .._workflows.signatures import checks_workflow_arguments
 
 if TYPE_CHECKING:
-    from datetime import timedelta, tzinfo
+    from datetime import datetime, timedelta, tzinfo
 
     from .._drafts.draft import ServiceDraft
     from .._drafts.proposal import Proposal
     from .._history.records import CoordinationRecord
+    from .._workflows.bulk import BulkResult
     from .._workflows.definitions import WorkflowFunction
     from .._workflows.dispatchers import QueueList, ScheduleList
     from .._workflows.handle import WorkflowRun
     from .._workflows.listing import WorkflowSummary
+    from .._workflows.queue_handle import QueueHandle
+    from .._workflows.queues import Queue
     from .._workflows.runtime import Workflows
     from .._workflows.schedules import Schedule
 from typing import cast
@@ -239,6 +242,77 @@ class CoordinationService(AuditedService, ICoordinationService):
 
         return list_runs(self, run_filter(workflow, state, labels))
 
+    async def cancel_workflows(
+        self,
+        workflow: WorkflowFunction[..., Any] | str | None = None,
+        *,
+        state: str | Iterable[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        reason: str = "it was cancelled",
+        dry_run: bool = False,
+        progress: Callable[[BulkResult], object] | None = None,
+    ) -> BulkResult:
+        """Cancel the open runs that match the filters of `list_workflows`.
+
+        An interrupted call can be repeated, and does nothing twice.
+
+        Args:
+            workflow: Only the runs of this workflow.
+            state: Only runs in this state, or in one of these.
+            labels: Only runs that have all of these labels.
+            since: Only runs that were started at this time or later.
+            until: Only runs that were started before this time.
+            reason: The reason that each run receives.
+            dry_run: Change nothing, and only count.
+            progress: Called with the count before anything changes, and then after every 200 runs.
+        """
+        from .._workflows.bulk import Selection, cancel_all
+
+        selection = Selection(workflow, state, labels, since, until)
+        return await cancel_all(self._runs(), selection, reason, dry_run, progress)
+
+    async def retry_workflows(
+        self,
+        workflow: WorkflowFunction[..., Any] | str | None = None,
+        *,
+        state: str | Iterable[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        reason: str = "it was retried",
+        dry_run: bool = False,
+        progress: Callable[[BulkResult], object] | None = None,
+    ) -> BulkResult:
+        """Retry the parked runs that match. The arguments are those of `cancel_workflows`."""
+        from .._workflows.bulk import Selection, retry_all
+
+        selection = Selection(workflow, state, labels, since, until)
+        return await retry_all(self._runs(), selection, reason, dry_run, progress)
+
+    async def rerun_workflows(
+        self,
+        workflow: WorkflowFunction[..., Any] | str | None = None,
+        *,
+        state: str | Iterable[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        from_step: str | None = None,
+        dry_run: bool = False,
+        progress: Callable[[BulkResult], object] | None = None,
+    ) -> BulkResult:
+        """Run the finished runs that match again, oldest first, like `WorkflowRun.rerun`.
+
+        The arguments are those of `cancel_workflows`, but `since` and `until` apply to the time at
+        which a run finished. `state` is "failed" by default. A run that has a rerun is skipped.
+        """
+        from .._workflows.bulk import Selection, rerun_all
+
+        selection = Selection(workflow, state, labels, since, until)
+        return await rerun_all(self._runs(), selection, from_step, dry_run, progress)
+
     async def schedule(
         self,
         workflow: WorkflowFunction[..., Any],
@@ -279,6 +353,12 @@ class CoordinationService(AuditedService, ICoordinationService):
         from .._workflows.dispatchers import list_schedules
 
         return await list_schedules(self)
+
+    def get_queue(self, name: str | Queue) -> QueueHandle:
+        """Return a handle with which to pause this queue, or to override its limits."""
+        from .._workflows.queue_handle import QueueHandle
+
+        return QueueHandle(self._runs(), name)
 
     async def queues(self) -> QueueList:
         """List the queues in the journal with their loads and limits, sorted by name."""

@@ -50,6 +50,8 @@ from .._stores.staged_duties import StagedDuties as _StagedDuties
 from .._types import CoordinationContext, CoordinationRequest, CoordinationResult
 from .._views.viewed import ViewedList
 from .._workflows.handle import WorkflowRun as _WorkflowRun
+from .._workflows.queue_handle import QueueHandle as _QueueHandle
+from .._workflows.reruns import RerunPlan
 from .._workflows.schedules import Schedule as _Schedule
 from . import CoordinationService as _CoordinationService
 from .blocking_drafts import Proposal, ServiceDraft
@@ -479,6 +481,36 @@ class WorkflowRun(Blocking, async_class=_WorkflowRun):
     latest = blocking(cast("Any", _WorkflowRun.latest))
     follow = iterating(cast("Any", _WorkflowRun.follow))
 
+    @overload
+    def rerun(
+        self,
+        *,
+        id: str | None = None,
+        from_step: str | None = None,
+        dry_run: Literal[False] = False,
+    ) -> WorkflowRun: ...
+    @overload
+    def rerun(
+        self, *, id: str | None = None, from_step: str | None = None, dry_run: Literal[True]
+    ) -> RerunPlan: ...
+    def rerun(
+        self, *, id: str | None = None, from_step: str | None = None, dry_run: bool = False
+    ) -> WorkflowRun | RerunPlan:
+        """Run this finished run again, like `unanimity.durable.WorkflowRun.rerun`."""
+        options = {"id": id, "from_step": from_step, "dry_run": dry_run}
+        return cast("WorkflowRun | RerunPlan", self._wait("rerun", (), options))
+
+
+class QueueHandle(Blocking, async_class=_QueueHandle):
+    """A handle to a queue. Synchronous version of `unanimity.durable.QueueHandle`."""
+
+    name = Attribute[str]()
+    describe = blocking(_QueueHandle.describe)
+    pause = blocking(_QueueHandle.pause)
+    resume = blocking(_QueueHandle.resume)
+    override = blocking(_QueueHandle.override)
+    clear_override = blocking(_QueueHandle.clear_override)
+
 
 class Schedule(Blocking, async_class=_Schedule):
     """A handle to a schedule. Synchronous version of `unanimity.durable.Schedule`."""
@@ -605,6 +637,10 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
     )
     get_workflow = plain(_CoordinationService.get_workflow, WorkflowRun)
     schedule = blocking(_CoordinationService.schedule, Schedule)
+    get_queue = plain(_CoordinationService.get_queue, QueueHandle)
+    cancel_workflows = blocking(_CoordinationService.cancel_workflows)
+    retry_workflows = blocking(_CoordinationService.retry_workflows)
+    rerun_workflows = blocking(_CoordinationService.rerun_workflows)
     get_schedule = plain(_CoordinationService.get_schedule, Schedule)
     schedules = blocking(_CoordinationService.schedules)
     queues = blocking(_CoordinationService.queues)

@@ -121,7 +121,7 @@ def problem_in_history(
         return problem
     while True:
         run = Run(workflow, recorded.id, recorded.began_at, stores)
-        run.options = options
+        run.options, run.origin = options, recorded.origin
         try:
             return _problem_in_replay(
                 run, replay(run, arguments, history, first), history, recorded

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .._engine import CALL_KEY, CANCEL_TOPIC
+from .._engine import CALL_KEY, CANCEL_TOPIC, RERUN_KEY
 from .._exceptions import InvalidRequest
 from .._types import Outcome
 from .causes import ABANDONED, id_is_taken
@@ -37,6 +37,8 @@ async def work_on_child(worker: Worker, task: Task) -> None:
             return worker.hold(task, task.other_stores[0][1])
         arguments = task.arguments()
         metadata = {**workflow.metadata(arguments), **marks_of(task), **call}
+        if (inheritance := task.inheritance()) is not None:
+            metadata[RERUN_KEY] = inheritance
         try:
             started = await workflows.start(workflow.name, arguments, task.id, metadata)
             if started.outcome is Outcome.UNKNOWN:

@@ -429,6 +429,8 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
 
     def as_child(self, run: Run, arguments: dict[str, Any]) -> WorkflowFunction[..., _Result]:
         """Return the workflow as a child of this run. Raises `InvalidUse` if it cannot be one."""
+        if self.run_id is not None and (id := run.child_id(self.run_id)) != self.run_id:
+            return self.options(id=id).as_child(run, arguments)
         if run.options is None and self.run_options is NO_OPTIONS:
             return self
         child = copy(self)

@@ -13,14 +13,23 @@ from weakref import WeakKeyDictionary
 
 from .._base.times import utc_time, utc_time_or_none
 from .._base.workflow_names import NOBODY, is_asleep
+from .._coordination.attempts import ANSWER_KEY
 from .._coordination.internals import Internals
-from .._engine import KEYS_PREFIX, RunHistory, position_in_queue, queue_id
+from .._engine import (
+    KEYS_PREFIX,
+    RERUN_KEY,
+    RESUMPTION_TOPIC,
+    RunHistory,
+    position_in_queue,
+    queue_id,
+)
 from .._history.records import CoordinationRecord
 from .._values.credentials import secrets_in_value
 from .._views.masked import masked
 from .description import WorkflowDescription, WorkflowFailure, WorkflowMessage, WorkflowStep
 from .legacy import Describe, history_of
 from .listing import summary_of
+from .reruns import find_link
 from .unserved import Roster, read_roster
 
 if TYPE_CHECKING:
@@ -72,7 +81,7 @@ async def describe_in(service: ServiceCore, run: CoordinationRecord) -> Workflow
         processes = _processes[service] = {run.owner: run.owner, **status["processes"]}
     found = _description(run, history, {run.owner} - {NOBODY}, roster, processes)
     if found.queue is None:
-        return found
+        return await _with_rerun(found, Internals(service).describe, run)
     queue = await Internals(service).run_records(queue_id(found.queue))
     return await asyncio.to_thread(_with_position, found, queue)
 
@@ -90,7 +99,7 @@ def read_run(
     alive = {run.owner} - {NOBODY} if alive is None else alive
     found = _description(run, history, alive, roster, processes or {})
     if found.queue is None:
-        return found
+        return asyncio.run(_with_rerun(found, describe_with(reader), run))
     return _with_position(found, reader.read_run(queue_id(found.queue)))
 
 
@@ -122,12 +131,16 @@ def _description(
     assert record._run is not None, "the caller has checked that it is a run"
     run = summary_of(record._run, alive, roster)
     later, outcome = history.arguments(), record.steps[0].result if record.steps else None
+    inherited = record.metadata.get(RERUN_KEY)
+    later = inherited["arguments"] if later is None and inherited else later
     arguments = record.operations[0].get("arguments") if later is None else later
     secrets = secrets_in_value(arguments)
     calls = history.calls()
     of_calls = cache(partial(_secrets_of_calls, calls, secrets))
     steps = tuple(_step_of(call, run.id, secrets, of_calls) for call in calls)
     messages = [WorkflowMessage(id, it, utc_time(at), ok) for id, it, at, ok in history.messages()]
+    if inherited is not None:
+        messages = [it for it in messages if it.topic != RESUMPTION_TOPIC]
     queue = record._run.get("queue") if run.duration is None else None
     failures, streams = _failures(history.function_errors(), secrets), history.streams()
     message = _without(secrets, run.message)
@@ -156,7 +169,15 @@ def _description(
             for name in list(streams)[:_STREAMS_MAX]
         },
         process=processes.get(record.owner, record.owner) if is_here else None,
+        rerun_of=inherited and inherited["of"],
     )
+
+
+async def _with_rerun(
+    found: WorkflowDescription, describe: Describe, run: CoordinationRecord
+) -> WorkflowDescription:
+    link = None if run.completed_at is None else await find_link(describe, run)
+    return found if link is None else replace(found, rerun_as=link.metadata[ANSWER_KEY]["id"])
 
 
 def _current_traceback(
@@ -213,7 +234,8 @@ def _step_of(
         error,
         call.id_in(run_id),
         kind="compensation" if call.is_compensation else call.kind,
-        attempts=call.attempts,
+        attempts=0 if call.is_reused else call.attempts,
+        is_reused=call.is_reused,
         errors=tuple((it.at, it.error) for it in failures[-_ERRORS_MAX:]),
         next_attempt_at=utc_time_or_none(call.next_attempt_at),
         traceback=traceback,

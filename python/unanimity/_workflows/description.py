@@ -69,7 +69,8 @@ class WorkflowStep:
 
     `error` and `traceback` are those of its most recent error, and are None once it has succeeded.
     `failures` has its first failed attempt and the last 20, and `errors` the time and the error of
-    the last 20. `kind` is "step", "transaction", "child" or "compensation".
+    the last 20. `kind` is "step", "transaction", "child" or "compensation". `is_reused` says that
+    a rerun took its outcome from the original, without making the call.
 
     Examples:
         >>> from unanimity import durable
@@ -96,6 +97,7 @@ class WorkflowStep:
     next_attempt_at: datetime | None = None
     traceback: str | None = field(default=None, repr=False)
     failures: tuple[WorkflowFailure, ...] = field(default=(), repr=False)
+    is_reused: bool = field(default=False, repr=False)
 
     # The history stores what its values share only once, so they are rebuilt on demand.
 
@@ -169,6 +171,7 @@ class WorkflowDescription(Drawn):
     have parked the run, or have caused its compensations. `arguments`, `result` and the last 100
     `stream_values` of each stream are plain data, with `***` in place of credentials.
     `queue_position` starts at 1. `process` names the process that has the run, if one has.
+    `rerun_of` is the id of the run that this one repeats, and `rerun_as` that of its own rerun.
 
     Examples:
         >>> from unanimity import durable
@@ -206,6 +209,8 @@ class WorkflowDescription(Drawn):
     )
     queue_position: int | None = None
     process: str | None = None
+    rerun_of: str | None = None
+    rerun_as: str | None = None
 
     def _facts(self) -> list[tuple[str, object]]:
         facts: list[tuple[str, object]] = [
@@ -221,6 +226,8 @@ class WorkflowDescription(Drawn):
             ("queue", self.queue),
             ("position", self.queue_position),
             ("joined", self.joined),
+            ("rerun of", self.rerun_of),
+            ("rerun as", self.rerun_as),
             ("generation", self.generation or None),
             ("streams", format_counts(self.streams)),
             ("parent", self.parent),
@@ -234,7 +241,7 @@ class WorkflowDescription(Drawn):
             (
                 it.name,
                 State(it.state),
-                it.attempts,
+                "reused" if it.is_reused else it.attempts,
                 it.started_at,
                 it.duration,
                 it.error,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from .runtime import Workflows
 
 __all__ = [
+    "QueueChange",
     "QueueList",
     "QueueSummary",
     "ScheduleList",
@@ -29,6 +30,7 @@ __all__ = [
     "find_schedules",
     "list_queues",
     "list_schedules",
+    "queue_of",
     "queues_in",
     "read_schedule",
     "schedule_of",
@@ -37,8 +39,42 @@ __all__ = [
 
 
 @dataclass(frozen=True)
+class QueueChange:
+    """A change that an operator has made to a queue.
+
+    `action` is "pause", "resume", "override" or "clear_override". `limits` has all limits that an
+    override replaces, including those of earlier overrides.
+
+    Examples:
+        >>> from unanimity import durable
+        >>> @durable.workflow(queue=durable.Queue("imports", max_running=5))
+        ... async def ingest() -> None: ...
+        >>> queue = memory_service(workflows=[ingest]).get_queue("imports")
+        >>> await queue.override(max_running=1, by="ann")
+        >>> [(it.action, it.by, it.limits) for it in (await queue.describe()).changes]
+        [('override', 'ann', {'max_running': 1})]
+    """
+
+    action: str
+    by: str
+    at: datetime
+    reason: str
+    limits: dict[str, float] = field(default_factory=dict, hash=False)
+
+    def __str__(self) -> str:
+        limits = ", ".join(f"{name}={it:.15g}" for name, it in self.limits.items())
+        what = {"pause": "paused", "resume": "resumed", "clear_override": "override cleared"}
+        return f"{what.get(self.action, limits)} by {self.by}" + (
+            self.reason and f": {self.reason}"
+        )
+
+
+@dataclass(frozen=True)
 class QueueSummary(Viewed):
     """The load of a queue, and the limits that apply to it.
+
+    `changes` has the pause and the override that apply. In the result of a handle's `describe()`,
+    it has the last 20 changes instead.
 
     Examples:
         >>> from unanimity import durable
@@ -58,11 +94,26 @@ class QueueSummary(Viewed):
     max_starts: int | None
     per_seconds: float | None
     max_per_process: int | None = None
+    changes: tuple[QueueChange, ...] = ()
+    is_paused: bool = False
+    is_overridden: bool = False
+
+    @property
+    def _current(self) -> list[QueueChange]:
+        """The pause and the override that apply."""
+        latest = {it.action: it for it in self.changes}
+        return [latest[it] for it in ["pause"] * self.is_paused + ["override"] * self.is_overridden]
 
     def _row(self) -> tuple[object, ...]:
         rate = self.per_seconds and f"{self.max_starts} per {_period(self.per_seconds)}"
         limits = self.max_running, self.max_per_process, self.max_per_key, rate
-        return self.name, self.waiting, self.running, *limits
+        return (
+            self.name,
+            self.waiting,
+            self.running,
+            *limits,
+            "; ".join(map(str, self._current)) or None,
+        )
 
     def _view(self) -> View:
         return _card(self, QueueList._COLUMNS)
@@ -112,7 +163,7 @@ class QueueList(list[QueueSummary], Viewed):
 
     _COLUMNS = (
         *("queue", "waiting", "running"),
-        *("max running", "max per process", "max per key", "max starts"),
+        *("max running", "max per process", "max per key", "max starts", "changes"),
     )
 
     def _table(self) -> Table:
@@ -145,22 +196,48 @@ def _period(seconds: float) -> str:
     return f"{seconds:.15g} s"
 
 
+def _limits_of(limits: Mapping[str, Any]) -> dict[str, Any]:
+    rate = limits.get("rate")
+    others = {name: it for name, it in limits.items() if name != "rate"}
+    return (
+        {**others, "max_starts": rate["starts"], "per_seconds": rate["micros"] / 1e6}
+        if rate
+        else others
+    )
+
+
+def _change_of(control: Mapping[str, Any]) -> QueueChange:
+    change, signature = (
+        control["change"],
+        (control["by"], utc_time(control["at"]), control["reason"]),
+    )
+    if isinstance(change, str):
+        return QueueChange(change, *signature)
+    return QueueChange("override", *signature, _limits_of(change["override"]))
+
+
+def queue_of(name: str, load: str) -> QueueSummary:
+    """Convert the engine's description of a queue."""
+    found = json.loads(load)
+    limits, changes = _limits_of(found["limits"]), tuple(map(_change_of, found.get("controls", ())))
+    position = {it.action: index for index, it in enumerate(changes)}
+    return QueueSummary(
+        *(name, found["waiting"], found["running"]),
+        *(limits.get("max_running"), limits.get("max_per_key")),
+        *(limits.get("max_starts"), limits.get("per_seconds"), limits.get("max_per_process")),
+        changes=changes,
+        is_paused=position.get("pause", -1) > position.get("resume", -1),
+        is_overridden=position.get("override", -1) > position.get("clear_override", -1),
+    )
+
+
 def queues_in(rows: Iterable[Mapping[str, Any]]) -> QueueList:
     """Convert the engine's rows of queues, and sort them by name."""
     queues = []
     for row in rows:
         name = row["id"].partition("/")[2]
         if row["load"] is not None and not name.startswith(KEYS_PREFIX):
-            load = json.loads(row["load"])
-            limits, rate = load["limits"], load["limits"].get("rate")
-            queues.append(
-                QueueSummary(
-                    *(name, load["waiting"], load["running"]),
-                    *(limits.get("max_running"), limits.get("max_per_key")),
-                    *(rate and rate["starts"], rate and rate["micros"] / 1e6),
-                    limits.get("max_per_process"),
-                )
-            )
+            queues.append(queue_of(name, row["load"]))
     return QueueList(sorted(queues, key=lambda it: it.name))
 
 

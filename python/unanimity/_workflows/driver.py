@@ -198,6 +198,8 @@ class Driver:
         service = self._workflows.service
         run = self.run = Run(self.workflow, self.run_id, began_at, service.stores)
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
+        if (origin := activation.origin()) is not None:
+            run.origin = origin
         if (options := activation.options) is not None:
             if is_remote(options):
                 is_child = self.parent_id is not None

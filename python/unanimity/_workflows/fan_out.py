@@ -208,7 +208,7 @@ def child_call(workflow: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
 async def start_child(call: _Call) -> ChildRun[Any]:
     """Start a child, and return its handle once it can receive messages."""
     run = current_run("durable.start_child()")
-    id = call.target.run_id or f"{run.id[:70]}-{run.unique_bits(96):024x}"
+    id = run.child_id(call.target.run_id or f"{run.seed[0][:70]}-{run.unique_bits(96):024x}")
     call.target = call.target.options(id=id)
     task = asyncio.ensure_future(call.make())
     child = ChildRun(id, task)

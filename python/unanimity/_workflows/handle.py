@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast, overload
 
 from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest, TransactionFailed, UnanimityError
@@ -19,6 +19,7 @@ from .describing import describe_in
 from .description import WorkflowDescription
 from .errors import WorkflowCancelled
 from .legacy import outcome_of
+from .reruns import RerunPlan, finished_run, plan_of, rerun
 from .streams import StreamItem
 from .values import error_from_record
 
@@ -168,6 +169,41 @@ class WorkflowRun(Generic[_Result]):
     async def retry(self, reason: str = "it was retried") -> bool:
         """Try again whatever is parked in the run. Returns False if the run has finished."""
         return await self._workflows.send(self.id, RETRY_TOPIC, reason, None)
+
+    @overload
+    async def rerun(
+        self,
+        *,
+        id: str | None = None,
+        from_step: str | None = None,
+        dry_run: Literal[False] = False,
+    ) -> WorkflowRun[_Result]: ...
+    @overload
+    async def rerun(
+        self, *, id: str | None = None, from_step: str | None = None, dry_run: Literal[True]
+    ) -> RerunPlan: ...
+    async def rerun(
+        self, *, id: str | None = None, from_step: str | None = None, dry_run: bool = False
+    ) -> WorkflowRun[_Result] | RerunPlan:
+        """Run this finished run again, as a new run that reuses the results that still hold.
+
+        A call that was compensated runs again with a new idempotency key, and so do the calls that
+        followed it. A transaction that is still in effect never commits a second time. A run has
+        at most one rerun, so repeating this call returns the same one.
+
+        Args:
+            id: The id of the new run. By default, it is derived from this run's.
+            from_step: The name of a step that runs again although it has completed, with the
+                calls that followed it.
+            dry_run: Change nothing, and return what would be reused and what would run.
+        """
+        workflows = self._workflows
+        run = await finished_run(workflows, self.id)
+        if dry_run:
+            return await plan_of(workflows, run, id, from_step)
+        await workflows.require_current_release("run a run again")
+        new_id, _ = await rerun(workflows, run, id, from_step, workflows.runs.time())
+        return WorkflowRun(workflows, new_id)
 
     def __repr__(self) -> str:
         return f"WorkflowRun({self.id!r})"

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import WORKFLOW_KEY
-from .._engine import OPTIONS_KEY, RunHistory, values_from_json, values_to_json
+from .._engine import OPTIONS_KEY, RERUN_KEY, RunHistory, values_from_json, values_to_json
 from .._exceptions import InvalidRequest
 
 if TYPE_CHECKING:
@@ -38,16 +38,20 @@ class RecordedRun:
     options: str | None
     is_child: bool
     topics: list[str]
+    origin: dict[str, Any] | None = None
+    """See `Run.origin`."""
 
     @classmethod
     def of(cls, record: CoordinationRecord) -> RecordedRun:
         """Take the fields from the record of a run."""
         row, metadata = record._run, record.metadata
         assert row is not None, "the caller has checked that it is a run"
+        inherited = metadata.get(RERUN_KEY)
         return cls(
             *(row["id"], row["workflow"], row["state"], int(metadata[WORKFLOW_KEY])),
             *(record.operations[0]["arguments"], metadata.get(OPTIONS_KEY)),
             *(bool(row["parent"]), list(row["topics"])),
+            inherited and {name: inherited[name] for name in ("arguments", "seed", "taken_ids")},
         )
 
 
@@ -66,6 +70,7 @@ def read_histories(path: str | os.PathLike[str]) -> Iterator[tuple[RecordedRun, 
             try:
                 fields = values_from_json(line.decode(), True)
                 history = RunHistory(fields["records"])
+                fields.setdefault("origin", None)
                 run = RecordedRun(
                     **{name: fields[name] for name in RecordedRun.__dataclass_fields__}
                 )

@@ -7,6 +7,8 @@ time identifies. Invariant: a run accepts only the children and transactions of 
 from __future__ import annotations
 
 import random
+import re
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
 from .._base.workflow_names import RUN_KEY
@@ -16,10 +18,12 @@ if TYPE_CHECKING:
     from .._engine import Task
     from .._history.records import CoordinationRecord
 
-__all__ = ["RunRandom", "is_part_of", "marks_of"]
+__all__ = ["RunRandom", "id_of_rerun", "is_part_of", "marks_of"]
 
 # How far the clocks of two processes may differ.
 _CLOCK_SKEW_SECONDS = 60
+# With its suffix, the id of a rerun has at most 100 characters.
+_NAME_OF_RERUN_MAX = 85
 
 
 def marks_of(task: Task) -> dict[str, Any]:
@@ -36,6 +40,12 @@ def is_part_of(record: CoordinationRecord, task: Task) -> bool:
     # Earlier releases recorded only the id of the run.
     started = task.incarnation / 1e6 - _CLOCK_SKEW_SECONDS
     return record.completed_at is None or record.completed_at.timestamp() >= started
+
+
+def id_of_rerun(original: str, unique: str) -> str:
+    """Derive the id of a rerun from that of its original."""
+    name = re.sub(r"-rerun-[0-9a-f]{8}$", "", original)[:_NAME_OF_RERUN_MAX]
+    return f"{name}-rerun-{sha256(f'{original} {unique}'.encode()).hexdigest()[:8]}"
 
 
 class RunRandom(random.Random):

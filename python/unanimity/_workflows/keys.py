@@ -18,7 +18,6 @@ __all__ = [
     "IS_DYNAMIC_TOOL",
     "IS_UNRECORDED",
     "key_of",
-    "run_of_key",
     "unrecorded",
 ]
 
@@ -45,8 +44,3 @@ def unrecorded() -> Iterator[None]:
 def key_of(run_id: str, call_path: str, generation: int) -> str:
     """Return the idempotency key of a call."""
     return f"{run_id}/{generation}:{call_path}" if generation else f"{run_id}/{call_path}"
-
-
-def run_of_key(key: str) -> str:
-    """Extract the run id from an idempotency key. A call path contains one slash."""
-    return key.rsplit("/", 2)[0]

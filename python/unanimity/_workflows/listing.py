@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -171,7 +171,9 @@ def find_runs(
     return (run for run in runs if not chosen["wanted"] or run.state in chosen["wanted"])
 
 
-async def list_runs(service: ServiceCore, chosen: dict[str, Any]) -> AsyncIterator[WorkflowSummary]:
+async def list_runs(
+    service: ServiceCore, chosen: dict[str, Any]
+) -> AsyncGenerator[WorkflowSummary, None]:
     """Like `find_runs`, through a service."""
     alive, wanted = None, chosen["wanted"]
     if "orphaned" in wanted:

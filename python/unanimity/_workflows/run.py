@@ -24,13 +24,13 @@ from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._engine import CANCEL_TOPIC, Policy
+from .._engine import CANCEL_TOPIC, RESUMPTION_TOPIC, Policy
 from .._exceptions import DeadlockDetected, InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
 from .errors import StepFailed, WorkflowCancelled
 from .eviction import unwind
-from .identity import RunRandom
+from .identity import RunRandom, id_of_rerun
 from .loop import RunLoop, RunTask
 from .mailbox import Mailbox, Message
 from .mismatch import ReplayMismatch
@@ -131,6 +131,9 @@ class Run:
     options: str | None = None
     """The run's recorded options, as JSON."""
     generation = 0
+    origin: dict[str, Any] | None = None
+    """For a rerun: the `arguments`, `seed` and `taken_ids` that it inherits."""
+    _seed: tuple[str, int] | None = None
     has_failed_before = False
     """Whether the history shows that an earlier execution has reported the function's error."""
     thread: Thread | None = None
@@ -206,13 +209,18 @@ class Run:
         self._has_cancelled = False
         self.task: asyncio.Task[Any] | None = None
 
+    @property
+    def seed(self) -> tuple[str, int]:
+        """The run whose random values the function gets. A rerun begins with its original's."""
+        return self._seed or (self.id, self._began_at + self.generation)
+
     @cached_property
     def _random(self) -> RunRandom:
-        return RunRandom(f"{self.id} {self._began_at + self.generation}")
+        return RunRandom("{} {}".format(*self.seed))
 
     @cached_property
     def _ids(self) -> random.Random:
-        return random.Random(f"ids of {self.id} {self._began_at + self.generation}")
+        return random.Random("ids of {} {}".format(*self.seed))
 
     def unique_bits(self, count: int) -> int:
         """Return random bits for an id, which no other run gets even if it sets the same seed."""
@@ -258,10 +266,37 @@ class Run:
 
     def begin(self, arguments: dict[str, Any]) -> None:
         """Schedule the call of the function with the recorded arguments."""
+        if self.origin is not None and not self.generation:
+            arguments = self._inherit(self.origin, arguments)
         args, kwargs = self.workflow.shape.arguments(arguments, stable_sets=True)
         # A replay lacks the caller's context variables, so the first execution gets none either.
         context = Context() if self.traced is None else self.traced.copy()
         context.run(self._start, args, kwargs)
+
+    def _inherit(self, origin: dict[str, Any], arguments: dict[str, Any]) -> dict[str, Any]:
+        """Take the time and the random values of the original, and return its arguments."""
+        if (seed := origin["seed"]) is not None:
+            self._seed, self.now = (seed["run"], seed["number"]), seed["began_at"] / 1e6
+            self.last_hash = crc32(seed["run"].encode())
+        return arguments if origin["arguments"] is None else origin["arguments"]
+
+    def _resume(self, at: int, run_id: str, number: int, elapsed_until: int) -> None:
+        """Move a rerun to the present. Its timers keep the time that they had left."""
+        if self.used_timers is not None:
+            self.used_timers.shift(max(0.0, at / 1e6 - max(self.now, elapsed_until / 1e6)))
+        if self.seed != (run_id, number):
+            # A generator that the function has kept must not continue the original's sequence.
+            self._seed = run_id, number
+            self.__dict__.pop("_ids", None)
+            if "_random" in self.__dict__ and self._random.is_unique:
+                self._random.setstate(RunRandom(f"{run_id} {number}").getstate())
+                self._random.is_unique = True
+
+    def child_id(self, chosen: str) -> str:
+        """Return the id for a child. In a rerun, the original's child may have the chosen one."""
+        if self.origin is None or self.generation or chosen not in self.origin["taken_ids"]:
+            return chosen
+        return id_of_rerun(chosen, f"{self.id} {self._began_at}")
 
     def _start(self, args: list[Any], kwargs: dict[str, Any]) -> None:
         _RUN.set(self)
@@ -354,10 +389,13 @@ class Run:
 
     def deliver_message(self, message: Message, at: int) -> None:
         """Deliver a message."""
+        is_resumption = self.origin is not None and message.topic == RESUMPTION_TOPIC
+        if is_resumption:
+            self._resume(at, *message.value)
         self.now = max(self.now, at / 1e6)
         if message.topic == CANCEL_TOPIC:
             self._cancel(str(message.value))
-        else:
+        elif not is_resumption:
             self.mailbox.put(message)
 
     def _cancel(self, reason: str) -> None:

@@ -25,6 +25,7 @@ from .._engine import (
     OPTIONS_KEY,
     OTHER_WORKFLOWS,
     REMOTE_ARGUMENTS,
+    RERUN_KEY,
     RETRY_TOPIC,
     request_of_runs,
 )
@@ -263,6 +264,16 @@ class Workflows:
         checked.add_done_callback(lambda it: it.cancelled() or it.exception())
         await asyncio.wait([checked], timeout=_CHECK_WAIT_SECONDS)
 
+    async def require_current_release(self, action: str) -> None:
+        """Raise `InvalidRequest` while a process is alive that would ignore this action."""
+        await self.internals.ready()
+        # Only such a process can have a workflow without a name.
+        if await is_older_release_running(self) or await self.call(self.runs.has_worker, "", False):
+            raise InvalidRequest(
+                f"cannot {action} while a process of an older release of unanimity uses the "
+                "journal; finish the upgrade first"
+            )
+
     def submit(self, request: CoordinationRequest) -> asyncio.Future[CoordinationResult]:
         """Submit a request that needs no concurrency slot, to a service that has started."""
         return self._context().run(self.internals.submit, request)
@@ -421,6 +432,8 @@ class Workflows:
             return f"the workflow '{name}' is not registered with this service"
         if await self.internals.describe(run_id) is None:
             return None
+        if "rerun" in operation:
+            return f"the id '{run_id}' is already in use; give the rerun another"
         workflow = self.definition_of(name) or RemoteWorkflow(name)
         if await self._has_run(workflow, operation["arguments"], run_id):
             return None
@@ -433,7 +446,8 @@ class Workflows:
         """Start a run or send a message for a committed transaction. `at` is the start time."""
         if operation["type"] == "start":
             try:
-                fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options"}
+                fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options", RERUN_KEY: "rerun"}
+                at = operation.get("at", at)
                 metadata = {key: operation[it] for key, it in fields.items() if it in operation}
                 if at is not None:
                     metadata[WORKFLOW_KEY] = at

@@ -33,6 +33,10 @@ class Timers:
             heapq.heapify(self._heap)
             self._cancelled = 0
 
+    def shift(self, seconds: float) -> None:
+        """Postpone all timers."""
+        self._heap = [(when + seconds, count, handle) for when, count, handle in self._heap]
+
     def next_due(self) -> float | None:
         """Return when the next timer is due, in seconds since 1970."""
         while self._heap and self._heap[0][2].cancelled():

@@ -171,7 +171,7 @@ class Worker:
         ):
             set_variables(driver.variables.get(task.path, []))
         CURRENT.set(step)
-        CURRENT_KEY.set(key_of(task.run_id, task.path, task.generation))
+        CURRENT_KEY.set(key_of(*task.key))
         CURRENT_TASK.set((self.workflows, task))
         tracing = self.workflows.internals.tracing
         work = await_like_request(handler(self, task)) if uses_django() else handler(self, task)

@@ -10,12 +10,12 @@ from argparse import Namespace
 
 from .._base.formatting import count_of, plain
 from .._base.journal_address import shown_journal
+from .._base.users import user_name
 from .._control.client import ServiceClient
 from .._exceptions import InvalidRequest
 from .journal import open_reader
 from .output import print_json, say
 from .services import services_of
-from .signature import user_name
 
 
 def pause_verb(arguments: Namespace) -> int:

@@ -65,6 +65,9 @@ from .._service.blocking import (
     OutboxBlock as OutboxBlock,
 )
 from .._service.blocking import (
+    QueueHandle as QueueHandle,
+)
+from .._service.blocking import (
     RowSnapshot as RowSnapshot,
 )
 from .._service.blocking import (

@@ -9,7 +9,8 @@ import pytest
 from unanimity import CoordinationService, DeadlockDetected, durable
 from waiting import until
 from workflow_journals import on_journal as on_journal
-from workflow_journals import shows
+from workflow_journals import quick_suspension as quick_suspension
+from workflow_journals import shows, until_suspended
 
 QUICK = {"recovery": {"recovery_interval_seconds": 0.02}}
 
@@ -135,7 +136,7 @@ async def test_a_cycle_that_a_timer_or_a_message_may_end_is_reported(caplog, als
     "who", [pytest.param("shipment", marks=pytest.mark.long), "parent", "order"]
 )
 async def test_a_cycle_past_the_pivots_is_logged_and_ends_with_a_higher_limit(
-    tmp_path, caplog, who
+    tmp_path, caplog, who, quick_suspension
 ):
     @durable.step(pivot=True)
     async def ship() -> None: ...
@@ -183,6 +184,8 @@ async def test_a_cycle_past_the_pivots_is_logged_and_ends_with_a_higher_limit(
             runs = await start_together(service, parent)
         await until(lambda: "each other's slots" in caplog.text, seconds=30)
         assert "raise the queue's limit" in caplog.text
+        if who == "order":
+            await until_suspended(service, "older", "younger")
         await is_listed(service, "tenants", "older", "younger")
     async with release(3)[1] as service:
         assert [await service.get_workflow(it.id).result(30) for it in runs] == ["labelled"] * 2

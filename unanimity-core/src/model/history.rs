@@ -21,6 +21,8 @@ use super::value::{Text, Value};
 pub const HISTORY_VERSION: u32 = 2;
 /// The version for remote starts, whose arguments and options earlier releases would misread.
 pub const HISTORY_VERSION_REMOTE: u32 = 3;
+/// The version for reruns, whose reused calls earlier releases would make or compensate.
+pub const HISTORY_VERSION_RERUN: u32 = 4;
 
 /// Identifies a call within its run. Numbers increase in the order in which calls are scheduled.
 pub type CallNumber = u32;
@@ -157,6 +159,35 @@ pub struct Scheduled {
     /// Whether the pivot had succeeded, so that this call must succeed too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_after_pivot: bool,
+    /// In a rerun: its relation to a call of the original.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Box<Origin>>,
+}
+
+/// The parts of an idempotency key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Key {
+    /// The run that first made the call.
+    pub run: CoordinationId,
+    /// Its generation.
+    pub generation: u64,
+    /// The position of the call.
+    pub path: Text,
+}
+
+/// How a call of a rerun relates to the original.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    /// The position of the original's call in the inheritance. `None` if the call was rejected.
+    pub index: Option<usize>,
+    /// The idempotency key, unless the call has a new one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<Key>,
+    /// Whether the call is never attempted or compensated, because its outcome is known.
+    pub is_reused: bool,
+    /// Whether its arguments differ from the original's.
+    pub is_changed: bool,
 }
 
 /// Why a call or a run was ended from outside, unless an operator or its caller has ended it.

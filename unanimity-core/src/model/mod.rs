@@ -13,6 +13,7 @@ pub mod queue;
 pub mod record;
 pub mod request;
 mod request_form;
+pub mod rerun;
 pub mod resource;
 pub mod run;
 pub mod schedule;

@@ -42,6 +42,9 @@ pub const LABELS_KEY: &str = "unanimity.labels";
 /// The `metadata` key for the [`RunOptions`] of a workflow run, as JSON.
 pub const OPTIONS_KEY: &str = "unanimity.options";
 
+/// The `metadata` key for the [`super::rerun::Inheritance`] of a rerun.
+pub const RERUN_KEY: &str = "unanimity.rerun";
+
 /// The `metadata` key for the number of the call that started a child with a chosen id.
 pub const CALL_KEY: &str = "unanimity.call";
 

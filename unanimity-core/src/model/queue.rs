@@ -44,6 +44,46 @@ pub struct Limits {
     pub max_per_process: Option<usize>,
 }
 
+impl Limits {
+    /// These limits, and those of `other` where these have none.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            max_running: self.max_running.or(other.max_running),
+            max_per_key: self.max_per_key.or(other.max_per_key),
+            rate: self.rate.or(other.rate),
+            max_per_process: self.max_per_process.or(other.max_per_process),
+        }
+    }
+}
+
+/// What an operator can do to a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    /// No run begins and no attempt starts. Runs that have begun continue.
+    Pause,
+    /// Ends a pause.
+    Resume,
+    /// Replaces these limits, whatever the code declares. Earlier overrides of others stay.
+    Override(Limits),
+    /// Returns to the declared limits.
+    ClearOverride,
+}
+
+/// A change that an operator has made.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Control {
+    /// The change.
+    pub change: Change,
+    /// Who made it.
+    pub by: String,
+    /// Why. It may be empty.
+    pub reason: String,
+    /// When it was sent.
+    pub at: Timestamp,
+}
+
 /// A workflow, as the code of one instance defines it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
@@ -54,7 +94,7 @@ pub struct Signature {
     pub required: Vec<Text>,
 }
 
-/// What an instance tells a queue (its limits), or the registry of workers (the other fields).
+/// What an instance tells a queue (its limits, or controls), or the registry of workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
     /// The limits.
@@ -66,6 +106,9 @@ pub struct Declaration {
     /// Whether it only finishes its running steps.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_closing: bool,
+    /// An operator's changes to a queue, oldest first. If there are any, the other fields are empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub controls: Vec<Control>,
 }
 
 impl From<Limits> for Declaration {
@@ -75,10 +118,11 @@ impl From<Limits> for Declaration {
 }
 
 impl Declaration {
-    /// An upper bound on the JSON length of the workflows.
+    /// An upper bound on the JSON length of the workflows and the controls.
     pub fn json_size_bound(&self) -> usize {
         let names = self.workflows.iter().flat_map(|it| it.required.iter().chain([&it.name]));
-        names.map(|name| 6 * name.len() + 32).sum()
+        let controls = self.controls.iter().map(|it| 6 * (it.by.len() + it.reason.len()) + 256);
+        names.map(|name| 6 * name.len() + 32).chain(controls).sum()
     }
 }
 
@@ -268,6 +312,9 @@ pub struct QueueLoad {
     pub waiting: usize,
     /// The tickets that count for `max_running`.
     pub running: usize,
-    /// The lowest of the declared limits.
+    /// The limits that apply: those of an override, or else the lowest of the declared ones.
     pub limits: Limits,
+    /// The pause and the override that apply. A description has the recent changes instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub controls: Vec<Control>,
 }

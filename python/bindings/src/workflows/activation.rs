@@ -8,7 +8,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
 use unanimity::model::history::{CallKind, Target};
-use unanimity::model::notes::{OPTIONS_KEY, WORKFLOW_KEY};
+use unanimity::model::notes::{OPTIONS_KEY, RERUN_KEY, WORKFLOW_KEY};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::{Text, Value};
 use unanimity::participants::workflows::DrivenRun;
@@ -151,6 +151,13 @@ impl Activation {
     #[getter]
     fn options(&self) -> Option<&str> {
         self.run.request.metadata.get(OPTIONS_KEY)?.as_text()
+    }
+
+    /// For a rerun: the fields of its inheritance that the function needs.
+    fn origin(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let Some(all) = self.run.request.metadata.get(RERUN_KEY) else { return Ok(None) };
+        let field = |name: &str| (name.into(), all.get(name).cloned().unwrap_or_default());
+        from_value(py, &Value::Map(["arguments", "seed", "taken_ids"].map(field).into())).map(Some)
     }
 
     fn jobs<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {

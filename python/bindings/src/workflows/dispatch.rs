@@ -80,6 +80,14 @@ fn position_in_queue(py: Python<'_>, text: &str, run_id: &str) -> PyResult<Optio
     Ok(py.detach(|| dispatch::position_in_queue(&log, &run)))
 }
 
+/// Describes the queue in the result of `read_run`, as JSON.
+#[pyfunction]
+fn queue_in(py: Python<'_>, text: &str) -> PyResult<String> {
+    let (batches, messages) = records_of(text)?;
+    let log = RunLog { batches, messages, ..RunLog::default() };
+    py.detach(|| serde_json::to_string(&dispatch::load_of_queue(&log))).map_err(json_error)
+}
+
 /// Describes the schedule in the result of `read_run`, as JSON. None if it was deleted.
 #[pyfunction]
 fn schedule_in(text: &str) -> PyResult<Option<String>> {
@@ -138,6 +146,7 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(schedule_arguments, module)?)?;
     module.add_function(wrap_pyfunction!(position_in_queue, module)?)?;
     module.add_function(wrap_pyfunction!(request_of_runs, module)?)?;
+    module.add_function(wrap_pyfunction!(queue_in, module)?)?;
     module.add_function(wrap_pyfunction!(queue_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_id, module)?)?;
     module.add_function(wrap_pyfunction!(schedule_in, module)?)

@@ -200,6 +200,11 @@ impl RecordedCall {
     }
 
     #[getter]
+    fn is_reused(&self) -> bool {
+        self.call().scheduled.origin.as_ref().is_some_and(|it| it.is_reused && it.index.is_some())
+    }
+
+    #[getter]
     fn started_at(&self) -> i64 {
         self.call().scheduled.at.0
     }
@@ -306,6 +311,7 @@ fn entry_of(entry: &Bound<'_, PyTuple>) -> PyResult<Entry> {
             undoing: Some(item(6)?).filter(|it| !it.is_none()).map(stored).transpose()?,
             undoes: item(7)?.extract()?,
             is_after_pivot: item(8)?.extract()?,
+            origin: None,
         }),
         "failed" => Entry::AttemptFailed {
             call: item(2)?.extract()?,

@@ -3,13 +3,15 @@
 //! `worker` passes the machine's requests to the event loop, and `activation` and `task` are those
 //! requests as Python objects. `history` shows a run's history, `values` converts outcomes and
 //! messages, and `queries` has the engine's methods for runs. `dispatch` converts queues and
-//! schedules, `stalls` finds runs that wait for each other, and `streams` converts published values.
+//! schedules, `stalls` finds runs that wait for each other, `reruns` plans reruns, and `streams`
+//! converts published values.
 
 mod activation;
 mod dispatch;
 mod history;
 mod plain;
 mod queries;
+mod reruns;
 mod stalls;
 mod streams;
 mod task;
@@ -31,6 +33,7 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<queries::Runs>()?;
     module.add_class::<task::Task>()?;
     dispatch::register(module)?;
+    reruns::register(module)?;
     module.add_function(wrap_pyfunction!(stalls::slot_stalls, module)?)?;
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
     module.add("DRAFT_KEY", unanimity::model::notes::DRAFT_KEY)?;

@@ -10,9 +10,10 @@ use pyo3::types::PyDict;
 use unanimity::engine::RunsAtRest;
 use unanimity::journal::runs::{RunFilter, RunSupport};
 use unanimity::journal::{StoredCoordination, Texts};
-use unanimity::model::dispatcher::schedule_id;
-use unanimity::model::ids::{CoordinationId, StoreName};
+use unanimity::model::dispatcher::{queue_id, schedule_id};
+use unanimity::model::ids::{CoordinationId, InstanceId, StoreName};
 use unanimity::model::outcome::Decision;
+use unanimity::model::queue::Declaration;
 use unanimity::model::run::{MessageBody, RunLog, RunState};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Text;
@@ -166,6 +167,22 @@ impl Runs {
     ) -> PyResult<()> {
         let body = MessageBody::Schedule(command_of(command)?);
         self.send_body(command.py(), (schedule_id(name).as_str(), Text::default()), body, future)
+    }
+
+    /// Sends an operator's change, given as JSON, to a queue.
+    fn control_queue(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        control: &str,
+        future: Py<PyAny>,
+    ) -> PyResult<()> {
+        let controls = vec![serde_json::from_str(control).map_err(json_error)?];
+        let body = MessageBody::Declare(
+            InstanceId::nobody(),
+            Declaration { controls, ..Declaration::default() },
+        );
+        self.send_body(py, (queue_id(name).as_str(), Text::default()), body, future)
     }
 
     fn run_schedule_now(&self, py: Python<'_>, name: &str, future: Py<PyAny>) -> PyResult<()> {

@@ -89,9 +89,18 @@ impl Task {
         Ok(self.task.is_last(&*policy_of(policy)?, is_outage))
     }
 
+    /// The run, the path and the generation that make up the idempotency key.
     #[getter]
-    fn generation(&self) -> u64 {
-        self.task.generation
+    fn key(&self) -> (&str, &str, u64) {
+        match &self.task.key {
+            Some(key) => (key.run.as_str(), &key.path, key.generation),
+            None => (self.run_id(), self.path(), self.task.generation),
+        }
+    }
+
+    /// For a child in a rerun: what it inherits.
+    fn inheritance(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        self.task.inheritance.as_ref().map(|it| from_value(py, it)).transpose()
     }
 
     #[getter]

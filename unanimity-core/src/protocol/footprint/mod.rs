@@ -31,7 +31,7 @@ use crate::model::notes::{
 };
 use crate::model::operation::Operation;
 use crate::model::outcome::{Outcome, StoreSummary};
-use crate::model::queue::{Notice, QueueEntry};
+use crate::model::queue::{Control, Declaration, Notice, QueueEntry};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, HOP_KEY};
 use crate::model::run::{Message, MessageBody, RunStatus};
@@ -276,7 +276,9 @@ impl<'a> Footprint<'a> {
                 path: _,
                 undoes: _,
                 is_after_pivot: _,
+                origin,
             }) => {
+                self.ids.extend(origin.iter().flat_map(|it| &it.key).map(|it| it.run.as_str()));
                 undoing.iter().chain([arguments]).for_each(|it| self.stored(it, history));
                 let Target {
                     id,
@@ -333,11 +335,9 @@ impl<'a> Footprint<'a> {
                         successor.into_iter().chain([&ticket.0]).map(CoordinationId::as_str),
                     );
                 }
+                QueueEntry::Declared(all) => all.iter().for_each(|(_, it)| self.declaration(it)),
                 // A key is stored as a digest.
-                QueueEntry::Served(_)
-                | QueueEntry::Start(_, _)
-                | QueueEntry::Declared(_)
-                | QueueEntry::Notified => {}
+                QueueEntry::Served(_) | QueueEntry::Start(_, _) | QueueEntry::Notified => {}
             },
             Entry::Schedule(state) => self.schedule(state),
             Entry::Started { version: _, converted: _, next_call: _, options: _, stores: _ }
@@ -395,7 +395,15 @@ impl<'a> Footprint<'a> {
                 ScheduleCommand::RunEnded(run) => self.ids.push(run.as_str()),
                 ScheduleCommand::Pause | ScheduleCommand::Resume | ScheduleCommand::Delete => {}
             },
-            MessageBody::Declare(_, _) | MessageBody::Compact => {}
+            MessageBody::Declare(_, declaration) => self.declaration(declaration),
+            MessageBody::Compact => {}
+        }
+    }
+
+    fn declaration(&mut self, declaration: &'a Declaration) {
+        let Declaration { controls, limits: _, workflows: _, is_closing: _ } = declaration;
+        for Control { reason, by: _, change: _, at: _ } in controls {
+            self.texts.push(reason);
         }
     }
 

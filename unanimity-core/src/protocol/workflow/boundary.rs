@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use super::dispatch::Roster;
 use super::history::History;
-use crate::model::history::{CallNumber, Completion, Entry, Target};
+use crate::model::history::{CallNumber, Completion, Entry, Key, Target};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::request::CoordinationRequest;
@@ -274,6 +274,10 @@ pub struct Task {
     pub is_rated: bool,
     /// For a transaction or a child: the stores that it must not change, each with the reason.
     pub other_stores: Vec<(StoreName, String)>,
+    /// In a rerun: the idempotency key, if it is that of the original's call.
+    pub key: Option<Key>,
+    /// In a rerun: what a child inherits, for its request.
+    pub inheritance: Option<Value>,
 }
 
 /// What a compensation needs to know about its call, besides the arguments.

@@ -137,6 +137,7 @@ impl Workflow {
     }
 
     fn schedule(&mut self, now: Timestamp, new: NewCall) {
+        let (origin, outcome) = self.inherit(&new).unzip();
         let NewCall { path, policy, arguments, undoing } = new;
         let call = self.history.next_call;
         let scheduled = Scheduled {
@@ -148,6 +149,7 @@ impl Workflow {
             undoing: undoing.map(|operations| self.store(&operations)),
             undoes: None,
             is_after_pivot: self.history.is_past_pivot,
+            origin: origin.map(Box::new),
         };
         self.note(Entry::Scheduled(scheduled));
         if policy.queue.is_some() {
@@ -155,6 +157,9 @@ impl Workflow {
         }
         self.policies.insert(call, policy);
         self.open.insert(call, OpenCall { arguments: Some(arguments), ..OpenCall::default() });
+        if let Some(outcome) = outcome.flatten() {
+            self.reuse(self.run_time(now), call, outcome);
+        }
     }
 
     fn schedule_compensation(&mut self, now: Timestamp) {
@@ -178,6 +183,7 @@ impl Workflow {
                 undoing: None,
                 undoes: self.execution.to_undo.pop_front(),
                 is_after_pivot: false,
+                origin: None,
             };
             self.note(Entry::Scheduled(scheduled));
             return self
@@ -304,6 +310,7 @@ impl Workflow {
     fn task(&self, call: CallNumber, purpose: Purpose) -> Option<Task> {
         let (recorded, open) = (self.history.calls.get(&call)?, self.open.get(call)?);
         let scheduled = &recorded.scheduled;
+        let original = self.history.calls.get(&scheduled.undoes.unwrap_or(call))?;
         let mut task = Task {
             call,
             id: scheduled
@@ -322,6 +329,8 @@ impl Workflow {
             generation: self.history.generation_number(),
             is_rated: self.history.tickets.stage_of(Holder::Call(call)) == Some(Stage::Granted),
             other_stores: Vec::new(),
+            key: original.scheduled.origin.as_ref().and_then(|it| it.key.clone()),
+            inheritance: None,
         };
         if purpose == Purpose::Isolate {
             task.crashes = recorded.attempts.crashes_of(&self.policy_of(scheduled).code);
@@ -341,7 +350,7 @@ impl Workflow {
             }
         }
         let values = &self.history.values;
-        let original = self.history.calls.get(&scheduled.undoes.unwrap_or(call))?;
+        task.inheritance = self.inheritance_of(scheduled).ok()?;
         let stored = || values.get(&original.scheduled.arguments).map(Arc::new);
         task.arguments = open.arguments.clone().or_else(stored)?;
         if open.is_compensation {

@@ -126,6 +126,8 @@ impl Workflow {
             generation: self.history.generation_number(),
             is_rated: false,
             other_stores: Vec::new(),
+            key: None,
+            inheritance: None,
         }
     }
 

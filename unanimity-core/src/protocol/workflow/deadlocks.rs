@@ -215,6 +215,9 @@ impl Examination {
                 Waits::All(limits.collect())
             }
             Node::Slots(_, Limit::Processes(_)) if is_strict => Waits::Nothing,
+            Node::Slots(_, limit) if is_strict && queue.overridden.contains(limit) => {
+                Waits::Nothing
+            }
             Node::Slots(_, limit) => {
                 let end =
                     if matches!(limit, Limit::Key(_)) { Stage::Released } else { Stage::Paused };

@@ -126,6 +126,9 @@ pub(super) struct Execution {
     pub(super) to_undo: VecDeque<CallNumber>,
     /// Whether all remaining compensations have been queued.
     pub(super) is_undoing_all: bool,
+    /// In a rerun: the position in its script, and the time for the next activation.
+    pub(super) cue: Option<usize>,
+    pub(super) cue_time: Option<Timestamp>,
 }
 
 impl Execution {
@@ -160,7 +163,8 @@ impl Workflow {
         };
         self.set_function(rule, function);
         self.activations += 1;
-        let activation = Activation { now: self.run_time(now), jobs };
+        let now = self.execution.cue_time.take().unwrap_or_else(|| self.run_time(now));
+        let activation = Activation { now, jobs };
         Effect::Run(RunEffect::Activate(self.activations, activation))
     }
 
@@ -204,7 +208,8 @@ impl Workflow {
 
     /// When the function must begin or continue, unless it is waiting for a slot.
     pub(super) fn timer(&self) -> Option<Timestamp> {
-        let timer = self.function.timer().or_else(|| self.start_time());
+        let timer = self.function.timer().filter(|_| !self.follows_script());
+        let timer = timer.or_else(|| self.start_time());
         let is_waiting = || {
             self.history.tickets.is_waiting(Holder::Resumption)
                 || self.slots.reservations.is_waiting(Holder::Run)
@@ -245,10 +250,10 @@ impl Workflow {
     /// Activates an idle function, if it has something to receive.
     fn deliver(&mut self, now: Timestamp, effects: &mut Effects) {
         // No timer may fire before the results that preceded it are known.
-        if self.open.has(Group::Uncertain) {
+        if self.open.has(Group::Uncertain) || self.follow_script(now, effects) {
             return;
         }
-        let mut fires_timers = self.is_timer_due(now);
+        let mut fires_timers = self.is_timer_due(now) && !self.is_resuming();
         if let Some(Wait { timer: Some(timer), topics, .. }) = self.function.wait()
             && fires_timers
             && !topics.is_empty()

@@ -14,7 +14,7 @@ use super::tickets::Tickets;
 use super::values::{Values, weight};
 use crate::model::history::{
     CallKind, CallNumber, Cause, Completion, Entry, Event, FUNCTION, Generation,
-    HISTORY_VERSION_REMOTE, Scheduled, StoreIdentities, Stored,
+    HISTORY_VERSION_RERUN, Scheduled, StoreIdentities, Stored,
 };
 use crate::model::ids::CoordinationId;
 use crate::model::queue::RunOptions;
@@ -45,9 +45,15 @@ impl Call {
         matches!(self.completed, Some((_, Completion::Returned(_))))
     }
 
-    /// Whether the call has ended, and may have changed something.
+    /// Whether a rerun took the outcome from its original, without making the call.
+    pub fn is_reused(&self) -> bool {
+        self.scheduled.origin.as_ref().is_some_and(|it| it.is_reused)
+    }
+
+    /// Whether the call has ended, and may have changed something in this run.
     pub(super) fn has_effect(&self) -> bool {
         match &self.completed {
+            _ if self.is_reused() => false,
             Some((_, Completion::Returned(_))) => true,
             None | Some((_, Completion::Raised { had_no_effect: true, .. })) => false,
             Some((_, stopped)) if stopped.cause() == Some(Cause::Withdrawn) => false,
@@ -76,13 +82,15 @@ pub struct History {
     pub(super) inbox: Vec<Arc<Message>>,
     /// The first message with each id, for the kinds that the function receives.
     first_messages: BTreeMap<Text, Arc<Message>>,
-    delivered_messages: BTreeSet<Text>,
+    pub(super) delivered_messages: BTreeSet<Text>,
     /// The number of inbox messages whose commands have been handled.
     pub(super) handled: usize,
     /// Why the run was aborted.
     pub abort_reason: Option<String>,
     abort_cause: Option<Cause>,
     by_path: BTreeMap<Text, CallNumber>,
+    /// In a rerun: the call that stands for each call of the original.
+    pub(super) by_origin: BTreeMap<usize, CallNumber>,
     pub(super) next_call: CallNumber,
     /// Whether a pivot has succeeded.
     pub(super) is_past_pivot: bool,
@@ -133,7 +141,7 @@ impl History {
 
     /// Whether a newer release wrote this history, so that replaying it might give other results.
     pub fn is_too_new(&self) -> bool {
-        self.version.is_some_and(|version| version > HISTORY_VERSION_REMOTE)
+        self.version.is_some_and(|version| version > HISTORY_VERSION_RERUN)
     }
 
     /// The outcome of the run, if it was aborted.
@@ -273,6 +281,7 @@ impl History {
             }
             None => drop(self.by_path.insert(scheduled.path.clone(), number)),
         }
+        self.by_origin.extend(scheduled.origin.as_ref().and_then(|it| Some((it.index?, number))));
         self.calls.entry(number).or_insert_with(|| Call {
             scheduled: scheduled.clone(),
             attempts: Attempts::first(),

@@ -187,9 +187,11 @@ impl Workflow {
     /// Continues a run that had no history, with the entries for an earlier release's records.
     pub(super) fn converted(&mut self, mut entries: Vec<Entry>, next_call: CallNumber) {
         let converted = entries.len();
-        entries.push(Entry::started(HISTORY_VERSION, converted, next_call));
+        let version = if self.heir.is_some() { self.history_version() } else { HISTORY_VERSION };
+        entries.push(Entry::started(version, converted, next_call));
         self.history = Arc::new(History::from_entries(entries.iter(), &self.history.inbox));
         self.writes.entries = entries;
+        self.begin_rerun();
         self.set_function(Rule::Prepared, Function::Absent);
         if let Some(reason) = self.reads.abort_reason.take() {
             self.note(Entry::Aborted { reason, cause: None });

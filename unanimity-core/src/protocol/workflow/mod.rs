@@ -12,7 +12,8 @@
 //! process cannot execute. `streams` publishes values, and `generations` continues the run as new.
 //! `crashes` parks a function that crashes its process, `growth` limits the history, and `stores`
 //! binds the run to its stores. `dispatch` has the machines of queues and schedules, and
-//! `deadlocks` finds runs that wait for each other's slots. `rules` has the transition tables.
+//! `deadlocks` finds runs that wait for each other's slots. `rerun` reuses the results of a
+//! finished run. `rules` has the transition tables.
 //!
 //! Every input changes the state, and [`Workflow::advance`] then derives the effects from the state
 //! alone. A resumed run therefore takes the same path as a new one.
@@ -43,6 +44,7 @@ mod history;
 mod inbox;
 mod open;
 mod pivots;
+mod rerun;
 mod roles;
 pub mod rules;
 mod slots;
@@ -64,6 +66,7 @@ pub use capacity::{Capacity, Reserver};
 pub use deadlocks::{Examination, Findings, Need, Outline, SlotDeadlock, Stall};
 pub use failures::{FailedAttempt, Failures};
 pub use history::{Call, History};
+pub use rerun::{Original, children_of, plan};
 pub use roles::Role;
 pub use status::{NEEDS_CODE, running_outcome};
 pub use streams::{Streams, published_in};
@@ -78,6 +81,7 @@ use self::function::{Execution, Function, PendingJob};
 use self::growth::Growth;
 use self::inbox::Reads;
 use self::open::{Group, OpenCalls};
+use self::rerun::Heir;
 use self::rules::function::Rule;
 use self::rules::lifecycle::{Rule as Lifecycle, State as Phase};
 use self::slots::Slots;
@@ -87,7 +91,8 @@ use super::lifecycle::began_at;
 use super::{Assignment, Effect, Header, Input, Machine, ProtocolError, View};
 use crate::model::event::CoordinationEvent;
 use crate::model::history::{
-    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, StoreIdentities, Stored,
+    CallNumber, Entry, HISTORY_VERSION, HISTORY_VERSION_REMOTE, HISTORY_VERSION_RERUN,
+    StoreIdentities, Stored,
 };
 use crate::model::ids::InstanceId;
 use crate::model::outcome::Outcome;
@@ -221,6 +226,8 @@ pub struct Workflow {
     role: Role,
     /// The stores of this service.
     stores: StoreIdentities,
+    /// What a rerun inherits.
+    heir: Option<Arc<Heir>>,
 
     history: Arc<History>,
     growth: Growth,
@@ -284,6 +291,7 @@ impl Workflow {
             suspension: Suspension::Never,
             role: Role::Executor,
             stores: Vec::new(),
+            heir: None,
             history: Arc::default(),
             growth: Growth::default(),
             writes: Writes::default(),
@@ -398,9 +406,10 @@ impl Workflow {
             return effects;
         }
         self.apply(Lifecycle::Begin);
-        let version = if self.options.is_remote { HISTORY_VERSION_REMOTE } else { HISTORY_VERSION };
+        let version = self.history_version();
         let stores = if self.has_code() { self.stores.clone() } else { Vec::new() };
         self.note(Entry::Started { version, converted: 0, next_call: 0, options: None, stores });
+        self.begin_rerun();
         if is_deferred {
             if self.options.succession.is_some() {
                 self.start = Start::Queuing(now + SUCCESSION_WAIT);
@@ -414,6 +423,15 @@ impl Workflow {
         }
         effects.push(self.activate(Rule::Call, now, vec![Job::Start]));
         effects
+    }
+
+    /// The oldest version of the format that can hold this run.
+    fn history_version(&self) -> u32 {
+        match (&self.heir, self.options.is_remote) {
+            (Some(_), _) => HISTORY_VERSION_RERUN,
+            (None, true) => HISTORY_VERSION_REMOTE,
+            (None, false) => HISTORY_VERSION,
+        }
     }
 
     /// Tells the caller that the run has started.

@@ -60,7 +60,8 @@ impl Workflow {
         if has_key || name(&options) != name(&self.options) {
             self.advance_ticket(Holder::Run, Stage::Released);
         }
-        let (version, options) = (HISTORY_VERSION_REMOTE, Some(options));
+        let (version, options) =
+            (HISTORY_VERSION_REMOTE.max(self.history_version()), Some(options));
         let stores = Vec::new();
         self.note(Entry::Started { version, converted: 0, next_call: 0, options, stores });
         self.set_function(Rule::Prepared, Function::Absent);

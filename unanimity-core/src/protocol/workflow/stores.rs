@@ -51,7 +51,7 @@ impl Workflow {
         }
     }
 
-    fn binding(&self, stores: StoreIdentities) -> Entry {
+    pub(super) fn binding(&self, stores: StoreIdentities) -> Entry {
         let version = self.history.version.unwrap_or(HISTORY_VERSION);
         let options = self.history.options.clone();
         Entry::Started { version, converted: 0, next_call: 0, options, stores }

@@ -38,6 +38,11 @@ impl Streams {
         self.values.iter().map(|(value, _)| &**value)
     }
 
+    /// The values that earlier generations have published, in order.
+    pub(super) fn carried(&self) -> impl Iterator<Item = &Publication> {
+        self.values.iter().filter(|(_, is_carried)| *is_carried).map(|(value, _)| &**value)
+    }
+
     pub(super) fn push(&mut self, value: &Arc<Publication>, is_carried: bool) {
         let length = self.lengths.entry(value.stream.clone()).or_default();
         if value.position > *length {
@@ -85,7 +90,7 @@ impl Streams {
 pub fn published_in<'a>(log: &'a RunLog, stream: &str) -> Vec<&'a Publication> {
     // Carried values count only at the start. Later ones are from an interrupted continuation.
     let first = log.summary.status.kept.first_batch;
-    let mut is_start = first > 0 && first + log.batches.len() as u64 == log.summary.batches;
+    let mut is_start = first + log.batches.len() as u64 == log.summary.batches;
     let values = log.batches.iter().flat_map(|batch| batch.iter()).filter_map(|entry| {
         is_start &= !matches!(entry, Entry::Continued(_));
         match entry {

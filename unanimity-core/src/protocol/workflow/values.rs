@@ -351,7 +351,7 @@ pub(super) fn weight(value: &Value) -> usize {
     usize::MAX - left
 }
 
-fn digest(value: &Value) -> Digest {
+pub(super) fn digest(value: &Value) -> Digest {
     match value {
         Value::List(_) | Value::Map(_) => items(value)
             .fold(empty_digest(value), |running, (key, item)| with_item(&running, key, item)),

@@ -3,13 +3,15 @@
 //! A dispatcher is stored like a workflow run. It has one owner at a time, any instance can send it
 //! a message, and it is suspended while it has nothing to do. This file reads its inbox, records
 //! its decisions and sends them. `queue` and `schedule` make the decisions, and `registry` knows
-//! which processes can act on them. `watchdog` detects a frozen owner.
+//! which processes can act on them. `controls` has the changes of operators, and `watchdog`
+//! detects a frozen owner.
 //!
 //! Invariants: a decision is sent only after the journal has accepted its record from this owner,
 //! and is sent until it has arrived. It needs no sync, because nothing leaves the journal before a
 //! later record of the receiving run is on disk. A decision that is due at some time follows all
 //! messages that were sent before that time.
 
+mod controls;
 mod lanes;
 mod latest;
 mod occupancy;
@@ -22,7 +24,7 @@ mod timetable;
 mod watchdog;
 
 pub(super) use occupancy::{Limit, Occupancy};
-pub use queue::position_in_queue;
+pub use queue::{load_of_queue, position_in_queue};
 pub use registry::Roster;
 pub use schedule::{Schedule, run_of_schedule};
 pub use timetable::Timetable;

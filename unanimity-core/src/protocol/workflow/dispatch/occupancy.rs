@@ -28,6 +28,8 @@ pub(in super::super) struct Occupancy {
     waiting: BTreeMap<TicketId, Vec<Limit>>,
     /// The holders of each limit that is reached, unless one of them is being replaced.
     pub(in super::super) full: BTreeMap<Limit, Vec<TicketId>>,
+    /// Those that are reached only until an operator clears an override.
+    pub(in super::super) overridden: BTreeSet<Limit>,
 }
 
 impl Occupancy {
@@ -65,7 +67,11 @@ impl Occupancy {
                 Limit::Key(_) => limits.max_per_key.is_some_and(|it| holders.len() >= it),
                 Limit::Processes(workflow) => !queue.has_capacity(workflow, roster),
             };
-            !replaced.contains(limit) && queue.declared_limits().all(is_reached)
+            if !queue.declared_limits().all(is_reached) {
+                this.overridden.insert(limit.clone());
+            }
+            let mut current = queue.declared_limits().map(|it| queue.controls.limits().or(*it));
+            !replaced.contains(limit) && current.all(|it| is_reached(&it))
         });
         this
     }

@@ -1,7 +1,8 @@
 //! The rules of a queue: which tickets get slots, and which runs supersede others.
 //!
-//! Invariants: a grant never exceeds the lowest declared limit, and is made only while the
-//! processes with its workflow have capacity, so that it does not lie idle. A slot is freed only
+//! Invariants: a grant never exceeds an operator's override, or else the lowest declared limit, and
+//! is made only while the processes with its workflow have capacity, so that it does not lie idle.
+//! During a pause, only runs that have begun get slots. A slot is freed only
 //! when its run has released it or is sealed, never by a timeout. A start counts against a rate
 //! limit from its grant until one window after its report, so a late start cannot crowd a window. A
 //! run is superseded only by one that was started later.
@@ -11,13 +12,15 @@ use std::sync::Arc;
 
 use super::super::boundary::{Outgoing, Sent};
 use super::super::rules::ticket::{Rule, State};
+use super::controls::Controls;
 use super::lanes::{Class, Lanes};
 use super::latest::LatestRuns;
 use super::{Roster, Rules, restored};
 use crate::model::history::Entry;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::queue::{
-    Claim, Limits, Member, Notice, QueueEntry, QueueLoad, Rate, Report, Stage, TicketId,
+    Claim, Declaration, Limits, Member, Notice, QueueEntry, QueueLoad, Rate, Report, Stage,
+    TicketId,
 };
 use crate::model::run::{CANCEL_ID, Message, MessageBody, RunLog, RunState, RunStatus};
 use crate::model::time::Timestamp;
@@ -38,6 +41,7 @@ pub(super) struct Queue {
     arrivals: u64,
     declarations: Vec<(InstanceId, Limits)>,
     has_new_declaration: bool,
+    pub(super) controls: Controls,
     /// The recent starts in order, and the number of all starts.
     starts: VecDeque<Timestamp>,
     start_count: u64,
@@ -60,8 +64,23 @@ fn state_of(member: Option<&Member>) -> State {
     }
 }
 
-fn declared<'a>(all: impl IntoIterator<Item = &'a (InstanceId, Limits)>) -> QueueEntry {
-    QueueEntry::Declared(all.into_iter().map(|(id, it)| (id.clone(), (*it).into())).collect())
+/// The entry with all declarations. Earlier releases take that of the controls for an empty one.
+fn declared<'a>(
+    all: impl IntoIterator<Item = &'a (InstanceId, Limits)>,
+    Controls(controls): &Controls,
+) -> QueueEntry {
+    let mut all: Vec<_> = all.into_iter().map(|(id, it)| (id.clone(), (*it).into())).collect();
+    if !controls.is_empty() {
+        let declaration = Declaration { controls: controls.clone(), ..Declaration::default() };
+        all.push((InstanceId::nobody(), declaration));
+    }
+    QueueEntry::Declared(all)
+}
+
+/// The load of the queue with these records, including its unread messages, and all its controls.
+pub fn load_of_queue(log: &RunLog) -> QueueLoad {
+    let queue = restored::<Queue>(log);
+    QueueLoad { controls: queue.controls.0.clone(), ..queue.current_load() }
 }
 
 /// The position at which a run waits in the queue with these records, starting at 1. It assumes
@@ -115,8 +134,10 @@ impl Queue {
                 self.starts.drain(..expired.min(self.starts.len().saturating_sub(needed)));
             }
             QueueEntry::Declared(declarations) => {
-                self.declarations =
-                    declarations.iter().map(|(id, it)| (id.clone(), it.limits)).collect();
+                let limits = declarations.iter().filter(|(_, it)| it.controls.is_empty());
+                self.declarations = limits.map(|(id, it)| (id.clone(), it.limits)).collect();
+                self.controls.0 =
+                    declarations.iter().flat_map(|it| it.1.controls.clone()).collect();
                 self.lanes.set_max_per_key(self.lowest(|limits| limits.max_per_key));
             }
             QueueEntry::Start(..) | QueueEntry::Notified => {}
@@ -137,17 +158,19 @@ impl Queue {
     }
 
     fn lowest(&self, limit: impl Fn(&Limits) -> Option<usize>) -> Option<usize> {
-        self.declarations.iter().filter_map(|(_, limits)| limit(limits)).min()
+        limit(&self.controls.limits()).or_else(|| self.declared_limits().filter_map(&limit).min())
     }
 
     fn rates(&self) -> impl Iterator<Item = Rate> {
-        self.declarations.iter().filter_map(|(_, limits)| limits.rate)
+        let rate = self.controls.limits().rate;
+        let declared = self.declared_limits().filter_map(|limits| limits.rate);
+        declared.filter(move |_| rate.is_none()).chain(rate)
     }
 
     fn declare(&mut self, instance: &InstanceId, limits: Limits) {
         let new = (instance.clone(), limits);
         if !self.declarations.contains(&new) {
-            self.note(declared(self.declarations.iter().chain([&new])));
+            self.note(declared(self.declarations.iter().chain([&new]), &self.controls));
             self.has_new_declaration = true;
         }
     }
@@ -160,7 +183,7 @@ impl Queue {
             left.extend(self.declarations.last().cloned());
         }
         if left != self.declarations {
-            self.note(declared(&left));
+            self.note(declared(&left, &self.controls));
         }
     }
 
@@ -259,8 +282,12 @@ impl Queue {
         workflows.filter(|it| self.lanes.waiting > 0 && !it.is_empty() && !roster.has(it))
     }
 
-    /// When the rate limits allow the next start. `None` if a start must be reported first.
+    /// When the rate limits allow the next start. `None` during a pause, or if a start must be
+    /// reported first.
     fn next_start_at(&self) -> Option<Timestamp> {
+        if self.controls.is_paused() {
+            return None;
+        }
         self.rates().try_fold(Timestamp::default(), |earliest, rate| {
             let allowed = rate.starts.checked_sub(self.lanes.starting + 1)?;
             let blocking =
@@ -271,6 +298,19 @@ impl Queue {
                 }),
             )
         })
+    }
+
+    fn current_load(&self) -> QueueLoad {
+        let interval =
+            |rate: &Rate| rate.micros / i64::try_from(rate.starts.max(1)).unwrap_or(i64::MAX);
+        let limits = Limits {
+            max_running: self.lowest(|limits| limits.max_running),
+            max_per_key: self.lowest(|limits| limits.max_per_key),
+            rate: self.rates().max_by_key(interval),
+            max_per_process: self.lowest(|limits| limits.max_per_process),
+        };
+        let (waiting, running) = (self.lanes.waiting, self.lanes.running);
+        QueueLoad { waiting, running, limits, controls: self.controls.current() }
     }
 
     /// The message that tells a run the state of its ticket.
@@ -319,7 +359,14 @@ impl Rules for Queue {
             MessageBody::Report(report) => self.reported(time, report),
             // The ids of erased runs must not remain.
             MessageBody::Compact => self.latest = LatestRuns::default(),
-            MessageBody::Declare(instance, declared) => self.declare(instance, declared.limits),
+            MessageBody::Declare(instance, it) if it.controls.is_empty() => {
+                self.declare(instance, it.limits);
+            }
+            MessageBody::Declare(_, it) => {
+                for control in &it.controls {
+                    self.note(declared(&self.declarations, &self.controls.with(control.clone())));
+                }
+            }
             _ => {}
         }
     }
@@ -392,7 +439,7 @@ impl Rules for Queue {
     fn snapshot(&self) -> Vec<Entry> {
         let numbers = self.start_count - self.starts.len() as u64..;
         let starts = numbers.zip(&self.starts).map(|(number, at)| QueueEntry::Start(number, *at));
-        let declared = [declared(&self.declarations)].into_iter();
+        let declared = [declared(&self.declarations, &self.controls)].into_iter();
         let notified = self.is_notified.then_some(QueueEntry::Notified);
         let all = declared.chain(starts).chain(self.lanes.snapshot());
         let all = all.chain(self.latest.snapshot()).chain(notified);
@@ -432,15 +479,7 @@ impl Rules for Queue {
     }
 
     fn status(&self) -> RunStatus {
-        let interval =
-            |rate: &Rate| rate.micros / i64::try_from(rate.starts.max(1)).unwrap_or(i64::MAX);
-        let limits = Limits {
-            max_running: self.lowest(|limits| limits.max_running),
-            max_per_key: self.lowest(|limits| limits.max_per_key),
-            rate: self.rates().max_by_key(interval),
-            max_per_process: self.lowest(|limits| limits.max_per_process),
-        };
-        let load = QueueLoad { waiting: self.lanes.waiting, running: self.lanes.running, limits };
+        let load = self.current_load();
         RunStatus { state: RunState::Waiting, load: Some(Box::new(load)), ..RunStatus::default() }
     }
 }

@@ -1,0 +1,74 @@
+//! Plans reruns. An inheritance crosses the boundary in the form that a request's metadata has.
+
+use std::collections::BTreeMap;
+
+use pyo3::prelude::*;
+use unanimity::model::notes::RERUN_KEY;
+use unanimity::model::request::CoordinationRequest;
+use unanimity::model::rerun::{Inheritance, RESUMPTION_TOPIC};
+use unanimity::model::run::RunLog;
+use unanimity::model::time::Timestamp;
+use unanimity::model::value::Value;
+use unanimity::protocol::workflow::{self, Original};
+
+use super::history::records_of;
+use super::values::{json_error, lossy, recordable};
+use crate::convert::from_value;
+use crate::coordinator::checked_id;
+use crate::errors;
+
+/// The ids of the children in the result of `read_run`.
+#[pyfunction]
+fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<Vec<String>> {
+    let (batches, messages) = records_of(text)?;
+    let log = RunLog { batches, messages, ..RunLog::default() };
+    Ok(workflow::children_of(&checked_id(py, run_id)?, &log)
+        .iter()
+        .map(ToString::to_string)
+        .collect())
+}
+
+/// Plans the rerun of a finished run. `run` has its id, its incarnation and its own inheritance.
+#[pyfunction]
+fn plan_rerun(
+    run: (String, i64, Option<Bound<'_, PyAny>>),
+    text: &str,
+    error: &Bound<'_, PyAny>,
+    children: BTreeMap<String, Bound<'_, PyAny>>,
+    from_step: Option<&str>,
+) -> PyResult<Py<PyAny>> {
+    let (py, error, (id, incarnation, inherited)) = (error.py(), lossy(error)?, run);
+    let value_of = |it: &Bound<'_, PyAny>| recordable(it, "inheritance", usize::MAX);
+    let metadata =
+        inherited.map(|it| PyResult::Ok((RERUN_KEY.into(), value_of(&it)?))).transpose()?;
+    let (call, metadata) = (("rerun", Value::Null), metadata.into_iter().collect());
+    let request =
+        CoordinationRequest::of_run(checked_id(py, &id)?, call, metadata, Timestamp(incarnation));
+    let request = request.expect("the name is valid");
+    let children = children.iter().map(|(id, plan)| {
+        Ok((checked_id(py, id)?, Inheritance::from_value(&value_of(plan)?).map_err(json_error)?))
+    });
+    let children = children.collect::<PyResult<_>>()?;
+    let planned = py.detach(|| {
+        let (batches, messages) = serde_json::from_str(text).map_err(|it| it.to_string())?;
+        let log = RunLog { batches, messages, ..RunLog::default() };
+        let original = Original { request: &request, log: &log, error: &error };
+        let value = workflow::plan(original, children, from_step)?.to_value();
+        // A run that could not read it would never start.
+        let readable = value.and_then(|value| Inheritance::from_value(&value).map(|_| value));
+        readable
+            .map_err(|error| format!("its children or its values are nested too deeply ({error})"))
+    });
+    let value = planned.map_err(|problem| {
+        let message = format!("the run '{id}' cannot be run again: {problem}");
+        errors::exception(py, "InvalidRequest", &message, &[])
+    })?;
+    from_value(py, &value)
+}
+
+pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("RERUN_KEY", RERUN_KEY)?;
+    module.add("RESUMPTION_TOPIC", RESUMPTION_TOPIC)?;
+    module.add_function(wrap_pyfunction!(children_in, module)?)?;
+    module.add_function(wrap_pyfunction!(plan_rerun, module)?)
+}

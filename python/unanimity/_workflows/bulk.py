@@ -1,0 +1,260 @@
+"""Cancels, retries or reruns all runs that match a filter.
+
+The runs are counted first, and then read one page at a time. Invariants: each action is idempotent,
+so an interrupted call can be repeated. A run that starts after the count is left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from .._base.arguments import checked_text
+from .._base.formatting import count_of
+from .._base.times import utc_time
+from .._engine import RETRY_TOPIC
+from .._exceptions import InvalidRequest
+from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter
+from .reruns import find_link, finished_run, plan_of, rerun
+
+if TYPE_CHECKING:
+    from .runtime import Workflows
+
+__all__ = ["BulkResult", "Progress", "Selection", "cancel_all", "rerun_all", "retry_all"]
+
+_PAGE = 200
+# The runs that are changed concurrently, so that they share the journal's syncs.
+_CONCURRENCY = 32
+_ERRORS_MAX = 20
+_MICROSECOND = timedelta(microseconds=1)
+
+
+@dataclass(frozen=True)
+class BulkResult:
+    """What a bulk action has done so far, or would do.
+
+    `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
+    retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
+    the reasons for the first 20 of those, by run id.
+
+    Examples:
+        >>> service = memory_service(workflows=[])
+        >>> print(await service.cancel_workflows(state="queued", dry_run=True))
+        0 runs matched: 0 would be cancelled
+    """
+
+    action: str
+    is_dry_run: bool
+    matched: int
+    changed: int = 0
+    skipped: int = 0
+    failed: int = 0
+    errors: dict[str, str] = field(default_factory=dict, hash=False)
+
+    def __str__(self) -> str:
+        done = {"cancel": "cancelled", "retry": "retried", "rerun": "rerun"}[self.action]
+        parts = [f"{self.changed:,} {'would be ' * self.is_dry_run}{done}"]
+        parts += [f"{n:,} {it}" for it in ("skipped", "failed") if (n := getattr(self, it))]
+        return f"{count_of(self.matched, 'run')} matched: {', '.join(parts)}"
+
+
+Progress = Callable[[BulkResult], object]
+# Returns whether it has changed the run, or would.
+_Action = Callable[[WorkflowSummary], Awaitable[bool]]
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The filters of `list_workflows`, and a range of times."""
+
+    workflow: object = None
+    state: str | Iterable[str] | None = None
+    labels: Mapping[str, str] | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def filter_for(
+        self, action: str, allowed: tuple[str, ...], default: Iterable[str]
+    ) -> dict[str, Any]:
+        """Validate the selection for an action that applies to runs in the `allowed` states."""
+        for name in ("since", "until"):
+            time = getattr(self, name)
+            if time is not None and not (
+                isinstance(time, datetime) and time.utcoffset() is not None
+            ):
+                raise InvalidRequest(
+                    f"{name} must be a datetime with a time zone, such as "
+                    f"datetime.now(timezone.utc), got {time!r}"
+                )
+        if self.state is None and not (self.workflow or self.labels or self.since or self.until):
+            raise InvalidRequest(
+                f"{action}_workflows() needs a workflow, a state, labels or a time, so that it "
+                "does not apply to every run by mistake"
+            )
+        chosen = run_filter(
+            self.workflow, default if self.state is None else self.state, self.labels
+        )
+        if not chosen["wanted"] or not set(chosen["wanted"]) <= set(allowed):
+            raise InvalidRequest(
+                f"to {action} runs, state must be one of {', '.join(allowed)}, got {self.state!r}"
+            )
+        return chosen
+
+    def includes(self, run: WorkflowSummary) -> bool:
+        """Whether a run has finished in the range, or else was started in it."""
+        at = run.started_at + (run.duration or timedelta())
+        return (self.since is None or at >= self.since) and (self.until is None or at < self.until)
+
+
+def _position(run: WorkflowSummary) -> tuple[int, str]:
+    return (run.started_at - utc_time(0)) // _MICROSECOND, run.id
+
+
+async def _matching(
+    workflows: Workflows, selection: Selection, chosen: dict[str, Any]
+) -> AsyncIterator[WorkflowSummary]:
+    async for run in list_runs(workflows.service, chosen):
+        if selection.includes(run):
+            yield run
+
+
+async def _apply(
+    workflows: Workflows,
+    selection: Selection,
+    chosen: dict[str, Any],
+    result: BulkResult,
+    act: _Action,
+    progress: Progress | None,
+) -> BulkResult:
+    """Count the runs, and then apply an action to each."""
+    # The positions of the newest and of the oldest run of each page.
+    pages: list[list[tuple[int, str]]] = []
+    matched = 0
+    async for run in _matching(workflows, selection, chosen):
+        if matched % _PAGE == 0:
+            pages.append([_position(run)] * 2)
+        pages[-1][1], matched = _position(run), matched + 1
+    result = replace(result, matched=matched)
+    if progress is not None:
+        progress(result)
+    # Reruns keep their order. Cancelling the newest first lets no queued run take a freed slot.
+    step = 1 if result.action == "cancel" else -1
+    for newest, oldest in pages[::step]:
+        page, runs = {**chosen, "before_time": newest[0] + 1, "before_id": newest[1]}, []
+        async with aclosing(list_runs(workflows.service, page)) as found:
+            async for run in found:
+                if _position(run) < oldest:
+                    break
+                if _position(run) <= newest and selection.includes(run):
+                    runs.append(run)
+        result = await _apply_to(runs[::step], act, result)
+        if progress is not None:
+            progress(result)
+    # Some runs may have left the filter since the count, or have entered it.
+    total = max(matched, result.changed + result.skipped + result.failed)
+    return replace(result, matched=total, skipped=total - result.changed - result.failed)
+
+
+async def _apply_to(runs: list[WorkflowSummary], act: _Action, before: BulkResult) -> BulkResult:
+    remaining, changed, errors = iter(runs), list[bool](), dict[str, str]()
+
+    async def work() -> None:
+        for run in remaining:
+            try:
+                changed.append(await act(run))
+            except InvalidRequest as error:
+                errors[run.id] = str(error)
+
+    workers = [asyncio.ensure_future(work()) for _ in runs[:_CONCURRENCY]]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+        await asyncio.gather(*workers, return_exceptions=True)
+    return replace(
+        before,
+        changed=before.changed + sum(changed),
+        skipped=before.skipped + changed.count(False),
+        failed=before.failed + len(errors),
+        errors=dict([*before.errors.items(), *errors.items()][:_ERRORS_MAX]),
+    )
+
+
+async def cancel_all(
+    workflows: Workflows,
+    selection: Selection,
+    reason: str,
+    dry_run: bool,
+    progress: Progress | None,
+) -> BulkResult:
+    """Cancel the open runs of a selection."""
+    chosen, reason = (
+        selection.filter_for("cancel", OPEN_STATES, OPEN_STATES),
+        checked_text(reason, "reason"),
+    )
+
+    async def cancel(run: WorkflowSummary) -> bool:
+        return dry_run or await workflows.cancel(run.id, reason)
+
+    return await _apply(
+        workflows, selection, chosen, BulkResult("cancel", dry_run, 0), cancel, progress
+    )
+
+
+async def retry_all(
+    workflows: Workflows,
+    selection: Selection,
+    reason: str,
+    dry_run: bool,
+    progress: Progress | None,
+) -> BulkResult:
+    """Retry the parked runs of a selection."""
+    chosen, reason = (
+        selection.filter_for("retry", ("parked",), ["parked"]),
+        checked_text(reason, "reason"),
+    )
+
+    async def retry(run: WorkflowSummary) -> bool:
+        return dry_run or await workflows.send(run.id, RETRY_TOPIC, reason, None)
+
+    return await _apply(
+        workflows, selection, chosen, BulkResult("retry", dry_run, 0), retry, progress
+    )
+
+
+async def rerun_all(
+    workflows: Workflows,
+    selection: Selection,
+    from_step: str | None,
+    dry_run: bool,
+    progress: Progress | None,
+) -> BulkResult:
+    """Rerun the finished runs of a selection that have no rerun yet."""
+    chosen = selection.filter_for("rerun", ("failed", "completed"), ["failed"])
+    if from_step is not None:
+        checked_text(from_step, "from_step")
+    if not dry_run:
+        await workflows.require_current_release("run runs again")
+    latest = 0
+
+    async def rerun_one(summary: WorkflowSummary) -> bool:
+        nonlocal latest
+        if summary.parent is not None and selection.workflow is None:
+            # The rerun of its parent includes it.
+            return False
+        at = latest = max(latest + 1, workflows.runs.time())
+        run = await finished_run(workflows, summary.id)
+        if await find_link(workflows.internals.describe, run) is not None:
+            return False
+        if dry_run:
+            await plan_of(workflows, run, None, from_step)
+        return dry_run or (await rerun(workflows, run, None, from_step, at))[1]
+
+    return await _apply(
+        workflows, selection, chosen, BulkResult("rerun", dry_run, 0), rerun_one, progress
+    )

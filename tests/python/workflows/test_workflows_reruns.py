@@ -1,0 +1,659 @@
+"""A finished run runs again, and reuses the results that still hold."""
+
+import asyncio
+from collections import Counter
+from datetime import datetime, timedelta, timezone
+
+import pytest
+
+from unanimity import (
+    CoordinationService,
+    InvalidRequest,
+    MemoryStore,
+    Permanent,
+    SqliteStore,
+    durable,
+    sync,
+)
+from unanimity._coordination.internals import Internals
+from unanimity.testing import memory_service, skip_time
+from workflow_journals import on_journal as on_journal
+from workflow_journals import shows
+
+
+class World:
+    """The outside world: it logs the calls of steps, and fails those that are broken."""
+
+    def __init__(self, *broken):
+        self.broken, self.calls, self.keys = set(broken), [], {}
+
+    def step(self, name, **options):
+        async def call(*values):
+            self.calls.append(name)
+            self.keys.setdefault(name, []).append(durable.idempotency_key())
+            if any(it in (name, (name, *values)) for it in self.broken):
+                raise ValueError(f"{name}{values} is broken")
+            return f"{name}{list(values) or ''}#{self.calls.count(name)}"
+
+        async def undo():
+            self.calls.append(f"undo {name}")
+
+        compensation = undo if options.pop("undone", False) else None
+        return durable.step(name=name, max_retries=0, compensation=compensation, **options)(call)
+
+    def fix(self):
+        self.broken.clear()
+        self.calls.append("fix")
+
+    @property
+    def since_fix(self):
+        return self.calls[len(self.calls) - self.calls[::-1].index("fix") :]
+
+
+async def failed(service, workflow, *args, id="first"):
+    run = await service.start_workflow(workflow, *args, id=id)
+    with pytest.raises(Exception, match="broken"):
+        await run.result(30)
+    return run
+
+
+async def count_in(tx, store: str, step: int = 1) -> int:
+    total = (await STORES[store].get("count") or 0) + step
+    tx.on(store).put("count", total)
+    return total
+
+
+STORES = {}
+count = durable.transaction(count_in)
+
+
+def with_counter(*workflows):
+    STORES["rows"] = MemoryStore("rows")
+    return CoordinationService(STORES, journal="memory:", workflows=workflows)
+
+
+async def test_only_the_results_that_still_hold_are_reused(on_journal):
+    world = World("ship")
+    think, check = (world.step(name, read_only=True) for name in ("think", "check"))
+    reserve, ship = world.step("reserve", undone=True), world.step("ship")
+
+    @durable.workflow
+    async def order(item: str) -> list:
+        plan = await think(item)
+        reservation = await reserve(item)
+        return [plan, reservation, await check(), await ship(item)]
+
+    async with on_journal(workflows=[order]) as service:
+        run = await failed(service, order.options(labels={"tenant": "acme"}), "lamp")
+        world.fix()
+        plan = await run.rerun(id="second", dry_run=True)
+        assert (plan.reused, plan.to_run) == (("think",), ("reserve", "check", "ship"))
+        assert "it was compensated" in str(plan) and not world.since_fix
+        again = await run.rerun(id="second")
+        assert (await again.result(30))[:3] == ["think['lamp']#1", "reserve['lamp']#2", "check#2"]
+        assert world.since_fix == list(plan.to_run)
+        assert len(set(world.keys["reserve"])) == len(set(world.keys["check"])) == 2
+        # The failed call may have had an effect, and was not compensated.
+        assert len(set(world.keys["ship"])) == 1
+        first, second = await run.describe(), await again.describe()
+        assert (first.rerun_as, second.rerun_of, second.labels) == ("second", "first", first.labels)
+        assert [it.is_reused for it in second.steps] == [True, False, False, False]
+        assert not second.messages
+
+
+async def test_a_run_has_one_rerun_whoever_asks(on_journal):
+    world = World("pay")
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def order() -> str:
+        return await pay()
+
+    async with on_journal(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        asked = [run.rerun(id=id) for id in ("a", "b", None, "a")]
+        results = await asyncio.gather(*asked, return_exceptions=True)
+        (winner,) = {it.id for it in results if not isinstance(it, Exception)}
+        assert all(
+            "already been run again" in str(it) for it in results if isinstance(it, Exception)
+        )
+        assert await (await run.rerun()).result(30) == "pay#2" and world.since_fix == ["pay"]
+        assert {it.id async for it in service.list_workflows()} == {"first", winner}
+
+
+async def test_a_rerun_needs_nothing_of_its_original(tmp_path):
+    world, queue = World("ship"), durable.Queue("orders", max_running=1)
+    think, ship = world.step("think", read_only=True), world.step("ship")
+
+    @durable.workflow
+    async def child() -> str:
+        return await think("child") + await ship()
+
+    @durable.workflow(queue=queue)
+    async def order() -> str:
+        return await think() + await child()
+
+    def new_service():
+        return CoordinationService({}, journal=tmp_path / "j.db", workflows=[order, child])
+
+    async with new_service() as service:
+        run = await failed(service, order)
+        await service.get_queue("orders").pause()
+        await run.rerun(id="second")
+        await Internals(service).remove_finished(0)
+        assert (
+            await service.describe("first") is None and await service.describe("first//1") is None
+        )
+    world.fix()
+    async with new_service() as service:
+        await service.get_queue("orders").resume()
+        assert await service.get_workflow("second").result(30) == "think#1think['child']#2ship#2"
+    assert world.since_fix == ["ship"]
+
+
+@pytest.mark.parametrize("after_compensation", [False, True])
+async def test_a_transaction_in_effect_never_commits_again(after_compensation):
+    world = World("ship")
+    reserve, ship = world.step("reserve", undone=after_compensation), world.step("ship")
+
+    @durable.workflow
+    async def order() -> int:
+        await reserve()
+        total = await count("rows")
+        await ship()
+        return total
+
+    async with with_counter(order) as service:
+        run = await failed(service, order)
+        for _ in range(2):
+            run = await run.rerun()
+            with pytest.raises(ValueError, match="broken"):
+                await run.result(30)
+        with pytest.raises(InvalidRequest, match="still in effect"):
+            await run.rerun(from_step="count_in")
+        world.fix()
+        assert await (await run.rerun()).result(30) == 1 == await STORES["rows"].get("count")
+
+
+async def test_a_transaction_in_effect_with_other_arguments_fails_the_rerun():
+    world = World("ship")
+    reserve, ship = world.step("reserve", undone=True), world.step("ship")
+
+    @durable.workflow
+    async def order() -> None:
+        await count("rows", int((await reserve())[-1]))
+        await ship()
+
+    async with with_counter(order) as service:
+        run = await failed(service, order)
+        world.fix()
+        for _ in range(2):
+            run = await run.rerun()
+            with pytest.raises(durable.StepFailed, match=r"count_in\(\) was not called.*'first'"):
+                await run.result(30)
+        assert await STORES["rows"].get("count") == 1
+        assert world.since_fix == ["reserve", "undo reserve"] * 2
+
+
+async def test_a_rerun_that_was_cancelled_in_its_queue_passes_on_its_results():
+    world = World("ship")
+    ship = world.step("ship")
+
+    @durable.workflow(queue=durable.Queue("orders", max_running=1))
+    async def order() -> int:
+        total = await count("rows")
+        await ship()
+        return total
+
+    async with with_counter(order) as service:
+        run, queue = await failed(service, order), service.get_queue("orders")
+        await queue.pause()
+        second = await run.rerun()
+        await second.cancel()
+        with pytest.raises(durable.WorkflowCancelled):
+            await second.result(30)
+        world.fix()
+        await queue.resume()
+        assert await (await second.rerun()).result(30) == 1
+
+
+async def test_a_rerun_never_compensates_the_steps_of_its_original():
+    world = World()
+    pay, hold = world.step("pay", undone=True), world.step("hold", undone=True)
+    summarize = world.step("summarize", read_only=True)
+
+    @durable.workflow
+    async def order() -> None:
+        await pay()
+        await summarize()
+        await hold()
+        await summarize()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await run.result(30)
+        world.fix()
+        world.broken.add("summarize")
+        with pytest.raises(InvalidRequest, match="its steps: hold, pay, summarize"):
+            await run.rerun(from_step="summarise")
+        with pytest.raises(ValueError, match="broken"):
+            await (await run.rerun(from_step="summarize")).result(30)
+    assert world.since_fix == ["summarize"]
+
+
+async def test_parallel_branches_keep_their_results():
+    world = World("right")
+    first, second, third = (world.step(it, read_only=True) for it in ("first", "second", "third"))
+    reserve, right = world.step("reserve", undone=True), world.step("right")
+
+    @durable.workflow
+    async def both() -> list:
+        reserved, done = asyncio.Event(), asyncio.Event()
+
+        async def one():
+            await first()
+            await reserved.wait()
+            result = await second() + await third()
+            done.set()
+            return result
+
+        async def other():
+            await reserve()
+            reserved.set()
+            await done.wait()
+            return await right()
+
+        return await asyncio.gather(one(), other())
+
+    async with memory_service(workflows=[both]) as service:
+        run = await failed(service, both)
+        world.fix()
+        assert await (await run.rerun()).result(30) == ["second#1third#1", "right#2"]
+    assert world.since_fix == ["reserve", "right"]
+
+
+@pytest.mark.parametrize("window", [None, 3])
+async def test_a_map_repeats_only_its_failed_items(window):
+    world = World(("embed", 2), ("embed", 7))
+    embed = world.step("embed")
+
+    @durable.workflow
+    async def index() -> list:
+        found = await durable.map(embed, range(12), window=window, return_exceptions=True)
+        return [str(it).partition("#")[0] for it in found]
+
+    async with memory_service(workflows=[index]) as service:
+        run = await service.start_workflow(index)
+        await run.result(30)
+        world.fix()
+        assert await (await run.rerun()).result(30) == [f"embed[{n}]" for n in range(12)]
+    assert world.since_fix == ["embed"] * 2 and len(set(world.keys["embed"])) == 12
+
+
+@pytest.mark.parametrize("id", [None, "chosen"])
+async def test_children_are_reused_or_run_again_with_their_own_results(id):
+    world = World(("store", "b"))
+    think, store = world.step("think", read_only=True), world.step("store")
+
+    @durable.workflow
+    async def part(name: str) -> str:
+        await think(name)
+        await count("rows")
+        return (await store(name)).partition("#")[0]
+
+    @durable.workflow
+    async def whole() -> list:
+        return [await part.options(id=id and f"{id} {it}")(it) for it in "abc"]
+
+    async with with_counter(whole, part) as service:
+        run = await failed(service, whole)
+        with pytest.raises(InvalidRequest, match="rerun its parent 'first'"):
+            await service.get_workflow((await run.describe()).children[1]).rerun()
+        run = await run.rerun()
+        with pytest.raises(ValueError, match="broken"):
+            await run.result(30)
+        world.fix()
+        assert await (await run.rerun()).result(30) == [f"store['{it}']" for it in "abc"]
+        assert await STORES["rows"].get("count") == 3
+    assert world.since_fix == ["store", "think", "store"]
+
+
+@pytest.mark.parametrize("id", [None, "review"])
+@pytest.mark.parametrize("has_finished", [False, True])
+async def test_a_child_with_a_handle_is_awaited_again(id, has_finished):
+    """The parent failed while its child was waiting, or before it had looked at the result."""
+    world = World("publish")
+    think, publish = world.step("think", read_only=True), world.step("publish")
+
+    @durable.workflow
+    async def review() -> list:
+        return [await think(), await durable.receive("a"), await durable.receive("b")]
+
+    @durable.workflow
+    async def article() -> list:
+        child = await durable.start_child(review.options(id=id))
+        await child.send("a", 1)
+        if has_finished:
+            await child.send("b", 2)
+        await durable.receive("go")
+        await publish()
+        if not has_finished:
+            await child.send("b", 2)
+        return await child.result()
+
+    async with memory_service(workflows=[article, review]) as service:
+        run = await service.start_workflow(article)
+        await shows(run, "'go'")
+        child = service.get_workflow((await run.describe()).children[0])
+        await shows(child, "completed" if has_finished else "'b'")
+        await run.send("go")
+        with pytest.raises(ValueError, match="broken"):
+            await run.result(30)
+        world.fix()
+        assert await (await run.rerun()).result(30) == ["think#1", 1, 2]
+    assert world.since_fix == ["publish"]
+
+
+async def test_published_values_appear_once_in_the_rerun():
+    world = World("ship")
+    ship = world.step("ship")
+
+    @durable.step
+    async def think() -> None:
+        durable.publish("progress", "thought")
+
+    @durable.workflow
+    async def order(generation: int = 0) -> None:
+        durable.publish("progress", f"began {generation}")
+        if not generation:
+            await durable.continue_as_new(order, 1)
+        await think()
+        await ship()
+        durable.publish("progress", "done")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        again = await run.rerun()
+        found = [it.value async for it in again.follow("progress")]
+    assert found == ["began 0", "began 1", "thought", "done"]
+
+
+@pytest.mark.parametrize("error", [ValueError, TypeError])
+async def test_an_error_in_the_function_repeats_no_step(tmp_path, error):
+    world = World()
+    think, store = world.step("think", read_only=True), world.step("store")
+    validate = world.step("validate")
+
+    def release(is_fixed):
+        @durable.workflow(name="ingest")
+        async def ingest() -> str:
+            if is_fixed:
+                # The fix moves the other calls.
+                await validate()
+            thought = await think() + await store()
+            if not is_fixed:
+                raise error("a bug")
+            return thought
+
+        return CoordinationService({}, journal=tmp_path / "j.db", workflows=[ingest])
+
+    async with release(False) as service:
+        run = await service.start_workflow("ingest", id="first")
+        if error is TypeError:
+            await shows(run, "parked")
+            with pytest.raises(InvalidRequest, match="has not finished"):
+                await run.rerun()
+            await run.cancel()
+        await shows(run, "failed")
+    world.fix()
+    async with release(True) as service:
+        assert await (await service.get_workflow("first").rerun()).result(30) == "think#1store#1"
+    assert world.since_fix == ["validate"]
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_a_further_call_of_a_step_in_effect_does_not_repeat_it(is_moved):
+    world = World("ship")
+    think, pay, ship = world.step("think", read_only=True), world.step("pay"), world.step("ship")
+
+    @durable.workflow
+    async def order() -> str:
+        if is_moved and not world.broken:
+            await pay("fee")
+        await think()
+        if not world.broken:
+            await pay("fee")
+        paid = await pay("price")
+        await ship()
+        return paid
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        again = await run.rerun()
+        if is_moved:
+            with pytest.raises(durable.StepFailed, match="from_step='pay'"):
+                await again.result(30)
+        else:
+            assert await again.result(30) == "pay['price']#1"
+
+
+async def test_the_rerun_repeats_times_random_values_and_messages_but_not_expired_timeouts():
+    world = World("ship")
+    note, ship = world.step("note"), world.step("ship")
+
+    @durable.workflow
+    async def order() -> list:
+        early = durable.now(), durable.uuid4()
+        await durable.sleep(3_600)
+        approval = await durable.receive("approval", timeout_seconds=60)
+        await note(*early, durable.now())
+        await asyncio.wait_for(ship(), 60)
+        return [approval, durable.now() - early[0], durable.uuid4()]
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await run.send("approval", "yes")
+        await skip_time(service, 3_601)
+        await shows(run, "failed")
+        await skip_time(service, 86_400)
+        world.fix()
+        approval, elapsed, _ = await (await run.rerun()).result(30)
+    assert (approval, world.since_fix) == ("yes", ["ship"]) and elapsed > timedelta(days=1)
+
+
+async def test_a_compensated_call_gets_new_random_values_and_a_new_response():
+    world = World("ship")
+    think, ask = world.step("think"), world.step("ask", undone=True)
+    ship, questions = world.step("ship"), []
+
+    @durable.workflow
+    async def order() -> str:
+        await think(durable.uuid4())
+        await durable.sleep(0.01)
+        questions.append(durable.uuid4())
+        await ask()
+        answer = await durable.receive("answer")
+        await ship()
+        return answer
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await shows(run, "'answer'")
+        await run.send("answer", "old")
+        await shows(run, "failed")
+        world.fix()
+        assert (await run.rerun(dry_run=True)).dropped_messages == ("answer",)
+        again = await run.rerun()
+        await shows(again, "'answer'")
+        await again.send("answer", "new")
+        assert await again.result(30) == "new"
+    assert world.since_fix == ["ask", "ship"] and len(set(questions)) == 2
+
+
+async def test_an_error_that_was_handled_with_an_alternative_is_not_retried():
+    world = World("card", "ship")
+    card, invoice, ship = world.step("card"), world.step("invoice"), world.step("ship")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await card()
+        except ValueError:
+            await invoice()
+        try:
+            await ship()
+        except ValueError as error:
+            async with durable.transaction() as tx:
+                tx.on("rows").put("state", "failed")
+            raise RuntimeError("the order is broken") from error
+        async with durable.transaction() as tx:
+            tx.on("rows").put("state", "shipped")
+
+    async with with_counter(order) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+        assert (world.since_fix, await STORES["rows"].get("state")) == (["ship"], "shipped")
+
+
+async def test_a_rejected_step_gets_a_new_key():
+    keys = []
+
+    @durable.step
+    async def charge() -> None:
+        keys.append(durable.idempotency_key())
+        if len(keys) == 1:
+            raise Permanent("the card is broken")
+
+    @durable.workflow
+    async def order() -> None:
+        await charge()
+
+    async with memory_service(workflows=[order]) as service:
+        await (await (await failed(service, order)).rerun()).result(30)
+    assert len(set(keys)) == 2
+
+
+async def test_an_agents_calls_are_reused_although_their_messages_have_new_times():
+    world, calls = World("ship"), Counter()
+    model, ship = world.step("model", read_only=True), world.step("ship")
+
+    async def tool():
+        calls["tool"] += 1
+        return calls["tool"]
+
+    @durable.workflow
+    async def agent() -> list:
+        messages = []
+        for _ in range(3):
+            messages.append(
+                {"at": datetime.now(timezone.utc), "text": await durable.call("tool", tool)}
+            )
+            await model(messages)
+        await ship()
+        return [it["text"] for it in messages]
+
+    async with memory_service(workflows=[agent]) as service:
+        run = await failed(service, agent)
+        world.fix()
+        assert await (await run.rerun()).result(30) == [1, 2, 3]
+    assert world.since_fix == ["ship"]
+
+
+async def test_a_rerun_does_not_replace_a_later_run():
+    world = World(("store", 1))
+    store = world.step("store")
+
+    @durable.workflow(key="page", replace=True)
+    async def index(page: str, version: int) -> None:
+        await durable.receive("go")
+        await store(version)
+
+    async with memory_service(workflows=[index]) as service:
+        old = await service.start_workflow(index, "home", 1)
+        await old.send("go")
+        await shows(old, "failed")
+        new = await service.start_workflow(index, "home", 2)
+        world.fix()
+        with pytest.raises(durable.WorkflowCancelled, match="replaced"):
+            await (await old.rerun()).result(30)
+        await new.send("go")
+        await new.result(30)
+
+
+@pytest.mark.parametrize("fails", ["before", "after"])
+async def test_a_draft_is_proposed_again_unless_it_was_applied(tmp_path, fails):
+    world = World(fails)
+    before, after = world.step("before"), world.step("after")
+
+    @durable.workflow
+    async def change() -> None:
+        draft = durable.Draft("Count")
+        await world_think()
+        await draft.add(add_row)
+        assert await draft.ask("admins")
+        await before()
+        await draft.apply()
+        await after()
+
+    async def add_row(tx) -> None:
+        tx.on("rows").execute("INSERT INTO things VALUES (1)")
+
+    async def approve(run):
+        await shows(run, "'draft ")
+        await (await service.drafts("admins"))[0].approve(by="ann")
+
+    world_think, rows = world.step("think"), SqliteStore(tmp_path / "rows.db")
+    stores = {"rows": rows, "drafts": SqliteStore(tmp_path / "drafts.db")}
+    async with CoordinationService(stores, journal="memory:", workflows=[change]) as service:
+        async with service.transaction() as tx:
+            tx.on(rows).execute("CREATE TABLE things (id)")
+        run = await service.start_workflow(change)
+        await approve(run)
+        await shows(run, "failed")
+        world.fix()
+        again = await run.rerun()
+        if fails == "before":
+            await approve(again)
+        await again.result(30)
+        assert await rows.fetch("SELECT * FROM things") == [{"id": 1}]
+
+
+async def test_a_rerun_needs_an_unused_id():
+    @durable.workflow
+    async def job() -> None: ...
+
+    async with memory_service(workflows=[job]) as service:
+        run = await service.start_workflow(job, id="job")
+        await run.result(30)
+        with pytest.raises(InvalidRequest, match="already in use"):
+            await run.rerun(id="job")
+        with pytest.raises(InvalidRequest, match="there is no run"):
+            await service.get_workflow("other").rerun()
+        assert (await run.rerun(id="x" * 100)).id == "x" * 100
+
+
+def test_a_synchronous_program_reruns(tmp_path):
+    calls = []
+
+    @sync.durable.step(max_retries=0)
+    def work(name: str) -> str:
+        calls.append(name)
+        assert calls != ["a", "b"]
+        return name
+
+    @sync.durable.workflow(queue=durable.Queue("jobs", max_running=1))
+    def job() -> str:
+        return work("a") + work("b")
+
+    with sync.CoordinationService({}, journal=tmp_path / "j.db", workflows=[job]) as service:
+        run = service.start_workflow(job)
+        with pytest.raises(AssertionError):
+            run.result(30)
+        assert run.rerun(dry_run=True).reused == ("work",)
+        service.get_queue("jobs").override(max_running=2)
+        assert service.rerun_workflows(job).changed == 1
+        assert run.rerun().result(30) == "ab" and calls == ["a", "b", "b"]

@@ -1,0 +1,537 @@
+//! Decides which results of a finished run still hold.
+//!
+//! Invariants: a transaction, a pivot or a step whose compensation has not run is reused, whatever
+//! precedes it. Any other call that depends on a compensated one runs again, with a new idempotency
+//! key. A call that may have had an effect without completing keeps its key.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::super::history::{Call, History};
+use super::branches::{Earliest, task_of};
+use super::{digest_of, timeless};
+use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
+use crate::model::ids::CoordinationId;
+use crate::model::request::CoordinationRequest;
+use crate::model::rerun::{Cue, EarlierCall, Fate, IfChanged, Inheritance, RESUMPTION_TOPIC, Seed};
+use crate::model::run::{Message, MessageBody, RunLog, call_id};
+use crate::model::time::Timestamp;
+use crate::model::value::{Text, Value};
+
+/// The prefix of the steps with which the package talks to a run's children.
+const INTERNAL: &str = "unanimity.";
+/// The steps of a draft. Once it is applied, the compensation of the first has no effect.
+const DRAFT_STEPS: (&str, &str) = ("draft_create", "draft_apply");
+
+/// A finished run.
+#[derive(Clone, Copy, Debug)]
+pub struct Original<'a> {
+    /// Its request. The operations are not used.
+    pub request: &'a CoordinationRequest,
+    /// Its records.
+    pub log: &'a RunLog,
+    /// The message and the traceback of its error. Empty if it has completed.
+    pub error: &'a str,
+}
+
+/// The ids of the children that a run has started. [`plan`] needs their plans.
+pub fn children_of(run: &CoordinationId, log: &RunLog) -> Vec<CoordinationId> {
+    let history = History::of(log);
+    let calls = history.calls.values().filter(|it| !it.is_reused());
+    calls.filter_map(|call| child_id(run, call)).collect()
+}
+
+fn child_id(run: &CoordinationId, call: &Call) -> Option<CoordinationId> {
+    let (number, target) = (call.scheduled.call, &call.scheduled.target);
+    (target.kind == CallKind::Child)
+        .then(|| target.id.clone().unwrap_or_else(|| call_id(run, number)))
+}
+
+/// A call of the original while the plan is made. Its moments are positions among the entries.
+struct Item<'a> {
+    call: &'a Call,
+    earlier: EarlierCall,
+    made: usize,
+    /// When the function received its outcome, or else when it ended.
+    ended: usize,
+    /// The number of events that the function had received when it made the call.
+    events: usize,
+}
+
+impl Item<'_> {
+    fn name(&self) -> &str {
+        &self.earlier.target.name
+    }
+
+    fn is_internal(&self) -> bool {
+        self.earlier.is_closure() && self.name().starts_with(INTERNAL)
+    }
+
+    /// Whether it has changed something that has not been undone.
+    fn is_in_effect(&self) -> bool {
+        self.call.has_succeeded()
+            && self.earlier.fate == Fate::Reused
+            && !self.earlier.target.is_read_only
+            && !self.is_internal()
+    }
+
+    fn is_draft(&self) -> bool {
+        self.name() == DRAFT_STEPS.0 && self.earlier.target.module.starts_with(INTERNAL)
+    }
+}
+
+/// The moments at which the calls were made, or at which they ended.
+fn moments<'a>(
+    items: impl IntoIterator<Item = &'a Item<'a>>,
+    moment: impl Fn(&Item<'_>) -> usize,
+) -> Earliest<'a> {
+    items.into_iter().map(|it| (it.call.scheduled.path.as_str(), moment(it))).collect()
+}
+
+/// For each item, whether it depends on one of the chosen ones.
+fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
+    let starts = moments(items, |it| it.made);
+    let ends = moments(items.iter().filter(|it| is_chosen(it)), |it| it.ended);
+    items.iter().map(|it| ends.precedes((&it.earlier.path, it.made), &starts)).collect()
+}
+
+/// Plans the rerun of a run. `children` has the plans of its children, as far as they exist. The
+/// calls named `from_step` run again, and so does what depends on them. An error says why not.
+pub fn plan(
+    original: Original<'_>,
+    mut children: BTreeMap<CoordinationId, Inheritance>,
+    from_step: Option<&str>,
+) -> Result<Inheritance, String> {
+    let (id, history) = (&original.request.id, History::of(original.log));
+    if history.version.is_none() || history.is_too_new() {
+        return Err("this release cannot read its history; start a new run instead".to_owned());
+    }
+    let inherited = original.request.inheritance().map_err(|error| error.to_string())?;
+    let inherited = inherited.filter(|_| history.generation.is_none());
+    if let Some(inherited) = inherited.as_ref().filter(|_| from_step.is_none())
+        && history.calls.values().all(Call::is_reused)
+        && !history.delivered_messages.contains(&super::script::resumption_id(original.request))
+    {
+        // This rerun ended before it had done anything.
+        let mut messages = inherited.messages.clone();
+        let received = history.inbox.iter();
+        messages
+            .extend(received.filter(|it| matches!(it.body, MessageBody::Value { .. })).cloned());
+        return Ok(Inheritance { of: id.clone(), messages, ..inherited.clone() });
+    }
+    let mut items = items_of(original, &history, inherited.as_ref(), &mut children)?;
+    keep_applied_drafts(&mut items);
+    keep_handled_failures(&mut items, &history, original.error);
+    let mut unused = unused_calls(&history, inherited.as_ref());
+    if let Some(name) = from_step {
+        choose(name, &mut items, &mut unused)?;
+    }
+    spread(&mut items, &history, from_step);
+    let mut plan = Inheritance {
+        of: id.clone(),
+        arguments: history.generation.as_ref().map(|it| it.arguments.clone()),
+        seed: Some(own_seed(original.request, &history)),
+        script: Vec::new(),
+        script_end: Timestamp::default(),
+        calls: Vec::new(),
+        messages: Vec::new(),
+        dropped_topics: Vec::new(),
+        published: history
+            .streams
+            .carried()
+            .map(|it| (it.stream.clone(), it.value.clone()))
+            .collect(),
+        taken_ids: Vec::new(),
+        stores: history.stores.clone(),
+    };
+    let mut messages: Vec<_> = history.messages().map(|(message, _)| Arc::clone(message)).collect();
+    if let Some(inherited) = inherited {
+        (plan.arguments, plan.taken_ids) = (inherited.arguments, inherited.taken_ids);
+        plan.seed = inherited.seed.or(plan.seed);
+        let missed = inherited.messages.into_iter().filter(|it| history.message(&it.id).is_none());
+        messages.splice(..0, missed);
+    }
+    write_script(&mut plan, &mut items, &history, messages)?;
+    let again = items.iter().filter(|it| it.earlier.fate != Fate::Reused);
+    plan.taken_ids.extend(again.filter_map(|it| it.earlier.target.id.clone()));
+    plan.calls = items.into_iter().map(|it| it.earlier).chain(unused).collect();
+    Ok(plan)
+}
+
+fn own_seed(request: &CoordinationRequest, history: &History) -> Seed {
+    let started = request.incarnation().unwrap_or_default();
+    let number = started.saturating_add_unsigned(history.generation_number());
+    Seed {
+        run: request.id.clone(),
+        number,
+        began_at: history.began_at.unwrap_or(Timestamp(started)),
+    }
+}
+
+/// The calls that a rerun has inherited, but has not reached. They may still be in effect.
+fn unused_calls(history: &History, inherited: Option<&Inheritance>) -> Vec<EarlierCall> {
+    let calls = inherited.iter().flat_map(|it| it.calls.iter().enumerate());
+    calls
+        .filter(|(index, _)| !history.by_origin.contains_key(index))
+        .map(|it| it.1.clone())
+        .collect()
+}
+
+fn items_of<'a>(
+    original: Original<'_>,
+    history: &'a History,
+    inherited: Option<&Inheritance>,
+    children: &mut BTreeMap<CoordinationId, Inheritance>,
+) -> Result<Vec<Item<'a>>, String> {
+    let (mut made, mut ended, mut events) = (BTreeMap::new(), BTreeMap::new(), 0);
+    let mut published = BTreeMap::<CallNumber, Vec<(Text, Value)>>::new();
+    for (moment, entry) in original.log.batches.iter().flat_map(|it| it.iter()).enumerate() {
+        match entry {
+            Entry::Scheduled(it) => drop(made.insert(it.call, (moment, events))),
+            Entry::Completed { call, .. } | Entry::Delivered { event: Event::Result(call), .. } => {
+                ended.insert(*call, moment);
+            }
+            Entry::Published(it) => {
+                if let Some((call, ..)) = it.source {
+                    published.entry(call).or_default().push((it.stream.clone(), it.value.clone()));
+                }
+            }
+            _ => {}
+        }
+        events += usize::from(matches!(entry, Entry::Delivered { .. }));
+    }
+    let mut items = Vec::new();
+    for (number, call) in &history.calls {
+        let origin = call.scheduled.origin.as_deref();
+        if call.scheduled.undoes.is_some() || origin.is_some_and(|it| it.index.is_none()) {
+            continue;
+        }
+        let own_plan = child_id(&original.request.id, call).and_then(|id| children.remove(&id));
+        let child = own_plan.or_else(|| inherited?.of_child(origin?));
+        let mut earlier = earlier_call(&original.request.id, history, call, child)?;
+        earlier.published = published.remove(number).unwrap_or_default();
+        let (made, events) = made.get(number).copied().unwrap_or_default();
+        let ended = ended.get(number).copied().unwrap_or(usize::MAX);
+        items.push(Item { call, earlier, made, ended, events });
+    }
+    guard_repeated_steps(&mut items);
+    Ok(items)
+}
+
+/// Judges a call by itself.
+fn earlier_call(
+    run: &CoordinationId,
+    history: &History,
+    call: &Call,
+    mut child: Option<Inheritance>,
+) -> Result<EarlierCall, String> {
+    let (path, target) = (call.scheduled.path.clone(), Arc::clone(&call.scheduled.target));
+    let missing = || format!("the records of its call of {}() are incomplete", target.name);
+    let arguments = history.values.get(&call.scheduled.arguments).ok_or_else(missing)?;
+    let completion = history.completion_of(call).ok_or_else(missing)?;
+    let is_undone =
+        call.undone_by.and_then(|it| history.calls.get(&it)).is_some_and(Call::has_succeeded);
+    let inherited_key = call.scheduled.origin.as_ref().and_then(|it| it.key.clone());
+    let fate = match &completion {
+        _ if is_undone => Fate::Compensated,
+        Completion::Returned(_) => Fate::Reused,
+        _ if child.is_none() && call.has_child => return Err(missing()),
+        Completion::Raised { had_no_effect: true, .. } if !call.attempts.is_in_doubt => {
+            Fate::Rejected
+        }
+        _ => Fate::Repeated,
+    };
+    // Nothing is known about what the earlier generations of a child have done.
+    let is_opaque = target.kind == CallKind::Child
+        && child.as_ref().map_or(fate == Fate::Reused, |it| it.arguments.is_some());
+    let is_once = target.kind == CallKind::Transaction || target.is_pivot || is_opaque;
+    let if_changed = match fate {
+        Fate::Reused if is_once => IfChanged::Fail,
+        _ if is_opaque => IfChanged::Fail,
+        Fate::Reused if target.is_read_only => IfChanged::Ignore,
+        Fate::Reused | Fate::Repeated => IfChanged::Replace,
+        _ if child.is_some() => IfChanged::Replace,
+        _ => IfChanged::Ignore,
+    };
+    if let Some(child) = child.as_mut().filter(|_| fate == Fate::Reused) {
+        // It runs again only if its results no longer hold.
+        child.invalidate();
+    }
+    let digest = digest_of(&arguments);
+    let timeless_digest = target.is_read_only.then(|| digest_of(&timeless(&arguments)));
+    let generation = history.generation_number();
+    Ok(EarlierCall {
+        timeless_digest: timeless_digest.filter(|it| *it != digest),
+        digest,
+        key: inherited_key.unwrap_or_else(|| Key {
+            run: run.clone(),
+            generation,
+            path: path.clone(),
+        }),
+        fate,
+        if_changed,
+        completion: Some(completion),
+        published: Vec::new(),
+        is_lasting: is_opaque || (fate == Fate::Reused && (is_once || target.is_compensable)),
+        needs_script: false,
+        child: child.map(Box::new),
+        path,
+        target,
+    })
+}
+
+/// In a loop, a call with other arguments may be for another item, and must not get the key of a
+/// step that is in effect.
+fn guard_repeated_steps(items: &mut [Item<'_>]) {
+    let mut counts = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
+    for call in items.iter().map(|it| &it.call.scheduled) {
+        *counts.entry(&call.target.name).or_default().entry(task_of(&call.path)).or_default() += 1;
+    }
+    for item in items {
+        let tasks = &counts[item.call.scheduled.target.name.as_str()];
+        let is_repeated = tasks[task_of(&item.earlier.path)] > 1;
+        // Tasks that share a list of items may divide it differently.
+        item.earlier.needs_script =
+            item.earlier.is_closure() && !item.is_internal() && is_repeated && tasks.len() > 1;
+        let is_unclear = item.earlier.needs_script || (is_repeated && !item.earlier.is_closure());
+        if is_unclear && item.is_in_effect() && item.earlier.target.kind == CallKind::Step {
+            item.earlier.if_changed = IfChanged::Fail;
+        }
+    }
+}
+
+fn keep_applied_drafts(items: &mut [Item<'_>]) {
+    let mut unapplied = Vec::new();
+    for index in 0..items.len() {
+        let item = &items[index];
+        if item.is_draft() {
+            unapplied.push(index);
+        } else if item.name() == DRAFT_STEPS.1 && item.earlier.is_closure() && item.is_in_effect() {
+            // The history does not say which of them it was.
+            for draft in unapplied.drain(..) {
+                (items[draft].earlier.fate, items[draft].earlier.is_lasting) = (Fate::Reused, true);
+            }
+        }
+    }
+}
+
+/// Reuses the errors that the function has handled by changing something else. If such a call
+/// succeeded now, both it and its alternative would be in effect.
+fn keep_handled_failures(items: &mut [Item<'_>], history: &History, run_error: &str) {
+    let starts = moments(&*items, |it| it.made);
+    let in_effect: Vec<_> = items.iter().filter(|it| it.is_in_effect()).collect();
+    let mut counts = BTreeMap::<_, usize>::new();
+    for item in &*items {
+        *counts.entry((task_of(&item.earlier.path), item.name())).or_default() += 1;
+    }
+    let (mut fatal, mut handled) = (BTreeSet::new(), Vec::new());
+    for (index, item) in items.iter().enumerate().rev() {
+        let is_failure = matches!(item.earlier.fate, Fate::Repeated | Fate::Rejected);
+        let received =
+            item.earlier.completion.as_ref().filter(|_| item.call.delivered_as.is_some());
+        let Some(error) = received.filter(|_| is_failure).and_then(Completion::error_message)
+        else {
+            continue;
+        };
+        let (task, error) = (task_of(&item.earlier.path), error.lines().next().unwrap_or_default());
+        let is_quoted = history.abort_reason.is_none() && run_error.contains(error);
+        if is_quoted && fatal.insert((task, error)) {
+            continue;
+        }
+        let ended = moments([item], |it| it.ended);
+        let is_alternative = |other: &&Item<'_>| {
+            let is_retry =
+                other.name() == item.name() && other.earlier.digest == item.earlier.digest;
+            // A loop has only continued with its next item.
+            let is_in_loop = || counts.get(&(task, other.name())).is_some_and(|count| *count > 1);
+            other.made > item.ended
+                && (is_retry || !is_in_loop())
+                && ended.precedes((&other.earlier.path, other.made), &starts)
+        };
+        handled.extend(in_effect.iter().any(is_alternative).then_some(index));
+    }
+    for index in handled {
+        items[index].earlier.fate = Fate::Reused;
+    }
+}
+
+/// Marks the calls that the operator wants to run again.
+fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Result<(), String> {
+    let first_unused = unused.iter().position(|it| it.target.name == name).unwrap_or(unused.len());
+    unused[first_unused..]
+        .iter_mut()
+        .filter(|it| it.target.name != name)
+        .for_each(EarlierCall::invalidate);
+    let calls = items.iter_mut().map(|it| &mut it.earlier).chain(unused);
+    let (chosen, others): (Vec<_>, Vec<_>) = calls.partition(|it| it.target.name == name);
+    if chosen.is_empty() {
+        let names: BTreeSet<_> = others.iter().map(|it| it.target.name.as_str()).collect();
+        let names = names.into_iter().filter(|it| !it.starts_with(INTERNAL)).collect::<Vec<_>>();
+        let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        return Err(format!("it has no step named '{name}' (its steps: {names})"));
+    }
+    for call in chosen {
+        let is_step = call.target.kind == CallKind::Step && !call.target.is_pivot;
+        if call.is_lasting && !is_step && call.fate == Fate::Reused {
+            return Err(format!(
+                "{name}() is still in effect, and never takes effect a second time; choose a later \
+                 step, or start a new run"
+            ));
+        }
+        let has_succeeded = matches!(call.completion, Some(Completion::Returned(_)));
+        if call.fate == Fate::Reused && has_succeeded {
+            call.is_lasting = false;
+            call.invalidate();
+            call.fate = Fate::Chosen;
+        } else if call.fate == Fate::Reused {
+            call.fate = Fate::Repeated;
+        }
+    }
+    Ok(())
+}
+
+/// Applies the consequences of the calls that run again to the others.
+fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
+    let is_source =
+        |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
+    let stale = dependents(items, is_source);
+    let after_failure =
+        dependents(items, |it| !it.call.has_succeeded() && it.earlier.fate != Fate::Reused);
+    let is_cancellation = |(event, _): &(Event, Timestamp)| match event {
+        Event::Message(id) => {
+            matches!(history.message(id).map(|it| &it.body), Some(MessageBody::Cancel { .. }))
+        }
+        _ => false,
+    };
+    let cancelled = history.events.iter().position(is_cancellation).unwrap_or(usize::MAX);
+    for ((item, is_stale), is_after_failure) in items.iter_mut().zip(stale).zip(after_failure) {
+        if is_stale {
+            item.earlier.invalidate();
+        }
+        // The function may now take another path, with other calls in these positions.
+        if (is_after_failure || item.events > cancelled) && item.earlier.child.is_none() {
+            item.earlier.if_changed = IfChanged::Ignore;
+        }
+    }
+    // A child that runs again must be awaited again. Its messages keep their ids.
+    let has_child =
+        items.iter().any(|it| it.earlier.target.id.is_some() && it.earlier.fate != Fate::Reused);
+    for item in items {
+        if has_child && item.is_internal() {
+            item.earlier.fate = Fate::Repeated;
+        }
+        if item.earlier.fate != Fate::Reused {
+            (item.earlier.completion, item.earlier.published) = (None, Vec::new());
+        }
+    }
+}
+
+/// Chooses the messages, and the events that the rerun can repeat.
+fn write_script(
+    plan: &mut Inheritance,
+    items: &mut [Item<'_>],
+    history: &History,
+    messages: Vec<Arc<Message>>,
+) -> Result<(), String> {
+    let fresh = items.iter().find(|it| it.earlier.fate.is_fresh_start());
+    let fresh_at = fresh.map(|it| it.call.scheduled.at);
+    // That call needs the present time and new random values for its arguments.
+    let most = fresh.map_or(usize::MAX, |it| it.events.saturating_sub(1));
+    plan.seed.take_if(|_| fresh.is_some_and(|it| it.events == 0));
+    let unfinished =
+        items.iter().find(|it| it.earlier.fate != Fate::Reused && it.call.delivered_as.is_none());
+    let timers_until = unfinished.map_or(usize::MAX, |it| it.events);
+    let early: BTreeSet<_> = history
+        .events
+        .iter()
+        .take(fresh.map_or(0, |it| it.events))
+        .filter_map(|it| match &it.0 {
+            Event::Message(id) => Some(id),
+            _ => None,
+        })
+        .collect();
+    for message in messages {
+        let MessageBody::Value { topic, .. } = &message.body else { continue };
+        if early.contains(&message.id) || fresh_at.is_none_or(|at| message.sent_at < at) {
+            plan.messages.push(message);
+        } else {
+            plan.dropped_topics.push(topic.clone());
+        }
+    }
+    let reused = items.iter().enumerate().filter(|(_, it)| it.earlier.fate == Fate::Reused);
+    let calls: BTreeMap<_, _> = reused.map(|(index, it)| (it.call.scheduled.call, index)).collect();
+    let kept: BTreeMap<_, _> =
+        plan.messages.iter().enumerate().map(|(index, it)| (&it.id, index)).collect();
+    let cues = history.events.iter().take(most).enumerate().map_while(|(position, (event, at))| {
+        let cue = match event {
+            Event::Result(call) => Cue::Call(*calls.get(call)?),
+            Event::Message(id) => Cue::Message(*kept.get(id)?),
+            // This may be the timeout that has ended a call.
+            Event::Time if position < timers_until => Cue::Time,
+            Event::Time | Event::FunctionEnded => return None,
+        };
+        Some((cue, *at))
+    });
+    plan.script = cues.collect();
+    let length = plan.script.len();
+    let next = history.events.get(length).filter(|it| length == most && it.0 == Event::Time);
+    plan.script_end = next.map(|(_, at)| *at).unwrap_or_default();
+    for item in items {
+        let is_scripted = item.events <= length && plan.seed.is_some();
+        item.earlier.needs_script |= is_scripted && item.earlier.is_closure();
+        if item.is_draft() && item.earlier.fate == Fate::Reused && !is_scripted {
+            return Err("it has a draft that is still in effect, after a call that would run \
+                        again; start a new run instead"
+                .to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Whether a message is the one that has ended the script of a rerun.
+pub(super) fn is_resumption(message: &Message) -> bool {
+    matches!(&message.body, MessageBody::Value { topic, .. } if topic == RESUMPTION_TOPIC)
+}
+
+impl EarlierCall {
+    /// Notes that a call before this one no longer holds.
+    fn invalidate(&mut self) {
+        if self.is_lasting {
+            return;
+        }
+        if self.fate == Fate::Reused {
+            let has_succeeded = matches!(self.completion, Some(Completion::Returned(_)));
+            self.fate = if has_succeeded { Fate::Dependent } else { Fate::Repeated };
+        }
+        (self.completion, self.published) = (None, Vec::new());
+        match &mut self.child {
+            Some(child) => child.invalidate(),
+            None => self.if_changed = IfChanged::Ignore,
+        }
+    }
+}
+
+impl Inheritance {
+    /// Keeps only what must not happen twice, for a child whose input no longer holds.
+    fn invalidate(&mut self) {
+        if self.arguments.is_some() {
+            return;
+        }
+        (self.seed, self.script) = (None, Vec::new());
+        self.messages.clear();
+        self.calls.iter_mut().for_each(EarlierCall::invalidate);
+        self.taken_ids.extend(self.calls.iter().filter_map(|it| it.target.id.clone()));
+        self.taken_ids.sort();
+        self.taken_ids.dedup();
+        self.calls.retain(|it| it.is_lasting || it.child.is_some() || it.fate == Fate::Repeated);
+    }
+
+    /// What the child that a call of the rerun starts inherits.
+    pub(super) fn of_child(&self, origin: &Origin) -> Option<Self> {
+        let mut child = *self.calls.get(origin.index?)?.child.clone()?;
+        if origin.is_changed {
+            child.invalidate();
+        }
+        Some(child)
+    }
+}
