@@ -141,12 +141,18 @@ class Site(contextlib.ExitStack):
             },
         }
 
-    def start(self, release: Path, *arguments: object, port: int = 0) -> Server:
+    def start(
+        self,
+        release: Path,
+        *arguments: object,
+        port: int = 0,
+        variables: dict[str, str] | None = None,
+    ) -> Server:
         with self.output.open("ab") as output:
             process = subprocess.Popen(
                 [sys.executable, *map(str, arguments)],
                 cwd=release,
-                env=self._environment,
+                env={**self._environment, **(variables or {})},
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
