@@ -30,6 +30,7 @@ from .keys import KeyValueKeys, StoreKeys, TableKeys
 from .leftovers import REVIEW, Location, listed
 from .note import Note
 from .person import CERTAIN, POSSIBLE, Person
+from .reruns import linked_to, linked_to_parents
 from .stream_erasure import StreamErasure
 from .uncovered import is_of_known_people
 
@@ -79,6 +80,7 @@ class JournalErasure:
         """The facts without a subject that have certainly mentioned the person."""
         self._uncertain: list[Trace] = []
         self._found_by_id: set[str] = set()
+        self._linked: set[str] = set()
 
     async def find_ids(self) -> None:
         """Find the person's previously deleted ids, which now exist only in the journal."""
@@ -167,6 +169,10 @@ class JournalErasure:
         ids |= {it.id for it in self._uncertain if person.is_confirmed("journal", it.id)}
         ids |= await self._generations.find()
         self.traces, deadline = await person.read(ids), monotonic() + timeout_seconds
+        self._linked = await linked_to(person, self.traces) - ids
+        if self._linked:
+            ids |= self._linked
+            self.traces = await person.read(ids)
         # The caller of a run gets its result just before the journal has its end.
         while any(it.is_sealed and not it.is_finished for it in self.traces):
             if monotonic() >= deadline:
@@ -230,7 +236,7 @@ class JournalErasure:
         own = {it.id for it in self.traces}
         for id in await self._senders_to({it.id for it in self.traces if _can_be_joined(it)}):
             leftovers.add(Location("run", "", id))
-        runs = leftovers.of_kind("run")
+        runs = leftovers.of_kind("run") | await linked_to_parents(person, self.traces)
         # A message to a debounced run ends up in the last run of the chain that it has joined.
         unchecked = (it for it in self._uncertain if not person.is_checked("journal", it.id))
         runs |= {it.joined for it in unchecked if it.joined is not None}
@@ -245,7 +251,9 @@ class JournalErasure:
         ]
         # An open run that the caller has confirmed must be confirmed again once it has finished.
         open_ids = {it.id for it in self.traces if not it.is_finished}
-        leftovers.keep_only("run", runs & {*open_ids, *(it.id for it in self._uncertain)})
+        runs &= {*open_ids, *(it.id for it in self._uncertain)}
+        # Nothing else leads to a rerun once the run that names the person is gone.
+        leftovers.keep_only("run", runs | self._linked)
 
     async def _senders_to(self, runs: set[str]) -> set[str]:
         """Return the debounced runs that have joined these, and keep copies of their messages."""
@@ -285,6 +293,8 @@ class JournalErasure:
         kept: list[str] = []
         try:
             receipt.journal, kept = await self.remove_coordinations(finished)
+            leftovers, removed = self._note.leftovers, finished.keys() - kept
+            leftovers.keep_only("run", leftovers.of_kind("run") - removed)
             await self._streams.clear(receipt)
         except UnanimityError as error:
             receipt.left.append(

@@ -13,6 +13,7 @@ __all__ = [
     "INBOX_STORE",
     "NEEDS_CODE",
     "NOBODY",
+    "ORIGINAL_KEY",
     "RUN_KEY",
     "WORKFLOW_KEY",
     "activity_of",
@@ -34,6 +35,8 @@ NEEDS_CODE = "waits for other code: "
 """The prefix of the note on a run or step that this process cannot resume."""
 NOBODY = "nobody"
 """The owner of a coordination that is up for adoption. See `src/engine/handover.rs`."""
+ORIGINAL_KEY = "unanimity.rerun_of"
+"""The metadata key of the original in the transaction that starts a rerun, which is its link."""
 _PREFIX = "workflow "
 # A suspended run has a pseudo-owner instead of a process. See `unanimity-core/src/model/sleep.rs`.
 _ASLEEP, _UNTIL = "asleep, ", " until "

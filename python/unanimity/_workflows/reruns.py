@@ -14,7 +14,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import NAME_MAX, checked_text
-from .._base.workflow_names import INBOX_STORE, RUN_KEY, WORKFLOW_KEY
+from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, WORKFLOW_KEY
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
 from .._coordination.internals import TransactionInternals
 from .._engine import (
@@ -243,7 +243,8 @@ async def rerun(
 ) -> tuple[str, bool]:
     """Start the rerun of a run at this time. Returns its id, and whether this call started it."""
     new_id = _new_id(run, id, from_step)
-    tries = Attempts(workflows.service, _link_id(run), _ATTEMPTS, {})
+    marks = {ORIGINAL_KEY: run.coordination_id, INCARNATION_KEY: run.metadata[WORKFLOW_KEY]}
+    tries = Attempts(workflows.service, _link_id(run), _ATTEMPTS, {"metadata": marks})
 
     async def attempt() -> None:
         inheritance = await _inheritance(workflows, run, from_step)
@@ -256,7 +257,7 @@ async def rerun(
         async with tries.transaction() as tx:
             start = {**_start_of(run, new_id, at), "rerun": inheritance}
             TransactionInternals(tx).add(INBOX_STORE, "start", start)
-            tries.record(tx, {"id": new_id, "from_step": from_step})
+            tries.record(tx, {"id": new_id, "incarnation": start["at"], "from_step": from_step})
 
     await tries.read_earlier()
     await tries.run(attempt)
