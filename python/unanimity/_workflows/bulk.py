@@ -24,8 +24,10 @@ from .reruns import find_link, finished_run, plan_of, rerun
 if TYPE_CHECKING:
     from .runtime import Workflows
 
-__all__ = ["BulkResult", "Progress", "Selection", "cancel_all", "rerun_all", "retry_all"]
+__all__ = ["STATES", "BulkResult", "Progress", "Selection", "cancel_all", "rerun_all", "retry_all"]
 
+STATES = {"cancel": OPEN_STATES, "retry": ("parked",), "rerun": ("failed", "completed")}
+"""The states of the runs that each action applies to."""
 _PAGE = 200
 # The runs that are changed concurrently, so that they share the journal's syncs.
 _CONCURRENCY = 32
@@ -77,10 +79,10 @@ class Selection:
     since: datetime | None = None
     until: datetime | None = None
 
-    def filter_for(
-        self, action: str, allowed: tuple[str, ...], default: Iterable[str]
-    ) -> dict[str, Any]:
-        """Validate the selection for an action that applies to runs in the `allowed` states."""
+    def filter_for(self, action: str) -> dict[str, Any]:
+        """Validate the selection for an action."""
+        allowed = STATES[action]
+        default = ("failed",) if action == "rerun" else allowed
         for name in ("since", "until"):
             time = getattr(self, name)
             if time is not None and not (
@@ -193,10 +195,7 @@ async def cancel_all(
     progress: Progress | None,
 ) -> BulkResult:
     """Cancel the open runs of a selection."""
-    chosen, reason = (
-        selection.filter_for("cancel", OPEN_STATES, OPEN_STATES),
-        checked_text(reason, "reason"),
-    )
+    chosen, reason = selection.filter_for("cancel"), checked_text(reason, "reason")
 
     async def cancel(run: WorkflowSummary) -> bool:
         return dry_run or await workflows.cancel(run.id, reason)
@@ -214,10 +213,7 @@ async def retry_all(
     progress: Progress | None,
 ) -> BulkResult:
     """Retry the parked runs of a selection."""
-    chosen, reason = (
-        selection.filter_for("retry", ("parked",), ["parked"]),
-        checked_text(reason, "reason"),
-    )
+    chosen, reason = selection.filter_for("retry"), checked_text(reason, "reason")
 
     async def retry(run: WorkflowSummary) -> bool:
         return dry_run or await workflows.send(run.id, RETRY_TOPIC, reason, None)
@@ -235,7 +231,7 @@ async def rerun_all(
     progress: Progress | None,
 ) -> BulkResult:
     """Rerun the finished runs of a selection that have no rerun yet."""
-    chosen = selection.filter_for("rerun", ("failed", "completed"), ["failed"])
+    chosen = selection.filter_for("rerun")
     if from_step is not None:
         checked_text(from_step, "from_step")
     if not dry_run:
