@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .. import _engine
 from .._exceptions import ServiceClosed, UnanimityError
@@ -17,6 +17,9 @@ from .._locks import LockInfo
 from .._types import Event, LockType
 from . import local_sockets
 from .api import PREFIX, raise_error
+
+if TYPE_CHECKING:
+    from .operating import Report
 
 _CONNECT_SECONDS = 2.0
 _RESPONSE_SECONDS = 75.0
@@ -194,16 +197,17 @@ class ServiceClient:
 
     # ---- available only from a running service ----------------------------------------------
 
-    def work(self, kind: str, /, **arguments: Any) -> Any:
+    def work(self, kind: str, report: Report | None = None, /, **arguments: Any) -> Any:
         """Run a long operation in the service and wait for its result."""
+        # Most commands do not need to import the operations.
+        from .work import follow
+
         key = self._call("begin_work", kind=kind, arguments=arguments)
-        try:
-            while not (answer := self._call("result_of_work", key=key))["is_done"]:
-                pass
-        except KeyboardInterrupt:
-            self._call("cancel_work", _QUICK_RESPONSE_SECONDS, key=key)
-            raise
-        return answer["result"]
+        return follow(
+            lambda: self._call("result_of_work", key=key),
+            lambda: self._call("cancel_work", _QUICK_RESPONSE_SECONDS, key=key),
+            report,
+        )
 
     def describe_live(self, id: str) -> dict[str, Any] | None:
         """Return a coordination's live state, or None if its process is slow or has exited."""

@@ -23,7 +23,8 @@ from .._base.log import logger
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
 from .._workflows.step_records import describe_or_step
-from .work import Work
+from .operating import OPERATIONS, Report, wording_of
+from .work import Work, follow
 
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
@@ -260,9 +261,25 @@ class ServiceReader:
 
     # ---- available only from a running service ----------------------------------------------
 
+    def work(self, kind: str, report: Report | None = None, /, **arguments: Any) -> Any:
+        """Run a long operation in the service and wait for its result."""
+        key = self.begin_work(kind, arguments)
+        return follow(lambda: self.result_of_work(key), lambda: self.cancel_work(key), report)
+
     def begin_work(self, kind: str, arguments: dict[str, Any]) -> str:
         """Start an operation that may outlast a request. Returns the key for its result."""
-        _log(kind.replace("_", " "), None)
+        if kind not in OPERATIONS:
+            _log(kind.replace("_", " "), None)
+        elif not arguments.get("dry_run"):
+            # Otherwise the caller asks the next service, which logs the action.
+            Internals(self.service()).required_workflows()
+            did, why, who = (
+                wording_of(kind, arguments),
+                arguments.get("reason"),
+                arguments.get("by"),
+            )
+            self._record_intervention(f"asked to {did}", why, who)
+            _log(did, why, who)
         return self._work.begin(kind, arguments, self.service(), self._loop)
 
     def result_of_work(self, key: str) -> dict[str, Any]:

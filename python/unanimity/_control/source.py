@@ -20,7 +20,9 @@ from .._engine import CANCEL_TOPIC, RETRY_TOPIC
 from .._exceptions import InvalidRequest, InvalidUse
 from .._history.steps import cause_of
 from .._workflows.listing import reject_dispatcher, summary_of
+from .._workflows.schedules import change
 from .._workflows.values import plain
+from .operating import InOwnService, Operator, no_service
 from .redriving import Choice, plan_of
 
 if TYPE_CHECKING:
@@ -48,8 +50,8 @@ class Source:
     open_for_writing: Callable[[], AbstractContextManager[Reader]]
     options: tuple[tuple[str, str], ...] = ()
     """The command-line options that locate the journal, such as `journal` and its path."""
-    change_schedule_alone: Callable[[str, str], str | None] | None = None
-    """Changes a schedule if no service on this machine can."""
+    in_own_service: InOwnService | None = None
+    """Acts on schedules, queues and runs if no service on this machine can."""
 
     def describe(self, coordination_id: str) -> dict[str, Any] | None:
         """Return the details of a coordination.
@@ -155,12 +157,14 @@ class Source:
             # A service that was created without workflows cannot do this.
             with suppress(InvalidUse):
                 return service.change_schedule(id, command, reason, by)
-        if self.change_schedule_alone is None:
-            raise InvalidRequest(
-                "no running service on this machine has workflows; start one with "
-                "CoordinationService(..., workflows=[...])"
-            )
-        return self.change_schedule_alone(id, command)
+        if self.in_own_service is None:
+            raise no_service()
+        run_id: str | None = self.in_own_service(lambda it: change(it.get_schedule(id), command))
+        return run_id
+
+    def operator(self) -> Operator:
+        """Return the object that changes queues, reruns runs, and acts on many runs."""
+        return Operator(self.services().values(), self.in_own_service)
 
     def _follow_joins(self, run_id: str) -> str:
         """Return the run that does this run's work, which is a later one after a debounce."""

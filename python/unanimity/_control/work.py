@@ -8,20 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from secrets import token_hex
 from threading import Lock
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._coordination.internals import Internals
-from .._exceptions import InvalidRequest, ServiceClosed
+from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
+from .operating import OPERATIONS, Report, operate
 
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
 
+# The result of an operation, and its latest progress, if any.
+_Begun = tuple[concurrent.futures.Future[Any], deque[dict[str, Any]]]
+
 _KEPT_MAX = 100
+_PROGRESS_SECONDS = 0.25
 
 
 async def _compare(service: AuditedService, **arguments: Any) -> dict[str, Any]:
@@ -60,13 +67,32 @@ _KINDS: Mapping[str, Callable[..., Awaitable[Any]]] = {
 }
 
 
+def follow(
+    poll: Callable[[], dict[str, Any]], cancel: Callable[[], object], report: Report | None
+) -> Any:
+    """Wait for the result of an operation. Ctrl-C, or an error from `report`, cancels it."""
+    try:
+        while not (answer := poll())["is_done"]:
+            if report is not None and answer.get("progress") is not None:
+                report(answer["progress"])
+    except UnanimityError:
+        # The operation has failed, or its service cannot be reached.
+        raise
+    except BaseException:
+        # It may have finished in the meantime.
+        with suppress(InvalidRequest):
+            cancel()
+        raise
+    return answer["result"]
+
+
 class Work:
     """The operations that a service has started for the command line."""
 
     def __init__(self) -> None:
         """Create an empty set of operations."""
         self._lock = Lock()
-        self._started: OrderedDict[str, concurrent.futures.Future[Any]] = OrderedDict()
+        self._started: OrderedDict[str, _Begun] = OrderedDict()
 
     def begin(
         self,
@@ -76,13 +102,16 @@ class Work:
         loop: asyncio.AbstractEventLoop,
     ) -> str:
         """Start an operation on the service's event loop. Returns the key for its result."""
-        if kind not in _KINDS:
+        if kind not in _KINDS and kind not in OPERATIONS:
             raise InvalidRequest(
                 f"this service does not support {kind!r}; upgrade unanimity in the service's "
                 "process"
             )
+        progress: deque[dict[str, Any]] = deque(maxlen=1)
 
         async def run() -> Any:
+            if kind in OPERATIONS:
+                return await operate(service, kind, arguments, progress.append)
             return await _KINDS[kind](service, **arguments)
 
         coroutine = run()
@@ -93,16 +122,20 @@ class Work:
             raise ServiceClosed("the event loop of the service is closed") from error
         key = token_hex(8)
         with self._lock:
-            self._started[key] = begun
+            self._started[key] = begun, progress
             if len(self._started) > _KEPT_MAX:
                 self._started.popitem(last=False)
         return key
 
     def result(self, key: str, wait_seconds: float) -> dict[str, Any]:
-        """Wait up to `wait_seconds` seconds. If `is_done` is true, `result` holds the result."""
-        begun = self._of(key)
-        if not concurrent.futures.wait([begun], wait_seconds).done:
-            return {"is_done": False}
+        """Wait up to `wait_seconds` seconds. If `is_done` is true, `result` holds the result.
+
+        Otherwise `progress` holds the latest progress. If there is any, the wait is short.
+        """
+        (begun, progress), end = self._of(key), monotonic() + wait_seconds
+        while not concurrent.futures.wait([begun], _PROGRESS_SECONDS).done:
+            if progress or monotonic() >= end:
+                return {"is_done": False, "progress": progress[-1] if progress else None}
         self._forget(key)
         try:
             return {"is_done": True, "result": begun.result()}
@@ -111,10 +144,10 @@ class Work:
 
     def cancel(self, key: str) -> None:
         """Cancel an operation whose result is no longer needed."""
-        self._of(key).cancel()
+        self._of(key)[0].cancel()
         self._forget(key)
 
-    def _of(self, key: str) -> concurrent.futures.Future[Any]:
+    def _of(self, key: str) -> _Begun:
         with self._lock:
             begun = self._started.get(key)
         if begun is None:

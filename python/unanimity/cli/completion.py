@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from .._types import CoordinationType, TransactionState
+from .._workflows.bulk import STATES
 from .output import print_json
 from .parser import build_parser
 
@@ -87,6 +88,8 @@ def _words(name: str, parser: argparse.ArgumentParser) -> Iterator[Word]:
             # For `events`, --type is an event type, not a coordination type.
             if option in _VALUES and (name, option) != ("events", "--type"):
                 values = _VALUES[option]
+            if option == "--state" and name.endswith("-all"):
+                values = list(STATES[name.removesuffix("-all")])
         yield Word(
             options=list(action.option_strings),
             about=(action.help or "").replace("%(default)g", str(action.default)),

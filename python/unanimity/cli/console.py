@@ -27,7 +27,7 @@ from .._runtime.threads import Threads
 from .journal import open_reader
 from .output import print_json, say
 from .services import is_in_cluster, services_of
-from .workflows import change_schedule_alone
+from .workflows import in_own_service
 
 if TYPE_CHECKING:
     from .._control.source import Service
@@ -45,7 +45,8 @@ def console_verb(arguments: Namespace) -> int:
             return {one.owner: one for one in services_of(reader, journal)}
 
         options = journal_options.get()
-        alone = None if is_in_cluster(journal) else partial(change_schedule_alone, journal)
+        own = partial(in_own_service, journal, settings=arguments.settings)
+        alone = None if is_in_cluster(journal) else own
         console = Console(Source(reader, services, lambda: open_reader(journal), options, alone))
         token, threads = secrets.token_urlsafe(24), Threads(_THREADS, "unanimity-console")
         secret = Secrets(token.encode())

@@ -212,13 +212,14 @@ def filter_of(arguments: Namespace, limit: int) -> dict[str, Any]:
         arguments.state,
         arguments.type,
         arguments.store,
-        _parse_time("--since", arguments.since),
+        parse_time("--since", arguments.since),
         limit,
-        until=_parse_time("--until", arguments.until),
+        until=parse_time("--until", arguments.until),
     )
 
 
-def _parse_time(option: str, text: str | None) -> datetime | None:
+def parse_time(option: str, text: str | None) -> datetime | None:
+    """Parse the value of an option as a time, in UTC unless it has a zone."""
     if text is None:
         return None
     try:

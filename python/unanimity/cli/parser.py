@@ -358,6 +358,8 @@ def _add_repair(verbs: Verbs) -> None:
     abort.add_argument("id", metavar="ID", help="the coordination id")
     _add_reason(abort)
     _add_workflows(verbs)
+    _add_queue(verbs)
+    _add_reruns_and_bulk_actions(verbs)
     pause = _add_journal_command(
         verbs,
         "pause",
@@ -404,6 +406,82 @@ def _add_workflows(verbs: Verbs) -> None:
             "ignore runs and schedules of workflows that this service does not define (use when "
             "another service runs them)"
         ),
+    )
+
+
+def _add_queue(verbs: Verbs) -> None:
+    queue = _add_journal_command(
+        verbs,
+        "queue",
+        "pause or resume a workflow queue, or override its limits",
+        "pause model --reason 'the provider is down'",
+    )
+    queue.add_argument("what", choices=("pause", "resume", "override", "clear-override"))
+    queue.add_argument("name", metavar="NAME", help="the queue's name")
+    _add_reason(queue, is_needed=False)
+    for name, about in (
+        ("--max-running", "how many runs or attempts may run concurrently"),
+        ("--max-per-key", "how many with the same key may run concurrently"),
+        ("--max-starts", "how many may start within --per-seconds"),
+    ):
+        queue.add_argument(name, type=count, metavar="N", help=f"override: {about}")
+    queue.add_argument(
+        "--per-seconds", type=seconds, metavar="SECONDS", help="override: the period of the rate"
+    )
+
+
+def _add_reruns_and_bulk_actions(verbs: Verbs) -> None:
+    rerun = _add_journal_command(
+        verbs,
+        "rerun",
+        "run a finished workflow run again, reusing the results that still hold",
+        "import-7 --dry-run",
+    )
+    rerun.add_argument("run", metavar="RUN", help="the id of the finished run")
+    rerun.add_argument("--id", metavar="ID", help="the id of the new run (default: from RUN)")
+    _add_from_step(rerun)
+    rerun.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="print which steps would be reused and which would run, without starting the rerun",
+    )
+    for action, which, example in (
+        ("cancel", "open", "--workflow ingest --state queued --label tenant=acme"),
+        ("retry", "parked", "--workflow ingest --reason 'the fix is deployed'"),
+        ("rerun", "failed", "--workflow ingest --since 2030-01-31T12:00:00Z"),
+    ):
+        about = f"{action} the {which} workflow runs that match; exits with 1 if it cannot for some"
+        verb = _add_journal_command(verbs, f"{action}-all", about, example)
+        _add_run_filter(verb)
+        verb.set_defaults(reason=None, from_step=None)
+        if action == "rerun":
+            _add_from_step(verb)
+        else:
+            _add_reason(verb, is_needed=False)
+
+
+def _add_from_step(verb: argparse.ArgumentParser) -> None:
+    verb.add_argument(
+        "--from-step",
+        metavar="STEP",
+        help="run this step again even if it has completed, and the calls that followed it",
+    )
+
+
+def _add_run_filter(verb: argparse.ArgumentParser) -> None:
+    verb.add_argument("--workflow", metavar="NAME", help="only the runs of this workflow")
+    verb.add_argument("--state", action="append", help="only runs in this state; can be repeated")
+    verb.add_argument(
+        "--label",
+        action="append",
+        metavar="NAME=VALUE",
+        help="only the runs that have this label; can be repeated",
+    )
+    for name, when in (("--since", "at or after"), ("--until", "before")):
+        about = f"only runs that finished, or if still open started, {when} this time"
+        verb.add_argument(name, metavar="TIME", help=about)
+    verb.add_argument(
+        "--dry-run", action="store_true", help="print how many runs would change, and change none"
     )
 
 

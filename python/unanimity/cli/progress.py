@@ -28,6 +28,10 @@ class Progress:
         if self._shows and time.monotonic() - self._drawn_at > 0.05:
             self._draw()
 
+    def step_to(self, done: int) -> None:
+        """Advance the bar to `done`."""
+        self.step(done - self._done)
+
     def end(self) -> None:
         """Draw the bar one last time and end the line."""
         self._draw()

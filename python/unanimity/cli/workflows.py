@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 from argparse import Namespace
+from collections.abc import Awaitable, Callable
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.formatting import count_of, plain
 from .._base.times import utc_time
@@ -18,15 +19,17 @@ from .._views.text import text_table
 from .._workflows.check import check_open_runs, check_schedules
 from .._workflows.dispatchers import find_queues, find_schedules
 from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
-from .._workflows.schedules import change
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
 from .output import UsageError, print_json, say, warn
 from .services import is_in_cluster, reader_in_cluster, services_of
 
 if TYPE_CHECKING:
+    from .._config import CoordinationConfig
     from .._control.source import Reader
     from .._workflows.listing import WorkflowSummary
+
+_Answer = TypeVar("_Answer")
 
 # Sorts after the id of every run.
 _LAST_ID = "\U0010fffd"
@@ -54,7 +57,7 @@ def chosen_runs(
                 f"with --runs, --state must be one of {', '.join(RUN_STATES)}, got {state!r}"
             )
     others = filter_of(Namespace(**{**vars(arguments), "state": None}), arguments.limit)
-    chosen = run_filter(workflow, wanted, _labels_of(arguments.label))
+    chosen = run_filter(workflow, wanted, labels_of(arguments.label))
     chosen["store"] = chosen["store"] or others["store"]
     if others["until"] is not None:
         chosen |= {"before_time": others["until"], "before_id": _LAST_ID}
@@ -83,7 +86,8 @@ def list_dispatchers(arguments: Namespace) -> int:
     return 0
 
 
-def _labels_of(given: list[str] | None) -> dict[str, str]:
+def labels_of(given: list[str] | None) -> dict[str, str]:
+    """Parse the values of --label."""
     for label in given or ():
         if "=" not in label:
             raise UsageError(f"--label must have the form NAME=VALUE, got {label!r}")
@@ -102,7 +106,10 @@ def send_verb(arguments: Namespace) -> int:
     if is_in_cluster(arguments.journal):
         is_sent = _send_in_cluster(arguments, value)
     else:
-        is_sent = asyncio.run(_send(existing_journal(arguments.journal), arguments, value))
+        is_sent = in_own_service(
+            arguments.journal,
+            lambda it: it.send(arguments.id, arguments.topic, value, id=arguments.message_id),
+        )
     if arguments.json:
         print_json({"sent": is_sent})
     else:
@@ -110,17 +117,21 @@ def send_verb(arguments: Namespace) -> int:
     return 0 if is_sent else 1
 
 
-async def _send(journal: str, arguments: Namespace, value: Any) -> bool:
-    async with CoordinationService({}, journal=journal, workflows=[]) as service:
-        return await service.send(arguments.id, arguments.topic, value, id=arguments.message_id)
+def in_own_service(
+    journal: str,
+    call: Callable[[CoordinationService], Awaitable[_Answer]],
+    settings: CoordinationConfig | None = None,
+) -> _Answer:
+    """Call a function with a service that exists only for that, and has no stores or workflows."""
+    journal = existing_journal(journal)
+    # It does not know the application's retention period, and other commands must not rely on it.
+    config: dict[str, Any] = {"retention": {"finished_days": None}, "control": {"enabled": False}}
+    if settings is not None:
+        config["journal_values_max_bytes"] = settings.journal_values_max_bytes
 
-
-def change_schedule_alone(journal: str, id: str, command: str) -> str | None:
-    """Pause, resume or run a schedule through a service that exists only for that."""
-
-    async def run() -> str | None:
-        async with CoordinationService({}, journal=journal, workflows=[]) as service:
-            return await change(service.get_schedule(id), command)
+    async def run() -> _Answer:
+        async with CoordinationService({}, journal=journal, config=config, workflows=[]) as service:
+            return await call(service)
 
     return asyncio.run(run())
 

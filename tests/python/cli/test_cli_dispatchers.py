@@ -44,7 +44,7 @@ def cells(*arguments: str) -> list[list[str]]:
 
 
 def test_queues_are_listed_with_their_loads_and_limits(on) -> None:
-    row = ["imports", "2", "0", "-", "-", "1", "100 per 1 min"]
+    row = ["imports", "2", "0", "-", "-", "1", "100 per 1 min", "-"]
     assert cells("list", "--queues", *on)[-1] == row
     [queue] = run_json("list", "--queues", *on)
     assert (queue["name"], queue["waiting"], queue["per_seconds"]) == ("imports", 2, 60)

@@ -13,8 +13,8 @@ from unanimity._console.console import Console
 from unanimity._control.source import Source
 from unanimity._runtime.http_server import Request, Response
 from unanimity.cli.journal import open_reader
-from unanimity.cli.services import services_of
-from unanimity.cli.workflows import change_schedule_alone
+from unanimity.cli.services import is_in_cluster, services_of
+from unanimity.cli.workflows import in_own_service
 
 
 @contextmanager
@@ -31,7 +31,7 @@ def console(journal: Path):
                 services,
                 lambda: open_reader(str(journal)),
                 (),
-                partial(change_schedule_alone, str(journal)),
+                None if is_in_cluster(str(journal)) else partial(in_own_service, str(journal)),
             )
         )
 

@@ -1,0 +1,162 @@
+"""An operator's actions on queues and runs, for the command line and the console.
+
+Each is one call of the workflow API, in a service that needs none of the workflows' code.
+Invariant: arguments and results are plain data, so that service can be in another process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, cast
+
+from .._coordination.internals import Internals
+from .._exceptions import InvalidRequest, InvalidUse
+from .._workflows import bulk
+from .._workflows.dispatchers import QueueChange, QueueSummary
+from .._workflows.listing import reject_dispatcher
+from .._workflows.queue_handle import QueueHandle
+from .._workflows.reruns import PlannedStep, RerunPlan
+
+if TYPE_CHECKING:
+    from .._coordination.service import ServiceCore
+    from .._workflows.runtime import Workflows
+    from .source import Service
+
+Report = Callable[[dict[str, Any]], object]
+"""Receives the progress of an operation."""
+InOwnService = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
+"""Starts a service without stores and workflows, calls a function with it, and closes it."""
+
+_QUEUE_ACTIONS = ("pause", "resume", "override", "clear_override")
+
+
+async def _change_queue(
+    workflows: Workflows, _: Report, name: str, action: str, **arguments: Any
+) -> dict[str, Any]:
+    if action not in _QUEUE_ACTIONS:
+        raise InvalidRequest(f"action must be one of {', '.join(_QUEUE_ACTIONS)}, got {action!r}")
+    queue = QueueHandle(workflows, name)
+    await getattr(queue, action)(**arguments)
+    return asdict(await queue.describe())
+
+
+async def _rerun(
+    workflows: Workflows, _: Report, run_id: str, reason: str, **options: Any
+) -> dict[str, Any]:
+    # The reason is only logged.
+    del reason
+    reject_dispatcher(run_id)
+    found = await workflows.run_of(run_id).rerun(**options)
+    return asdict(found) if isinstance(found, RerunPlan) else {"id": found.id}
+
+
+async def _change_runs(
+    workflows: Workflows,
+    report: Report,
+    action: str,
+    selection: dict[str, Any],
+    reason: str,
+    from_step: str | None,
+    dry_run: bool,
+) -> dict[str, Any]:
+    def progress(result: bulk.BulkResult) -> None:
+        report(asdict(result))
+
+    chosen = bulk.Selection(**selection)
+    if action == "rerun":
+        return asdict(await bulk.rerun_all(workflows, chosen, from_step, dry_run, progress))
+    if action not in bulk.STATES:
+        raise InvalidRequest(f"action must be one of {', '.join(bulk.STATES)}, got {action!r}")
+    change = bulk.cancel_all if action == "cancel" else bulk.retry_all
+    return asdict(await change(workflows, chosen, reason, dry_run, progress))
+
+
+OPERATIONS: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+    "change_queue": _change_queue,
+    "rerun": _rerun,
+    "change_runs": _change_runs,
+}
+
+
+async def operate(
+    service: ServiceCore, kind: str, arguments: Mapping[str, Any], report: Report
+) -> dict[str, Any]:
+    """Perform one of the `OPERATIONS`. Raises InvalidUse if the service has no workflows."""
+    workflows = cast("Workflows", Internals(service).required_workflows())
+    return await OPERATIONS[kind](workflows, report, **arguments)
+
+
+def wording_of(kind: str, arguments: Mapping[str, Any]) -> str:
+    """Describe an operation for the log. Labels are left out, because they may be personal data."""
+    if kind == "rerun":
+        return f"rerun {arguments.get('run_id')}"
+    action = str(arguments.get("action")).replace("_override", " the override of")
+    if kind == "change_queue":
+        return f"{action} the queue {arguments.get('name')}"
+    return f"{action} all runs that match a filter"
+
+
+def no_service() -> InvalidRequest:
+    """Create the error for an action that no service can perform."""
+    return InvalidRequest(
+        "no running service on this machine has workflows; start one with "
+        "CoordinationService(..., workflows=[...])"
+    )
+
+
+@dataclass(frozen=True)
+class Operator:
+    """Acts through the first of these services that has workflows, or else through its own."""
+
+    services: Iterable[Service]
+    in_own_service: InOwnService | None
+
+    def change_queue(
+        self, name: str, action: str, reason: str, by: str, limits: Mapping[str, float]
+    ) -> QueueSummary:
+        """Call the method of a `QueueHandle` that `action` names, and describe the queue."""
+        signature = {"reason": reason, "by": by}
+        found = self._call("change_queue", {"name": name, "action": action, **signature, **limits})
+        changes = tuple(QueueChange(**it) for it in found["changes"])
+        return QueueSummary(**{**found, "changes": changes})
+
+    def plan_rerun(self, run_id: str, id: str | None, from_step: str | None) -> RerunPlan:
+        """Return what `rerun` would do."""
+        options = {"id": id, "from_step": from_step, "dry_run": True}
+        found = self._call("rerun", {"run_id": run_id, "reason": "", **options})
+        steps = tuple(PlannedStep(**it) for it in found["steps"])
+        return RerunPlan(run_id, found["id"], steps, tuple(found["dropped_messages"]))
+
+    def rerun(self, run_id: str, id: str | None, from_step: str | None, reason: str) -> str:
+        """Run a finished run again, and return the id of the rerun."""
+        arguments = {"run_id": run_id, "reason": reason, "id": id, "from_step": from_step}
+        return str(self._call("rerun", arguments)["id"])
+
+    def change_runs(
+        self,
+        action: str,
+        selection: bulk.Selection,
+        reason: str,
+        from_step: str | None,
+        dry_run: bool,
+        progress: bulk.Progress,
+    ) -> bulk.BulkResult:
+        """Cancel, retry or rerun the selected runs. An error from `progress` stops the action."""
+        arguments = {"action": action, "selection": asdict(selection), "reason": reason}
+        found = self._call(
+            "change_runs",
+            {**arguments, "from_step": from_step, "dry_run": dry_run},
+            lambda it: progress(bulk.BulkResult(**it)),
+        )
+        return bulk.BulkResult(**found)
+
+    def _call(self, kind: str, arguments: dict[str, Any], report: Report = lambda _: None) -> Any:
+        for service in self.services:
+            # A service that was created without workflows cannot do this.
+            with suppress(InvalidUse):
+                return service.work(kind, report, **arguments)
+        if self.in_own_service is None:
+            raise no_service()
+        return self.in_own_service(lambda service: operate(service, kind, arguments, report))

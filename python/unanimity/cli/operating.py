@@ -1,0 +1,110 @@
+"""The commands for incidents: queue, rerun, cancel-all, retry-all, rerun-all.
+
+They need no worker and none of the workflows' code. Invariant: an interrupted command can be
+repeated.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from contextlib import ExitStack
+from functools import partial
+
+from .._base.formatting import count_of, plain
+from .._base.users import user_name
+from .._control.operating import Operator
+from .._exceptions import InvalidRequest
+from .._workflows.bulk import BulkResult, Selection
+from .journal import parse_time
+from .output import UsageError, print_json, say, warn
+from .progress import Progress
+from .services import is_in_cluster, reader_in_cluster, services_of
+from .signature import signed_reason
+from .workflows import in_own_service, labels_of
+
+_LIMITS = ("max_running", "max_per_key", "max_starts", "per_seconds")
+
+
+def _operator(arguments: Namespace) -> Operator:
+    journal = arguments.journal
+    if is_in_cluster(journal):
+        return Operator(services_of(reader_in_cluster(journal), journal), None)
+    # In an incident, a running service may be hung or about to be replaced.
+    return Operator((), partial(in_own_service, journal, settings=arguments.settings))
+
+
+def queue_verb(arguments: Namespace) -> int:
+    """Pause or resume a queue, or override its limits."""
+    limits = {name: it for name in _LIMITS if (it := getattr(arguments, name)) is not None}
+    if (arguments.what == "override") != bool(limits):
+        options = "--max-running, --max-per-key, or --max-starts with --per-seconds"
+        verb = "cannot be used with" if limits else "needs"
+        raise UsageError(f"queue {arguments.what} {verb} {options}")
+    action, reason = arguments.what.replace("-", "_"), arguments.reason or ""
+    queue = _operator(arguments).change_queue(arguments.name, action, reason, user_name(), limits)
+    if arguments.json:
+        print_json(queue)
+    else:
+        say(queue.to_text())
+    return 0
+
+
+def rerun_verb(arguments: Namespace) -> int:
+    """Run a finished run again, or print the plan."""
+    operator, chosen = _operator(arguments), (arguments.run, arguments.id, arguments.from_step)
+    if arguments.dry_run:
+        plan = operator.plan_rerun(*chosen)
+        if arguments.json:
+            print_json(plan)
+        else:
+            say(f"nothing was changed; without --dry-run:\n{plan.to_text()}")
+        return 0
+    id = operator.rerun(*chosen, signed_reason(None))
+    if arguments.json:
+        print_json({"run_id": arguments.run, "id": id})
+    else:
+        say(f"the rerun of {plain(arguments.run)} is {plain(id)}")
+    return 0
+
+
+def _selection(action: str, arguments: Namespace) -> Selection:
+    try:
+        times = parse_time("--since", arguments.since), parse_time("--until", arguments.until)
+        chosen = Selection(arguments.workflow, arguments.state, labels_of(arguments.label), *times)
+        chosen.filter_for(action)
+    except InvalidRequest as error:
+        raise UsageError(str(error).replace(f"{action}_workflows()", arguments.verb)) from None
+    return chosen
+
+
+def _change_runs(action: str, arguments: Namespace) -> int:
+    """Act on all runs that match. Returns 1 if any could not be changed."""
+    selection, reason = _selection(action, arguments), signed_reason(arguments.reason)
+    bar: Progress | None = None
+    with ExitStack() as stack:
+
+        def show(result: BulkResult) -> None:
+            nonlocal bar
+            if bar is None:
+                if not (arguments.json or arguments.dry_run):
+                    warn(count_of(result.matched, "run matches", "runs match"))
+                bar = Progress("checking" if arguments.dry_run else action, result.matched)
+                stack.callback(bar.end)
+            bar.step_to(result.changed + result.skipped + result.failed)
+
+        result = _operator(arguments).change_runs(
+            action, selection, reason, arguments.from_step, arguments.dry_run, show
+        )
+        show(result)
+    if arguments.json:
+        print_json(result)
+    else:
+        say(str(result))
+        for id, error in result.errors.items():
+            warn(f"{id}: {error}")
+    return 1 if result.failed else 0
+
+
+cancel_all_verb = partial(_change_runs, "cancel")
+retry_all_verb = partial(_change_runs, "retry")
+rerun_all_verb = partial(_change_runs, "rerun")
