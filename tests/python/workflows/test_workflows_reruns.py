@@ -519,6 +519,61 @@ async def test_an_error_that_was_handled_with_an_alternative_is_not_retried():
         assert (world.since_fix, await STORES["rows"].get("state")) == (["ship"], "shipped")
 
 
+@pytest.mark.parametrize("is_handled", [False, True])
+async def test_a_timeout_is_repeated_only_if_the_run_went_on_with_an_alternative(is_handled):
+    world = World("ship")
+    ship = world.step("ship")
+
+    @durable.step
+    async def quote() -> int:
+        if world.broken:
+            await asyncio.Event().wait()
+        return 10
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            price = await asyncio.wait_for(quote(), 0.05 if is_handled or world.broken else 60)
+        except asyncio.TimeoutError:
+            price = 1
+            if not is_handled:
+                await count("rows", price)
+                raise
+        await count("rows", price)
+        await ship()
+
+    async with with_counter(order) as service:
+        run = await service.start_workflow(order)
+        await shows(run, "failed")
+        plan = await run.rerun(dry_run=True)
+        assert plan.to_run == (("ship",) if is_handled else ("quote",))
+        world.fix()
+        await (await run.rerun()).result(30)
+        assert await STORES["rows"].get("count") == (1 if is_handled else 11)
+
+
+async def test_a_handled_error_stays_handled_if_a_later_call_raises_the_same():
+    is_down = True
+
+    @durable.step(max_retries=0)
+    async def ask(question: str) -> int:
+        if is_down:
+            raise ValueError("the provider is broken")
+        return 10
+
+    @durable.workflow
+    async def order() -> None:
+        (price,) = await asyncio.gather(ask("price"), return_exceptions=True)
+        await count("rows", price if isinstance(price, int) else 1)
+        await asyncio.gather(ask("address"))
+
+    async with with_counter(order) as service:
+        run = await failed(service, order)
+        is_down = False
+        await (await run.rerun()).result(30)
+        assert await STORES["rows"].get("count") == 1
+
+
 async def test_a_rejected_step_gets_a_new_key():
     keys = []
 

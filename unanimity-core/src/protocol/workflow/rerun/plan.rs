@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::super::history::{Call, History};
 use super::branches::{Earliest, task_of};
-use super::{digest_of, timeless};
+use super::{digest_of, failures, timeless};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
@@ -48,18 +48,24 @@ fn child_id(run: &CoordinationId, call: &Call) -> Option<CoordinationId> {
 }
 
 /// A call of the original while the plan is made. Its moments are positions among the entries.
-struct Item<'a> {
-    call: &'a Call,
-    earlier: EarlierCall,
-    made: usize,
-    /// When the function received its outcome, or else when it ended.
-    ended: usize,
+pub(super) struct Item<'a> {
+    pub(super) call: &'a Call,
+    pub(super) earlier: EarlierCall,
+    pub(super) made: usize,
+    /// When the function received its outcome, or else had abandoned it at the latest.
+    pub(super) ended: usize,
+    /// If it was abandoned: when the last timer fired while it was open.
+    pub(super) timed_out: Option<usize>,
+    /// Whether its failure has ended the run.
+    pub(super) is_fatal: bool,
+    /// Whether its task has made several calls with its name.
+    pub(super) is_in_loop: bool,
     /// The number of events that the function had received when it made the call.
     events: usize,
 }
 
 impl Item<'_> {
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         &self.earlier.target.name
     }
 
@@ -68,7 +74,7 @@ impl Item<'_> {
     }
 
     /// Whether it has changed something that has not been undone.
-    fn is_in_effect(&self) -> bool {
+    pub(super) fn is_in_effect(&self) -> bool {
         self.call.has_succeeded()
             && self.earlier.fate == Fate::Reused
             && !self.earlier.target.is_read_only
@@ -81,7 +87,7 @@ impl Item<'_> {
 }
 
 /// The moments at which the calls were made, or at which they ended.
-fn moments<'a>(
+pub(super) fn moments<'a>(
     items: impl IntoIterator<Item = &'a Item<'a>>,
     moment: impl Fn(&Item<'_>) -> usize,
 ) -> Earliest<'a> {
@@ -89,7 +95,7 @@ fn moments<'a>(
 }
 
 /// For each item, whether it depends on one of the chosen ones.
-fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
+pub(super) fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
     let starts = moments(items, |it| it.made);
     let ends = moments(items.iter().filter(|it| is_chosen(it)), |it| it.ended);
     items.iter().map(|it| ends.precedes((&it.earlier.path, it.made), &starts)).collect()
@@ -121,7 +127,8 @@ pub fn plan(
     }
     let mut items = items_of(original, &history, inherited.as_ref(), &mut children)?;
     keep_applied_drafts(&mut items);
-    keep_handled_failures(&mut items, &history, original.error);
+    failures::mark_fatal(&mut items, history.abort_reason.as_ref().map_or(original.error, |_| ""));
+    failures::keep_handled(&mut items);
     let mut unused = unused_calls(&history, inherited.as_ref());
     if let Some(name) = from_step {
         choose(name, &mut items, &mut unused)?;
@@ -184,12 +191,16 @@ fn items_of<'a>(
     children: &mut BTreeMap<CoordinationId, Inheritance>,
 ) -> Result<Vec<Item<'a>>, String> {
     let (mut made, mut ended, mut events) = (BTreeMap::new(), BTreeMap::new(), 0);
+    let (mut last_event, mut last_timer) = (0, 0);
     let mut published = BTreeMap::<CallNumber, Vec<(Text, Value)>>::new();
     for (moment, entry) in original.log.batches.iter().flat_map(|it| it.iter()).enumerate() {
         match entry {
             Entry::Scheduled(it) => drop(made.insert(it.call, (moment, events))),
+            Entry::Completed { call, completion: Completion::Stopped { .. }, .. } => {
+                ended.insert(*call, (last_event, last_timer));
+            }
             Entry::Completed { call, .. } | Entry::Delivered { event: Event::Result(call), .. } => {
-                ended.insert(*call, moment);
+                ended.insert(*call, (moment, 0));
             }
             Entry::Published(it) => {
                 if let Some((call, ..)) = it.source {
@@ -198,7 +209,10 @@ fn items_of<'a>(
             }
             _ => {}
         }
-        events += usize::from(matches!(entry, Entry::Delivered { .. }));
+        if let Entry::Delivered { event, .. } = entry {
+            (events, last_event) = (events + 1, moment);
+            last_timer = if *event == Event::Time { moment } else { last_timer };
+        }
     }
     let mut items = Vec::new();
     for (number, call) in &history.calls {
@@ -211,8 +225,10 @@ fn items_of<'a>(
         let mut earlier = earlier_call(&original.request.id, history, call, child)?;
         earlier.published = published.remove(number).unwrap_or_default();
         let (made, events) = made.get(number).copied().unwrap_or_default();
-        let ended = ended.get(number).copied().unwrap_or(usize::MAX);
-        items.push(Item { call, earlier, made, ended, events });
+        let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
+        let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
+        let (is_fatal, is_in_loop) = (false, false);
+        items.push(Item { call, earlier, made, ended, timed_out, is_fatal, is_in_loop, events });
     }
     guard_repeated_steps(&mut items);
     Ok(items)
@@ -290,6 +306,7 @@ fn guard_repeated_steps(items: &mut [Item<'_>]) {
     for item in items {
         let tasks = &counts[item.call.scheduled.target.name.as_str()];
         let is_repeated = tasks[task_of(&item.earlier.path)] > 1;
+        item.is_in_loop = is_repeated;
         // Tasks that share a list of items may divide it differently.
         item.earlier.needs_script =
             item.earlier.is_closure() && !item.is_internal() && is_repeated && tasks.len() > 1;
@@ -312,46 +329,6 @@ fn keep_applied_drafts(items: &mut [Item<'_>]) {
                 (items[draft].earlier.fate, items[draft].earlier.is_lasting) = (Fate::Reused, true);
             }
         }
-    }
-}
-
-/// Reuses the errors that the function has handled by changing something else. If such a call
-/// succeeded now, both it and its alternative would be in effect.
-fn keep_handled_failures(items: &mut [Item<'_>], history: &History, run_error: &str) {
-    let starts = moments(&*items, |it| it.made);
-    let in_effect: Vec<_> = items.iter().filter(|it| it.is_in_effect()).collect();
-    let mut counts = BTreeMap::<_, usize>::new();
-    for item in &*items {
-        *counts.entry((task_of(&item.earlier.path), item.name())).or_default() += 1;
-    }
-    let (mut fatal, mut handled) = (BTreeSet::new(), Vec::new());
-    for (index, item) in items.iter().enumerate().rev() {
-        let is_failure = matches!(item.earlier.fate, Fate::Repeated | Fate::Rejected);
-        let received =
-            item.earlier.completion.as_ref().filter(|_| item.call.delivered_as.is_some());
-        let Some(error) = received.filter(|_| is_failure).and_then(Completion::error_message)
-        else {
-            continue;
-        };
-        let (task, error) = (task_of(&item.earlier.path), error.lines().next().unwrap_or_default());
-        let is_quoted = history.abort_reason.is_none() && run_error.contains(error);
-        if is_quoted && fatal.insert((task, error)) {
-            continue;
-        }
-        let ended = moments([item], |it| it.ended);
-        let is_alternative = |other: &&Item<'_>| {
-            let is_retry =
-                other.name() == item.name() && other.earlier.digest == item.earlier.digest;
-            // A loop has only continued with its next item.
-            let is_in_loop = || counts.get(&(task, other.name())).is_some_and(|count| *count > 1);
-            other.made > item.ended
-                && (is_retry || !is_in_loop())
-                && ended.precedes((&other.earlier.path, other.made), &starts)
-        };
-        handled.extend(in_effect.iter().any(is_alternative).then_some(index));
-    }
-    for index in handled {
-        items[index].earlier.fate = Fate::Reused;
     }
 }
 
@@ -397,6 +374,7 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let stale = dependents(items, is_source);
     let after_failure =
         dependents(items, |it| !it.call.has_succeeded() && it.earlier.fate != Fate::Reused);
+    let after_end = dependents(items, |it| it.is_fatal || Some(it.name()) == from_step);
     let is_cancellation = |(event, _): &(Event, Timestamp)| match event {
         Event::Message(id) => {
             matches!(history.message(id).map(|it| &it.body), Some(MessageBody::Cancel { .. }))
@@ -404,12 +382,14 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
         _ => false,
     };
     let cancelled = history.events.iter().position(is_cancellation).unwrap_or(usize::MAX);
-    for ((item, is_stale), is_after_failure) in items.iter_mut().zip(stale).zip(after_failure) {
-        if is_stale {
+    for (index, item) in items.iter_mut().enumerate() {
+        if stale[index] {
             item.earlier.invalidate();
         }
         // The function may now take another path, with other calls in these positions.
-        if (is_after_failure || item.events > cancelled) && item.earlier.child.is_none() {
+        let is_cleanup = after_failure[index] && after_end[index] || item.events > cancelled;
+        let may_move = after_failure[index] && (item.is_in_loop || !item.earlier.is_lasting);
+        if (is_cleanup || may_move) && item.earlier.child.is_none() {
             item.earlier.if_changed = IfChanged::Ignore;
         }
     }
