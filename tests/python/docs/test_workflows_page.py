@@ -22,6 +22,7 @@ NAMES = [
     "streams",
     "continue-as-new",
     "drafts",
+    "incidents",
 ]
 PAGES = {name: (ROOT / "docs/how-to" / f"{name}.md").read_text(encoding="utf-8") for name in NAMES}
 REFERENCE = (ROOT / "docs/reference/workflows.md").read_text(encoding="utf-8")
@@ -33,9 +34,13 @@ def test_its_program_runs_and_prints_what_is_shown(name: str, tmp_path: Path) ->
     ((program, shown),) = programs_of(PAGES[name])
     done = run_program(program, tmp_path)
     assert (done.returncode, done.stdout) == (0, shown)
-    # One run of the first page fails, and is logged.
-    failure = ["the run order-8 of order() has failed: ValueError: 10 is not enough"]
-    assert done.stderr.splitlines()[:1] == (failure if name == "workflows" else [])
+    # The runs that fail are logged.
+    failures = {
+        "workflows": "the run order-8 of order() has failed: ValueError: 10 is not enough",
+        "incidents": "ValueError: there is no column 'text'",
+    }
+    assert done.stderr.partition("\n")[0].endswith(failures.get(name, ""))
+    assert name in failures or not done.stderr
 
 
 def test_every_function_and_every_option_of_a_step_is_on_it() -> None:
