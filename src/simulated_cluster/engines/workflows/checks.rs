@@ -32,7 +32,7 @@ pub(super) fn entries(row: &Coordination) -> impl Iterator<Item = &Entry> {
     })
 }
 
-fn messages(row: &Coordination) -> Vec<Arc<Message>> {
+pub(super) fn messages(row: &Coordination) -> Vec<Arc<Message>> {
     let message = |(_, record): &(Timestamp, Record)| match record {
         Record::Message { message, .. } => Some(Arc::clone(message)),
         _ => None,
@@ -115,6 +115,7 @@ impl Workflows {
         ensure(!(self.has_disk.is_on() && is_unsynced), "an attempt starts before it is on disk")?;
         ensure(call.completed.is_none(), "a call that has ended is attempted")?;
         let original = &history.calls[&call.scheduled.undoes.unwrap_or(task.call)];
+        self.check_rerun(&row, original, task)?;
         let arguments = history.values.get(&original.scheduled.arguments);
         ensure(arguments.as_ref() == Some(&*task.arguments), "an attempt has other arguments")?;
         let (errors, due) = errors_of(&row, task.call);
@@ -187,6 +188,10 @@ impl Workflows {
         for (number, call) in &history.calls {
             let (_, completion) =
                 call.completed.as_ref().ok_or("a finished run has an open call")?;
+            if call.is_reused() {
+                self.network.count("reused calls");
+                continue;
+            }
             let (errors, limit) = (errors_of(row, *number).0, self.retry_limit(id, call));
             ensure(errors <= limit + 1, "the errors of a call exceed max_retries")?;
             let has_given_up = completion.error_message() == Some(ERROR) && !is_aborted;
@@ -197,6 +202,11 @@ impl Workflows {
             } else if call.scheduled.undoes.is_none() {
                 self.check_effect(id, (&history, call), (&function, is_completed))?;
             }
+        }
+        if row.request.inheritance().unwrap().is_some() {
+            // Its function also receives the messages of the original.
+            self.network.count(if is_completed { "completed reruns" } else { "failed reruns" });
+            return Ok(());
         }
         self.check_messages(row, &history, &function)
     }
@@ -295,6 +305,7 @@ fn check_compensation(history: &History, function: &Function, original: &Call) -
     let is_skipped = |call: &Call| {
         call.delivered_as > Some(position)
             && call.has_succeeded()
+            && !call.is_reused()
             && call.scheduled.target.is_compensable
             && call.undone_by.is_none()
     };

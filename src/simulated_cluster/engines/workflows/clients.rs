@@ -101,7 +101,8 @@ impl Workflows {
         let ids: Vec<_> = self.state().runs.keys().cloned().collect();
         for id in &ids {
             let row = self.row(id);
-            if row.as_ref().is_some_and(|row| row.ended_at().is_some()) {
+            if let Some(row) = row.as_ref().filter(|row| row.ended_at().is_some()) {
+                self.rerun(world, row);
                 continue;
             }
             let process = self.network.below(world.processes.len());

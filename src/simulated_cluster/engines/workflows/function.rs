@@ -11,6 +11,7 @@ use super::program::{Block, Operation, Program};
 use crate::model::history::{Completion, Event};
 use crate::model::notes::WORKFLOW_KEY;
 use crate::model::request::CoordinationRequest;
+use crate::model::rerun::RESUMPTION_TOPIC;
 use crate::model::run::{Message, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::{Text, Value};
@@ -40,10 +41,11 @@ pub(super) struct Function {
 impl Function {
     pub(super) fn start(program: Arc<Program>, request: &CoordinationRequest) -> Self {
         let started_at = request.metadata.get(WORKFLOW_KEY).and_then(Value::as_int).unwrap();
+        let seed = request.inheritance().unwrap().and_then(|it| it.seed);
         let mut function = Self {
             program,
             position: 0,
-            time: Timestamp(started_at),
+            time: seed.map_or(Timestamp(started_at), |it| it.began_at),
             timer: None,
             seen: Vec::new(),
             awaited: BTreeSet::new(),
@@ -70,7 +72,7 @@ impl Function {
                         self.take_result(&call.scheduled.path, &completion, *at)
                     }
                     Event::Message(id) => {
-                        self.take_message(history.message(id).ok_or(DIFFERS)?);
+                        self.take_message(history.message(id).ok_or(DIFFERS)?, *at);
                         true
                     }
                     Event::Time => self.fire_timer(*at),
@@ -107,10 +109,12 @@ impl Function {
             _ => now,
         };
         while self.fire_timer(at) {}
+        // A rerun's script has no times of its own.
+        let at = if at == Timestamp::default() { now } else { at };
         match job {
             _ if self.completion.is_some() => {}
             Job::Result { path, completion, .. } => drop(self.take_result(path, completion, at)),
-            Job::Message(message) => self.take_message(message),
+            Job::Message(message) => self.take_message(message, at),
             _ => {}
         }
     }
@@ -234,8 +238,14 @@ impl Function {
         true
     }
 
-    fn take_message(&mut self, message: &Message) {
-        self.note(Delivery::Message(message.id.clone()), message.sent_at);
+    fn take_message(&mut self, message: &Message, at: Timestamp) {
+        let delivery = Delivery::Message(message.id.clone());
+        if matches!(&message.body, MessageBody::Value { topic, .. } if topic == RESUMPTION_TOPIC) {
+            self.timer = self.timer.map(|due| due + at.since(self.time));
+            self.time = self.time.max(at);
+            return self.commands.push(Command::Delivered(delivery, self.time));
+        }
+        self.note(delivery, at);
         if let MessageBody::Value { value, .. } = &message.body {
             self.inbox.push_back(value.clone());
             return self.receive();

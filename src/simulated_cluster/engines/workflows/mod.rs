@@ -3,7 +3,8 @@
 //! `program` generates deterministic workflow functions, and `function` interprets them. `worker`
 //! runs functions and calls for one process. `clients` sends messages and redrives what is parked,
 //! `checks` compares every attempt and every finished run with the journal, and `play` generates
-//! the runs and faults of a seed. `jobs` covers queues, schedules, generations and streams.
+//! the runs and faults of a seed. `reruns` runs finished runs again. `jobs` covers queues,
+//! schedules, generations and streams.
 //! Invariant: no reply is sent or dropped while a lock is held.
 
 mod checks;
@@ -12,6 +13,7 @@ mod function;
 mod jobs;
 mod play;
 mod program;
+mod reruns;
 mod scripts_test;
 mod seeds_test;
 mod worker;
@@ -92,6 +94,8 @@ struct State {
     flaw: Option<Flaw>,
     /// The percentage of attempts and activations that fail at random.
     failures: usize,
+    /// Whether an operator runs finished runs again.
+    reruns: bool,
 }
 
 /// The runs of a simulation, and the services that their calls change.
@@ -118,6 +122,7 @@ impl Workflows {
 
     pub(super) fn end_faults(&self) {
         self.state().failures = 0;
+        self.state().reruns = false;
     }
 
     /// Drops the calls that wait for an engine, which refer to this object.

@@ -118,6 +118,12 @@ impl Program {
         Self { operations, messages, is_costly: network.chance(30) }
     }
 
+    /// Whether the function continues if the call at this position fails.
+    pub(super) fn catches(&self, path: &str) -> bool {
+        let operation = path.split_once('.').unwrap().0.parse::<usize>().unwrap();
+        matches!(&self.operations[operation], Operation::Calls(block) if block.is_caught)
+    }
+
     /// The declaration of the call at a position, which is `<operation>.<call>`.
     pub(super) fn declaration(&self, path: &str) -> &Declaration {
         let (operation, call) = path.split_once('.').unwrap();

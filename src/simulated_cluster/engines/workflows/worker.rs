@@ -172,6 +172,8 @@ impl Worker {
         let is_compensation = task.compensation.is_some();
         let is_original =
             |number| workflows.row(run).is_some_and(|it| !is_compensation_in(&it, number));
+        // A pivot that is in doubt is redriven until it succeeds.
+        let is_repaired = declaration.is_pivot && task.attempt > 20;
         let facts = change(|_| {});
         let is_done = if is_original(task.call) { facts.has_effect } else { facts.is_undone };
         match (task.purpose, declaration.fate) {
@@ -190,7 +192,10 @@ impl Worker {
                     None,
                 )
             }
-            (_, fate) if fate == Fate::Fails && !is_compensation || workflows.fails(70) => {
+            (_, fate)
+                if fate == Fate::Fails && !is_compensation && !is_repaired
+                    || workflows.fails(70) =>
+            {
                 network.count("errors");
                 if is_step && !is_compensation {
                     change(|facts| facts.has_effect = true);
@@ -233,6 +238,7 @@ impl Worker {
                     workflows.network.count("children");
                     let began = (0, EPOCH + workflows.network.now());
                     let parts = request(&task.id, began, Some(&run.request.id));
+                    let parts = super::reruns::inheriting(parts, task.inheritance.clone());
                     let started = move |_| match workflows.row(&task.id) {
                         Some(_) => TaskAnswer::Pending,
                         None => TaskAnswer::Interrupted,

@@ -16,7 +16,7 @@ use crate::model::dispatcher::KEYS_PREFIX;
 use crate::model::history::{CallKind, Completion, Entry, Publication};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::WORKFLOW_KEY;
-use crate::model::queue::{Holder, QueueEntry, Rate};
+use crate::model::queue::{Change, Holder, QueueEntry, Rate, Stage};
 use crate::model::record::Record;
 use crate::model::run::MessageBody;
 use crate::model::schedule::Missed;
@@ -49,7 +49,7 @@ pub(super) fn unfinished(row: &Coordination) -> Option<String> {
         }
     }
     // A queue remembers the latest run of each key as a released ticket.
-    tickets.retain(|_, stage| stage.is_some_and(|it| it != crate::model::queue::Stage::Released));
+    tickets.retain(|_, stage| stage.is_some_and(|it| it != Stage::Released));
     is_open |= !tickets.is_empty() || (!row.request.is_dispatcher() && row.ended_at().is_none());
     is_open
         .then(|| format!("{} ({}, {:?}) {tickets:?}", row.request.id, row.owner, status(row).state))
@@ -201,6 +201,7 @@ impl Jobs {
     /// Checks all jobs, once they have finished.
     pub(super) fn check_final_state(&self, workflows: &Workflows, missed: Missed) -> Verdict {
         let (mut rows, network) = (rows(workflows), &workflows.network);
+        rows.iter().try_for_each(|row| check_controls(network, row))?;
         rows.retain(|row| !row.request.is_dispatcher());
         let (mut starts, mut times) = (Vec::new(), BTreeSet::new());
         for row in &rows {
@@ -240,6 +241,42 @@ impl Jobs {
             self.steps.limits.rate,
         )
     }
+}
+
+/// Checks the grants in the history of a queue against the changes that precede them.
+fn check_controls(network: &Network, row: &Coordination) -> Verdict {
+    let (mut stages, mut is_paused, mut most) = (BTreeMap::new(), false, None);
+    for entry in entries(row) {
+        let Entry::Queue(entry) = entry else { continue };
+        match &**entry {
+            QueueEntry::Declared(all) => {
+                for control in all.iter().flat_map(|(_, it)| &it.controls) {
+                    match control.change {
+                        Change::Pause | Change::Resume => {
+                            is_paused = control.change == Change::Pause;
+                        }
+                        Change::Override(limits) => most = limits.max_running,
+                        Change::ClearOverride => most = None,
+                    }
+                }
+            }
+            QueueEntry::Member(id, None) => drop(stages.remove(id)),
+            QueueEntry::Member(id, Some(member)) => {
+                let before = stages.insert(id, member.stage);
+                if is_paused && member.stage == Stage::Requested {
+                    network.count("waits during a pause");
+                }
+                if (before, member.stage) == (Some(Stage::Requested), Stage::Granted) {
+                    ensure(!is_paused || member.claim.is_resumption, "a paused queue starts work")?;
+                    let is_working = |it: &&Stage| matches!(it, Stage::Granted | Stage::Started);
+                    let working = stages.values().filter(is_working).count();
+                    within(network, "limit of an override", working, most)?;
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 fn deadlock_found_at(row: &Coordination) -> Option<Timestamp> {

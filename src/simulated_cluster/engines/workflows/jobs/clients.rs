@@ -17,10 +17,10 @@ use super::{INTERVAL, Jobs, Kind, MESSAGES, SCHEDULE, STORE, WORKFLOW};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::engine::{Coordinator, EngineError};
-use crate::model::dispatcher::schedule_id;
-use crate::model::ids::CoordinationId;
+use crate::model::dispatcher::{queue_id, schedule_id};
+use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::OPTIONS_KEY;
-use crate::model::queue::{Limits, QueueSpec, Rate, RunOptions};
+use crate::model::queue::{Change, Control, Declaration, Limits, QueueSpec, Rate, RunOptions};
 use crate::model::request::RequestParts;
 use crate::model::run::{CANCEL_ID, MessageBody};
 use crate::model::schedule::{Missed, Plan, ScheduleCommand, ScheduleDefinition, Times};
@@ -50,6 +50,15 @@ fn call(world: &World, call: impl FnOnce(&Coordinator) + Send + 'static) {
 fn command(world: &World, command: ScheduleCommand) {
     let body = MessageBody::Schedule(command);
     call(world, |engine| engine.send(schedule_id(SCHEDULE), "".into(), body, Reply::new(drop)));
+}
+
+fn control(world: &World, queue: &QueueSpec, change: Change) {
+    let (by, reason, at) = ("ann".to_owned(), String::new(), EPOCH + world.network.now());
+    let controls = vec![Control { change, by, reason, at }];
+    let declaration = Declaration { controls, ..Declaration::default() };
+    let (id, body) =
+        (queue_id(&queue.name), MessageBody::Declare(InstanceId::nobody(), declaration));
+    call(world, |engine| engine.send(id, "".into(), body, Reply::new(drop)));
 }
 
 fn queue(network: &Network, name: &str) -> QueueSpec {
@@ -161,7 +170,7 @@ pub(super) fn play(world: &mut World) {
         metadata: Value::Map(Vec::new()),
     });
     let every = |millis| network.now().as_millis().is_multiple_of(millis);
-    let mut clients = Vec::new();
+    let (mut clients, has_operator) = (Vec::new(), jobs.steps.limits.max_running.is_none());
     with_faults(world, None, |world, schedule| {
         // A randomly timed fault rarely hits an attempt that has a slot.
         let holder = jobs.slot_holder().and_then(|it| world.index_of(&it));
@@ -172,6 +181,12 @@ pub(super) fn play(world: &mut World) {
             let client = Client::new(&network, &jobs, clients.len());
             client.start(world);
             clients.push(client);
+        }
+        if has_operator && every(700) {
+            // The workers check the declared limits, so an override does not raise them.
+            let lower = Change::Override(Limits { max_running: Some(1), ..Limits::default() });
+            let changes = [Change::Pause, Change::Resume, lower, Change::ClearOverride];
+            control(world, network.pick(&[&jobs.runs, &jobs.steps]), network.pick(&changes));
         }
         if every(3_000) {
             command(world, ScheduleCommand::Define(Arc::clone(&definition)));
@@ -187,6 +202,10 @@ pub(super) fn play(world: &mut World) {
     }
     let until = network.now() + SETTLE_MAX;
     while !network.has_failed() {
+        for queue in [&jobs.runs, &jobs.steps].into_iter().filter(|_| has_operator) {
+            control(world, queue, Change::Resume);
+            control(world, queue, Change::ClearOverride);
+        }
         for client in &clients {
             client.act(world);
         }

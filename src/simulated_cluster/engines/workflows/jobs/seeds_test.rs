@@ -22,6 +22,7 @@ const HAPPENS: &[&str] = &[
     "limit of a key's steps",
     "limit of a process's runs",
     "limit of a process's steps",
+    "limit of an override",
     "limit of runs",
     "limit of steps",
     "messages without a read",
@@ -41,6 +42,7 @@ const HAPPENS: &[&str] = &[
     "takeovers of slots",
     "times without workers",
     "values of retries",
+    "waits during a pause",
 ];
 
 #[test]

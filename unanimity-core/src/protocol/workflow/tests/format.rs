@@ -5,21 +5,24 @@
 use std::collections::BTreeSet;
 
 use super::super::History;
-use super::super::dispatch::{Roster, Schedule};
-use crate::model::history::{Completion, Entry, HISTORY_VERSION_REMOTE};
+use super::super::dispatch::{Roster, Schedule, load_of_queue};
+use crate::model::history::{Completion, Entry, HISTORY_VERSION_RERUN};
 use crate::model::ids::InstanceId;
 use crate::model::queue::{Holder, Stage};
 use crate::model::record::Record;
+use crate::model::rerun::{Fate, Inheritance};
 use crate::model::run::{MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::value::{Typed, Value};
 
 /// The second has the records of a run, a joined run, a queue and a schedule, in this order.
-/// The third has a remote start, and a message to the registry of workers.
-const SAMPLES: [&str; HISTORY_VERSION_REMOTE as usize] = [
+/// The third has a remote start, and a message to the registry of workers. The fourth has a
+/// rerun, and changes to a queue.
+const SAMPLES: [&str; HISTORY_VERSION_RERUN as usize] = [
     include_str!("history-1.jsonl"),
     include_str!("history-2.jsonl"),
     include_str!("history-3.jsonl"),
+    include_str!("history-4.jsonl"),
 ];
 
 fn log_of(sample: &str) -> RunLog {
@@ -124,4 +127,17 @@ fn version_3_keeps_its_meaning() {
     let options = History::of(&log).options.unwrap();
     assert_eq!(options.queue.as_ref().unwrap().limits.max_per_process, Some(2));
     assert!(Roster::of(&log, [InstanceId::new("one").unwrap()]).has("ingest"));
+}
+
+#[test]
+fn version_4_keeps_its_meaning() {
+    let log = log_of(SAMPLES[3]);
+    assert!(History::of(&log).calls[&0].is_reused());
+    let load = load_of_queue(&log);
+    assert_eq!((load.limits.max_running, load.controls.len()), (Some(5), 2));
+    let text = include_str!("inheritance-4.json").trim_end();
+    let inheritance: Inheritance = serde_json::from_str(text).unwrap();
+    assert_eq!(serde_json::to_string(&inheritance).unwrap(), text);
+    let fates: Vec<_> = inheritance.calls.iter().map(|it| it.fate).collect();
+    assert_eq!(fates, [Fate::Reused, Fate::Repeated]);
 }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::model::dispatcher::queue_id;
-use crate::model::queue::{Claim, Limits, Notice, Rate, Report, Stage, Succession};
+use crate::model::queue::{
+    Change, Claim, Control, Declaration, Limits, Notice, Rate, Report, Stage, Succession,
+};
 use crate::model::value::Text;
 
 fn running(most: usize) -> Limits {
@@ -60,6 +62,8 @@ impl Driver {
 #[derive(Default)]
 struct Model {
     limits: Limits,
+    overridden: Limits,
+    is_paused: bool,
     tickets: BTreeMap<u64, (Claim, Stage)>,
     starts: Vec<Timestamp>,
     /// Each key that has been ready without interruption, with a key that was served meanwhile.
@@ -73,13 +77,14 @@ impl Model {
 
     /// The tickets that could get a slot now.
     fn eligible(&self, now: Timestamp) -> Vec<(u64, Claim)> {
-        let Limits { max_running, max_per_key, rate, .. } = self.limits;
+        let Limits { max_running, max_per_key, rate, .. } = self.overridden.or(self.limits);
         let working = self.count(|_, stage| matches!(stage, Stage::Granted | Stage::Started));
         let starting = self.count(|it, stage| stage == Stage::Granted && !it.is_resumption);
-        let may_start = rate.is_none_or(|rate| {
-            starting + self.starts.iter().filter(|at| at.0 + rate.micros > now.0).count()
-                < rate.starts
-        });
+        let may_start = !self.is_paused
+            && rate.is_none_or(|rate| {
+                starting + self.starts.iter().filter(|at| at.0 + rate.micros > now.0).count()
+                    < rate.starts
+            });
         let held = |key: &Text| {
             self.count(|it, stage| it.key == *key && stage > Stage::Requested && !it.is_resumption)
         };
@@ -110,6 +115,15 @@ impl Model {
         }
     }
 
+    fn change(&mut self, change: Change) {
+        match change {
+            Change::Pause | Change::Resume => self.is_paused = change == Change::Pause,
+            Change::Override(limits) => self.overridden = limits.or(self.overridden),
+            Change::ClearOverride => self.overridden = Limits::default(),
+        }
+        self.overtaken.clear();
+    }
+
     fn advance(&mut self, number: u64, stage: Stage, now: Timestamp) {
         let (claim, before) = self.tickets.remove(&number).unwrap();
         self.starts.extend((before == Stage::Granted && !claim.is_resumption).then_some(now));
@@ -135,6 +149,23 @@ fn a_queue_grants_exactly_what_a_plain_model_allows_across_restarts_and_snapshot
             match random.below(20) {
                 0 => queue.restart(),
                 1 => queue.send(MessageBody::Compact),
+                2 if seed % 2 == 1 => {
+                    let max_running = random.pick(&[None, Some(1), Some(3), Some(9)]);
+                    let max_per_key = random.pick(&[None, Some(1), Some(3)]);
+                    let limits = Limits { max_running, max_per_key, ..Limits::default() };
+                    let (pause, resume) = (Change::Pause, Change::Resume);
+                    let (set, clear) = (Change::Override(limits), Change::ClearOverride);
+                    // A pause or an override must outlast many changes of the other kind.
+                    let change = match seed % 8 {
+                        1 if number > 40 => random.pick(&[pause, resume, resume, resume]),
+                        _ => random.pick(&[pause, resume, resume, set, set, clear]),
+                    };
+                    model.change(change);
+                    let (by, reason) = ("ann".to_owned(), String::new());
+                    let controls = vec![Control { change, by, reason, at: queue.now }];
+                    let declaration = Declaration { controls, ..Declaration::default() };
+                    queue.send(MessageBody::Declare(InstanceId::nobody(), declaration));
+                }
                 2..5 => queue.wait_until(queue.now + Duration::from_micros(10)),
                 5..12 if open.len() < 12 => {
                     let claim = match random.pick(&["a", "a", "b", "c", "", "resumption"]) {
