@@ -63,7 +63,7 @@ pub use self::sqlite::{JournalOptions, SqliteJournal};
 pub use self::texts::Texts;
 use crate::base::reply::{LOST, Lost, Reply};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName, StreamId};
-use crate::model::notes::{ERASURE_NOTE_KEY, RUN_KEY};
+use crate::model::notes::{ERASURE_NOTE_KEY, ORIGINAL_KEY, RUN_KEY};
 use crate::model::outcome::{Decision, Outcome, StoreSummary, TransactionState};
 pub use crate::model::record::Durability;
 use crate::model::record::{Reason, Record};
@@ -478,6 +478,7 @@ impl Removable {
             Self::WithoutSteps => format!(
                 "coordination_type IN ('two_phase_commit', 'event_sourcing') \
                  AND CAST(metadata AS TEXT) NOT LIKE '%\"{RUN_KEY}\":%' \
+                 AND CAST(metadata AS TEXT) NOT LIKE '%\"{ORIGINAL_KEY}\":%' \
                  AND CAST(metadata AS TEXT) NOT LIKE '%\"{ERASURE_NOTE_KEY}\":%'"
             )
             .into(),

@@ -3,7 +3,8 @@
 //! The parts of a workflow run are its transactions and children, and those of a choreographed saga
 //! are its hops. A part need not repeat the data of the whole, so only the whole leads to it.
 //! Invariant: a coordination is removed only after all of its parts are gone. An interrupted
-//! removal can therefore be repeated.
+//! removal can therefore be repeated. The link to a run's rerun is a part that is removed only
+//! together with the run, which could otherwise be rerun a second time.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::{Journal, JournalError, Removable, StoredCoordination, Texts};
 use crate::base::failpoint;
 use crate::base::reply::answer_of;
 use crate::model::ids::CoordinationId;
-use crate::model::notes::{ERASURE_NOTE_KEY, INCARNATION_KEY, RUN_KEY};
+use crate::model::notes::{ERASURE_NOTE_KEY, INCARNATION_KEY, ORIGINAL_KEY, RUN_KEY};
 use crate::model::request::{CoordinationRequest, CoordinationType};
 use crate::model::value::Value;
 
@@ -28,8 +29,8 @@ pub fn is_erasure_note(request: &CoordinationRequest) -> bool {
 
 /// The run or the choreographed saga that a request is a part of.
 pub fn whole_of(request: &CoordinationRequest) -> Option<CoordinationId> {
-    let run = || CoordinationId::new(request.metadata.get(RUN_KEY)?.as_text()?).ok();
-    request.root.clone().or_else(run)
+    let run = |key: &str| CoordinationId::new(request.metadata.get(key)?.as_text()?).ok();
+    request.root.clone().or_else(|| run(RUN_KEY)).or_else(|| run(ORIGINAL_KEY))
 }
 
 /// Whether a store would mistake a new coordination for this one, unless it is cleared. It removes
@@ -91,6 +92,8 @@ pub(super) async fn parts_of(
 pub struct Removal {
     /// The coordinations that have a part that stays.
     held: HashSet<CoordinationId>,
+    /// The links that are removed with their originals, by original.
+    links: HashMap<CoordinationId, Vec<CoordinationId>>,
 }
 
 impl Removal {
@@ -107,6 +110,7 @@ impl Removal {
         mut requests: Vec<Arc<CoordinationRequest>>,
         age: Duration,
     ) -> Result<u64, JournalError> {
+        self.defer_links(journal, &mut requests).await?;
         let mut removed = 0;
         while !requests.is_empty() {
             let wholes: HashSet<_> = requests.iter().filter_map(|it| whole_of(it)).collect();
@@ -124,6 +128,34 @@ impl Removal {
         Ok(removed)
     }
 
+    /// Takes out the links whose originals still exist.
+    async fn defer_links(
+        &mut self,
+        journal: &dyn Journal,
+        requests: &mut Vec<Arc<CoordinationRequest>>,
+    ) -> Result<(), JournalError> {
+        let links: Vec<_> =
+            requests.extract_if(.., |it| it.metadata.get(ORIGINAL_KEY).is_some()).collect();
+        for some in links.chunks(IDS_PER_REQUEST) {
+            let ids: Vec<_> = some.iter().filter_map(|it| whole_of(it)).collect();
+            let found: Vec<StoredCoordination> =
+                answer_of(|reply| journal.find_all(ids, reply)).await?;
+            for link in some {
+                let recorded = link.metadata.get(INCARNATION_KEY).and_then(Value::as_int);
+                let original = whole_of(link).filter(|id| {
+                    found
+                        .iter()
+                        .any(|it| it.request.id == *id && it.request.incarnation() == recorded)
+                });
+                match original {
+                    Some(id) => self.links.entry(id).or_default().push(link.id.clone()),
+                    None => requests.push(Arc::clone(link)),
+                }
+            }
+        }
+        Ok(())
+    }
+
     async fn remove_leaves(
         &mut self,
         journal: &dyn Journal,
@@ -131,13 +163,16 @@ impl Removal {
         age: Duration,
     ) -> Result<u64, JournalError> {
         let ids = leaves.iter().map(|it| it.id.clone()).filter(|id| !self.held.contains(id));
-        let (ids, mut removed) = (ids.collect::<Vec<_>>(), 0);
+        let (mut ids, mut removed) = (ids.collect::<Vec<_>>(), 0);
+        let links: Vec<_> = ids.iter().filter_map(|id| self.links.remove(id)).flatten().collect();
+        let wanted = (leaves.len() + links.len()) as u64;
+        ids.extend(links);
         if !ids.is_empty() {
             let these = Removable::WithIds(ids.into());
             removed = answer_of(|reply| journal.retain_some(age, these, u64::MAX, reply)).await?;
         }
         let parts: Vec<_> = leaves.iter().filter(|it| whole_of(it).is_some()).collect();
-        if removed < leaves.len() as u64 && !parts.is_empty() {
+        if removed < wanted && !parts.is_empty() {
             let ids = parts.iter().map(|it| it.id.clone()).collect();
             let gone = answer_of(|reply| journal.find_unknown(ids, reply)).await?;
             parts.iter().filter(|it| !gone.contains(&it.id)).for_each(|it| self.keep(it));

@@ -22,7 +22,7 @@ from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import count_of
-from .._base.workflow_names import INBOX_STORE, RUN_KEY, workflows_in
+from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, workflows_in
 from .._coordination.internals import Internals
 from .._engine import ERASURE_NOTE_KEY
 from .._history.export import pages
@@ -163,6 +163,7 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
     stores.
     """
     before, count, held = (time.time() - age) * 1e6, 0, Counter[str]()
+    links = Counter[str]()
     # Parts are newer than their run, so they come first.
     for row in pages(reader, history_filter(None, None, None, None, 1)):
         if row["completed_at"] is None:
@@ -175,8 +176,10 @@ def _count_kept(reader: Reader, age: float, stores: Sequence[AbstractSet[str]]) 
         is_remembered = run is not None or row["coordination_type"] not in _WITHOUT_STEPS
         is_clear = not is_remembered or any(known >= needed for known in stores)
         if not is_clear or row["coordination_id"] in held or ERASURE_NOTE_KEY in row["metadata"]:
-            count += 1
+            count += 1 + links[row["coordination_id"]]
             held[run] += 1
+        elif ORIGINAL_KEY in row["metadata"]:
+            links[row["metadata"][ORIGINAL_KEY]] += 1
     return count
 
 

@@ -173,6 +173,33 @@ def test_gc_removes_a_run_only_after_its_parts(journal: Journal, tmp_path: Path)
     journal.assert_has_only()
 
 
+@pytest.mark.parametrize("journal", sized(gate=["file"], long=["file", "postgres"]), indirect=True)
+def test_gc_keeps_the_link_to_a_rerun_as_long_as_the_original(
+    journal: Journal, tmp_path: Path
+) -> None:
+    async def rerun() -> None:
+        async with journal.service() as service:
+            await start(service, "statement")
+            await service.wait_for("statement")
+            await (await service.get_workflow("statement").rerun(id="again")).result()
+            await asyncio.to_thread(wait_until_recorded, "--journal", journal.address)
+
+    async def rerun_once_more() -> None:
+        async with journal.service() as service:
+            assert (await service.get_workflow("statement").describe()).rerun_as == "again"
+            assert (await service.rerun_workflows(state="completed")).changed == 0
+
+    asyncio.run(rerun())
+    gc = "gc", "--older-than", "0s", "--journal", journal.address, "--json"
+    # The original stays, because the store has a marker of its transaction.
+    for more in (["--dry-run"], []):
+        done = json.loads(run(*gc, *more).stdout)
+        assert (done["old"], done["kept"]) == (1, 3)
+    asyncio.run(rerun_once_more())
+    assert run(*gc, "--store", f"rows=sqlite:{tmp_path / 'rows.db'}").returncode == 0
+    assert ids_in(journal) == []
+
+
 def test_erase_finds_a_person_anywhere_in_a_history(journal: Journal, tmp_path: Path) -> None:
     async def main() -> None:
         async with journal.service() as service:

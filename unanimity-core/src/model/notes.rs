@@ -45,6 +45,10 @@ pub const OPTIONS_KEY: &str = "unanimity.options";
 /// The `metadata` key for the [`super::rerun::Inheritance`] of a rerun.
 pub const RERUN_KEY: &str = "unanimity.rerun";
 
+/// The `metadata` key for the id of the original, in the transaction that starts its rerun. That
+/// transaction is the link between the two, and has the original's [`INCARNATION_KEY`].
+pub const ORIGINAL_KEY: &str = "unanimity.rerun_of";
+
 /// The `metadata` key for the number of the call that started a child with a chosen id.
 pub const CALL_KEY: &str = "unanimity.call";
 
