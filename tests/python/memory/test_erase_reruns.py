@@ -185,3 +185,13 @@ async def test_the_rerun_of_an_earlier_run_with_the_same_id_is_kept(service) -> 
         await fail(service, "result", "first", "other")
         assert (await erase(service)).left == []
         assert await ids_in(service) == kept and "second" in kept
+
+
+@LONG
+async def test_the_structure_of_a_rerun_names_nobody(service) -> None:
+    async with service:
+        await fail(service, "child", "first", "second")
+        before = await ids_in(service)
+        for subject in ("seed", "reused", 1):
+            receipt = await service.erase(subject, {"rows": "facts.id"}, patience=PATIENCE)
+            assert receipt.locations == [] and await ids_in(service) == before, subject

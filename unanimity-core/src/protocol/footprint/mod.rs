@@ -34,12 +34,13 @@ use crate::model::outcome::{Outcome, StoreSummary};
 use crate::model::queue::{Control, Declaration, Notice, QueueEntry};
 use crate::model::record::Record;
 use crate::model::request::{CoordinationRequest, HOP_KEY};
+use crate::model::rerun::{EarlierCall, Inheritance};
 use crate::model::run::{Message, MessageBody, RunStatus};
 use crate::model::schedule::{ScheduleCommand, ScheduleDefinition, ScheduleState};
 use crate::model::step::StepSummary;
 use crate::model::trace::{TRACEPARENT, TRACESTATE};
 use crate::model::traceback::new_lines;
-use crate::model::value::Value;
+use crate::model::value::{Text, Value};
 
 /// The entries of `metadata` that hold only the engine's own data, or a copy of another record's.
 const ENGINE_NOTES: [&str; 10] = [
@@ -119,6 +120,15 @@ impl ScheduleDefinition {
     }
 }
 
+impl Inheritance {
+    /// The application's data that a rerun has copied from its original.
+    pub fn footprint(&self) -> Footprint<'_> {
+        let mut found = Footprint::default();
+        found.inheritance(self);
+        found
+    }
+}
+
 impl<'a> Footprint<'a> {
     /// The footprint of these steps, for a coordination that has no end record yet.
     pub fn of_steps(steps: &'a [StepSummary]) -> Self {
@@ -181,6 +191,65 @@ impl<'a> Footprint<'a> {
         for (key, value) in entries.iter().filter(|it| !ENGINE_NOTES.contains(&it.0.as_str())) {
             self.texts.extend((key != HOP_KEY).then_some(key.as_str()));
             self.values.push((key, Cow::Borrowed(value)));
+        }
+    }
+
+    fn inheritance(&mut self, inheritance: &'a Inheritance) {
+        let Inheritance {
+            of,
+            arguments,
+            seed,
+            calls,
+            messages,
+            dropped_topics,
+            published,
+            taken_ids,
+            script: _,
+            script_end: _,
+            stores: _,
+        } = inheritance;
+        let runs = taken_ids.iter().chain([of]).chain(seed.iter().map(|it| &it.run));
+        self.ids.extend(runs.map(CoordinationId::as_str));
+        self.values.extend(arguments.iter().map(|it| ("", Cow::Borrowed(it))));
+        self.texts.extend(dropped_topics.iter().map(|topic| &**topic));
+        self.published(published);
+        for message in messages {
+            self.message(message);
+        }
+        for call in calls {
+            self.earlier_call(call);
+        }
+    }
+
+    fn earlier_call(&mut self, call: &'a EarlierCall) {
+        let EarlierCall {
+            target,
+            key,
+            completion,
+            published,
+            child,
+            path: _,
+            digest: _,
+            timeless_digest: _,
+            fate: _,
+            if_changed: _,
+            is_lasting: _,
+            needs_script: _,
+        } = call;
+        self.ids.extend(target.id.iter().chain([&key.run]).map(CoordinationId::as_str));
+        if let Some(result) = completion.as_ref().and_then(|it| self.completion(it)) {
+            self.value(result);
+        }
+        self.published(published);
+        if let Some(child) = child {
+            self.inheritance(child);
+        }
+    }
+
+    fn published(&mut self, values: &'a [(Text, Value)]) {
+        for (stream, value) in values {
+            self.texts.push(stream);
+            self.value(value);
         }
     }
 

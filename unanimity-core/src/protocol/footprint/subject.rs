@@ -7,6 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
 use super::changes::literals;
+use crate::model::notes::RERUN_KEY;
+use crate::model::rerun::Inheritance;
 use crate::model::traceback::TRACEBACK_KEY;
 use crate::model::value::{Typed, Value};
 use crate::model::words::is_word;
@@ -143,6 +145,12 @@ impl Subject {
     }
 
     pub(super) fn in_field(&self, field: &str, value: &Value) -> Mention {
+        // The request of a rerun and the operation that starts it. Their structure is the engine's.
+        if (field == RERUN_KEY || field == "rerun")
+            && let Ok(inheritance) = Inheritance::from_value(value)
+        {
+            return inheritance.footprint().mention(self);
+        }
         match value {
             Value::Int(number) if self.number == Some(*number) => self.as_equal(field),
             Value::Null | Value::Bool(_) | Value::Int(_) | Value::Float(_) => Mention::None,
