@@ -1,13 +1,16 @@
 """Erases a person from the records of queues and schedules.
 
 Only the process that owns a queue or a schedule can drop its obsolete records, so the erasure asks
-it to, and then reads the records again. Invariant: no schedule is changed or deleted.
+it to, and then reads the records again. Invariant: no schedule is changed or deleted, and
+a queue loses only the reasons that operators have given.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Collection
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING
 
@@ -15,12 +18,13 @@ from .._base.formatting import count_of
 from .._base.ids import mint
 from .._base.workflow_names import is_dispatcher
 from .._coordination.internals import Internals
-from .._engine import COMPACT_TOPIC
+from .._engine import COMPACT_TOPIC, QUEUE_WORKFLOW, queue_in
+from .leftovers import REVIEW, listed
 from .person import CERTAIN, Person
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
-    from .._engine import Trace
+    from .._engine import Coordinator, Trace
 
 __all__ = ["Dispatchers"]
 
@@ -37,6 +41,7 @@ class Dispatchers:
         self._timeout_seconds = timeout_seconds
         self.locations: list[str] = []
         """The queues and schedules that `erase` has reported."""
+        self._with_reasons: set[str] = set()
 
     async def erase(self, found: list[Trace], run_ids: Collection[str]) -> list[str]:
         """Drop the records about the person and their finished runs. Returns what remains."""
@@ -44,6 +49,8 @@ class Dispatchers:
         traces = await self._person.find(run_ids) if run_ids else found
         traces = [it for it in traces if is_dispatcher(it.id)]
         for trace in traces:
+            if trace.mention and trace.id.startswith(f"{QUEUE_WORKFLOW}/"):
+                await self._erase_reasons(trace.id)
             await Internals(self._service).notify(trace.id, COMPACT_TOPIC, request_id)
         ids = [it.id for it in traces if it.mention or it.has_id]
         if not ids:
@@ -64,6 +71,17 @@ class Dispatchers:
         self.locations = [person.location("journal", it.id) for it in traces]
         return self._left(traces, request_id)
 
+    async def _erase_reasons(self, id: str) -> None:
+        """Erase the reasons for a queue's changes that name the person, or note them for review."""
+        internals, person = Internals(self._service), self._person
+        load = await asyncio.to_thread(queue_in, await internals.run_records(id) or "[[], []]")
+        for control in json.loads(load).get("controls", ()):
+            mention = person.mention_in(control["reason"])
+            if mention == CERTAIN or (mention and person.is_confirmed("journal", id)):
+                await internals.call_engine(partial(_erase_reason, id, control["at"]))
+            elif mention:
+                self._with_reasons.add(id)
+
     async def _may_have_owner(self) -> bool:
         internals = Internals(self._service)
         if internals.workflows is not None:
@@ -74,8 +92,18 @@ class Dispatchers:
     def _left(self, traces: list[Trace], request_id: str) -> list[str]:
         defined = [it.id for it in traces if it.is_defined_by_subject]
         obsolete = sum(request_id in it.messages for it in traces if it.id not in defined)
-        in_use = len(traces) - len(defined) - obsolete
+        others = [it.id for it in traces if it.id not in defined and request_id not in it.messages]
+        reasons = [
+            self._person.location("journal", it) for it in others if it in self._with_reasons
+        ]
+        in_use = len(others) - len(reasons)
         left = []
+        if reasons:
+            left.append(
+                f"the reasons for a pause or an override of {count_of(len(reasons), 'queue')}, "
+                f"which may be about the person: {listed(reasons)}. Read them with "
+                f"service.get_queue(name).describe(). {REVIEW}"
+            )
         if defined:
             # The receipt must not reveal a schedule's own id, which may name the person.
             left.append(
@@ -97,3 +125,8 @@ class Dispatchers:
                 "them finish, then erase again"
             )
         return left
+
+
+def _erase_reason(id: str, at: int, engine: Coordinator, future: asyncio.Future[bool]) -> None:
+    control = {"change": "erase_reason", "at": at, "by": "", "reason": ""}
+    engine.runs().control_queue(id.partition("/")[2], json.dumps(control), future)

@@ -1,4 +1,4 @@
-"""`erase` removes the copies that reruns have of a person's runs."""
+"""`erase` removes the copies that reruns have of a person's runs, and a queue's reasons."""
 
 from __future__ import annotations
 
@@ -195,3 +195,20 @@ async def test_the_structure_of_a_rerun_names_nobody(service) -> None:
         for subject in ("seed", "reused", 1):
             receipt = await service.erase(subject, {"rows": "facts.id"}, patience=PATIENCE)
             assert receipt.locations == [] and await ids_in(service) == before, subject
+
+
+@pytest.mark.parametrize("reason", [pytest.param(PERSON, marks=LONG), f"{PERSON} has complained"])
+async def test_a_queue_loses_the_reason_but_stays_paused(service, tmp_path, reason) -> None:
+    async with service:
+        queue = service.get_queue("orders")
+        await queue.override(max_running=3, reason="a slow provider")
+        await queue.pause(reason)
+        receipt = await erase(service)
+        if reason != PERSON:
+            assert "the reasons for a pause" in receipt.left[0]
+            receipt = await erase(service, confirmed=receipt.locations)
+        assert receipt.left == []
+        await assert_gone(service, tmp_path, PERSON)
+        found = await queue.describe()
+        assert (found.is_paused, found.max_running) == (True, 3)
+        assert [it.reason for it in found.changes] == ["a slow provider", ""]

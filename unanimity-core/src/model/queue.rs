@@ -69,6 +69,8 @@ pub enum Change {
     Override(Limits),
     /// Returns to the declared limits.
     ClearOverride,
+    /// Erases the reasons of the changes with the same time. It is not kept itself.
+    EraseReason,
 }
 
 /// A change that an operator has made.

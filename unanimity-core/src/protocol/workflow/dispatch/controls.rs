@@ -22,6 +22,10 @@ impl Controls {
             *limits = limits.or(self.limits());
         }
         let mut all = self.0.clone();
+        if control.change == Change::EraseReason {
+            all.iter_mut().filter(|it| it.at == control.at).for_each(|it| it.reason.clear());
+            return Self(all);
+        }
         all.push(control);
         if all.len() > KEPT {
             let is_outdated =
