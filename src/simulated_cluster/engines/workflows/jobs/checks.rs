@@ -257,6 +257,7 @@ fn check_controls(network: &Network, row: &Coordination) -> Verdict {
                         }
                         Change::Override(limits) => most = limits.max_running,
                         Change::ClearOverride => most = None,
+                        Change::EraseReason => {}
                     }
                 }
             }

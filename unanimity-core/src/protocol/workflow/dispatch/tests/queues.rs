@@ -120,6 +120,7 @@ impl Model {
             Change::Pause | Change::Resume => self.is_paused = change == Change::Pause,
             Change::Override(limits) => self.overridden = limits.or(self.overridden),
             Change::ClearOverride => self.overridden = Limits::default(),
+            Change::EraseReason => {}
         }
         self.overtaken.clear();
     }
