@@ -8,14 +8,22 @@ contains. Ids are therefore percent-encoded once before the form's own encoding.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from .._base.formatting import plain
+from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
 from .._types import CoordinationType, TransactionState
 from .markup import Markup, tag, visit
 
+if TYPE_CHECKING:
+    from .._workflows.dispatchers import QueueSummary
+
+WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
+"""The actions that change no data, and therefore ask for neither a reason nor a name."""
+_LIMITS = {"max_running": int, "max_per_key": int, "max_starts": int, "per_seconds": float}
 _STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENTUAL_CONSISTENCY)
 
 
@@ -41,13 +49,13 @@ def action(
     hidden.append(tag("input", type="hidden", name="key"))
     reason = tag("input", name="reason", required=True, maxlength="1000", autocomplete="off")
     name = tag("input", name="by", required=True, maxlength="80", autocomplete="name")
+    signature = tag("label", "Reason", reason, class_="wide"), tag("label", "Your name", name)
     form = tag(
         "form",
         tag("p", explanation),
         hidden,
         inputs,
-        tag("label", "Reason", reason, class_="wide"),
-        tag("label", "Your name", name),
+        None if path in WITHOUT_REASON else signature,
         tag("button", words),
         method="post",
         action=f"/act/{path}",
@@ -146,6 +154,62 @@ def for_schedule(id: str, *, is_paused: bool) -> list[Markup]:
         else action("Pause", pause, "pause-schedule", schedule=id),
         action("Run now", now, "run-schedule", schedule=id),
     ]
+
+
+def for_queue(queue: QueueSummary) -> list[Markup]:
+    """Create the buttons of a queue."""
+    name = queue.name
+    pause = f"{name} starts nothing until you resume it. Work that has started continues."
+    override = "Replaces the limits that you fill in, even after a deployment, until you clear it."
+    inputs = [
+        _field(it.replace("_", " ").capitalize(), it, inputmode="decimal", size="8")
+        for it in _LIMITS
+    ]
+    buttons = [
+        action("Resume", f"{name} starts work again.", "resume-queue", "first", queue=name)
+        if queue.is_paused
+        else action("Pause", pause, "pause-queue", queue=name),
+        action("Override", override, "override-queue", inputs=inputs, queue=name),
+    ]
+    if queue.is_overridden:
+        clear = "Returns to the limits that the code declares."
+        buttons.append(action("Clear override", clear, "clear-override", queue=name))
+    return buttons
+
+
+def limits_in(fields: Mapping[str, str]) -> dict[str, float]:
+    """Return the limits that were entered in the form of an override."""
+    limits = {}
+    for name, kind in _LIMITS.items():
+        if text := fields.get(name, "").strip():
+            try:
+                limits[name] = kind(text)
+            except ValueError:
+                what = "an integer" if kind is int else "a number"
+                raise InvalidRequest(f"{name} must be {what}, got {text!r}") from None
+    return limits
+
+
+def _field(label: str, name: str, **attributes: object) -> Markup:
+    return tag("label", label, tag("input", name=name, autocomplete="off", **attributes))
+
+
+def plan_rerun(run_id: str) -> Markup:
+    """Create the button that leads to the plan of a rerun."""
+    explanation = "Shows which steps a rerun would reuse and which would run. Nothing starts yet."
+    inputs = _field("New run ID (optional)", "new_id"), _field("From step (optional)", "from_step")
+    return action("Plan a rerun", explanation, "plan-rerun", inputs=inputs, id=run_id)
+
+
+def count_runs(kind: str, filters: Mapping[str, str]) -> Markup:
+    """Create the button that leads to the count of a bulk action."""
+    explanation = f"Counts the runs of this filter that you can {kind}. Nothing is changed yet."
+    since = f"{'Finished' if kind == 'rerun' else 'Started'} since (UTC, optional)"
+    inputs = [_field(since, "since", type="datetime-local", step="1")]
+    if kind == "rerun":
+        inputs.append(_field("From step (optional)", "from_step"))
+    words, fields = f"{kind.capitalize()} all…", {"bulk": kind, **filters}
+    return action(words, explanation, "count-runs", "", instance_key="", inputs=inputs, **fields)
 
 
 def send_message(run_id: str, topics: Sequence[str]) -> Markup:

@@ -26,6 +26,7 @@ from . import (
     download,
     draft_actions,
     drafts,
+    jobs,
     locks,
     operators,
     overview,
@@ -33,6 +34,7 @@ from . import (
     stores,
     workflows,
 )
+from .actions import WITHOUT_REASON, limits_in
 from .frame import Frame, asset, notice, page
 from .markup import Visit, here, tag, url_of, visit
 from .message_form import FormError, message_in
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
 
 _REASON_CHARACTERS_MAX = 1_000
 # The fields that are filled in by the user or the script, and so are not encoded twice.
-_TYPED_FIELDS = ("reason", "by", "key", "topic", "value")
+_TYPED_FIELDS = ("reason", "by", "key", "topic", "value", "new_id", "from_step")
 _PAGES_OF_OPEN_WORK = ("/", "/stuck")
 _COUNT_SECONDS = 10.0
 _CONFIRMATIONS_MAX = 100
@@ -58,6 +60,10 @@ _SIGNED_BY_SERVICE = (
     "/act/pause-schedule",
     "/act/resume-schedule",
     "/act/run-schedule",
+    "/act/pause-queue",
+    "/act/resume-queue",
+    "/act/override-queue",
+    "/act/clear-override",
     "/act/approve-draft",
     "/act/reject-draft",
     "/act/revert-draft",
@@ -76,6 +82,7 @@ class PageContext:
         source: Source,
         query: Query,
         status: dict[str, Any],
+        jobs: jobs.Jobs,
         changed: Sequence[str] = (),
         etag: str | None = None,
     ) -> None:
@@ -89,6 +96,7 @@ class PageContext:
         self.reader = source.reader
         self.query = query
         self.status = status
+        self.jobs = jobs
         self.changed = changed
         self.etag = etag
 
@@ -120,6 +128,14 @@ class Console:
         self._pages = PageCache()
         self._confirmations: dict[str, str] = {}
         """Confirmation messages of recent actions, for the pages that they redirect to."""
+        self._jobs = jobs.Jobs()
+        self._actions = {
+            **_ACTIONS,
+            "/act/plan-rerun": self._jobs.plan_rerun,
+            "/act/count-runs": self._jobs.count_runs,
+            "/act/confirm-job": self._jobs.confirm,
+            "/act/stop-job": self._jobs.stop,
+        }
         self._erasures = erasures.count
         self._changed: deque[str] = deque(maxlen=_CHANGED_MAX)
         self._stuck = "", 0.0
@@ -136,6 +152,7 @@ class Console:
             self._pages.forget()
             self._confirmations.clear()
             self._changed.clear()
+            self._jobs.forget_finished()
         if request.method == "POST":
             answer = self._act(request)
             self._pages.forget()
@@ -156,7 +173,7 @@ class Console:
         etag = request.headers.get("if-none-match", "") if "x-renew" in request.headers else None
         try:
             context = PageContext(
-                self._source, query, self._status.read(), tuple(self._changed), etag
+                self._source, query, self._status.read(), self._jobs, tuple(self._changed), etag
             )
             location = str(context.status["location"])
             count = self._count_stuck(context, is_exact=request.path in _PAGES_OF_OPEN_WORK)
@@ -188,10 +205,10 @@ class Console:
         }
         reason = fields.get("reason", "").strip()[:_REASON_CHARACTERS_MAX]
         by = fields.get("by", "").strip() or "the console"
-        act = _ACTIONS.get(request.path)
+        act = self._actions.get(request.path)
         if act is None:
             return self._message_page(404, "Unknown action", "Nothing was changed.")
-        if is_blank(reason):
+        if is_blank(reason) and request.path.removeprefix("/act/") not in WITHOUT_REASON:
             return self._message_page(
                 400, "A reason is required", "Nothing was changed. Go back and enter a reason."
             )
@@ -282,6 +299,12 @@ def _schedule(
     return "/workflows?show=schedules", f"{values['schedule']} was {command}d"
 
 
+def _queue(action: str, source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
+    limits = limits_in(values) if action == "override" else {}
+    queue = source.operator().change_queue(values["queue"], action, reason, values["by"], limits)
+    return "/workflows?show=queues", f"The change of {queue.name} was recorded"
+
+
 def _pause(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
     source.pause(values["store"], reason, values["by"])
     return "/stores", f"{values['store']} is paused"
@@ -308,6 +331,10 @@ _ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]]
     "/act/pause-schedule": partial(_schedule, "pause"),
     "/act/resume-schedule": partial(_schedule, "resume"),
     "/act/run-schedule": partial(_schedule, "run"),
+    "/act/pause-queue": partial(_queue, "pause"),
+    "/act/resume-queue": partial(_queue, "resume"),
+    "/act/override-queue": partial(_queue, "override"),
+    "/act/clear-override": partial(_queue, "clear_override"),
     "/act/pause": _pause,
     "/act/resume": _resume,
     "/act/release": _release,
@@ -324,6 +351,7 @@ _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {
     "/workflows": workflows.listing,
     "/run": run_page.one,
     "/step": run_page.step,
+    "/job": jobs.one,
     "/drafts": drafts.listing,
     "/draft": drafts.one,
     "/history.csv": download.as_csv,

@@ -80,7 +80,7 @@ class Search:
 
     def filter(self, *, outline: bool) -> dict[str, Any]:
         """Build the filter for the engine. Raises InvalidRequest if a field is invalid."""
-        since, until = _time("from", self.since), _time("until", self.until)
+        since, until = parse_time("from", self.since), parse_time("until", self.until)
         if since is not None and until is not None and since > until:
             raise InvalidRequest("'From' must not be later than 'Until'")
         return history_filter(
@@ -100,7 +100,7 @@ def search_of(query: Mapping[str, str]) -> Search:
     return Search(**{**given, "text": query.get("q", "").strip()})
 
 
-def _time(name: str, given: str) -> datetime | None:
+def parse_time(name: str, given: str) -> datetime | None:
     """Parse a time from the form, in UTC."""
     if not given:
         return None
@@ -251,8 +251,8 @@ def _rejections(context: PageContext, search: Search, next_page: str | None) -> 
         return []
     until = _parse_cursor(context.query.get("from", ""))[0]
     since = None if next_page is None else _parse_cursor(next_page)[0]
-    ends = [_time("until", search.until), utc_time_or_none(until)]
-    begins = [_time("from", search.since), utc_time_or_none(since)]
+    ends = [parse_time("until", search.until), utc_time_or_none(until)]
+    begins = [parse_time("from", search.since), utc_time_or_none(since)]
     return [
         one
         for one in context.refused.latest

@@ -8,9 +8,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
-from .._workflows.dispatchers import ScheduleList, ScheduleSummary, queues_in, schedules_in
+from .._workflows.dispatchers import (
+    QueueList,
+    ScheduleList,
+    ScheduleSummary,
+    queues_in,
+    schedules_in,
+)
 from .._workflows.listing import run_filter
-from .actions import actions, for_schedule
+from .actions import actions, for_queue, for_schedule
 from .frame import pager, section
 from .markup import Markup, link_to_run, table, tag, url_of, visit
 from .run_page import link_to_workflow
@@ -47,11 +53,12 @@ def _read_page(
     found = context.reader.list_runs(chosen)
     rows = found[:count]
     following = f"{rows[-1]['started_at']}-{rows[-1]['id']}" if len(found) > count else None
+    more = ("actions",) if visit.get().can_change else ()
     if kind == "queues":
-        queues = queues_in(rows)._table()
-        columns, cells = queues.columns, queues.rows
+        columns = (*QueueList._COLUMNS, *more)
+        cells = [[*it._row(), *(actions(for_queue(it)) for _ in more)] for it in queues_in(rows)]
     else:
-        columns = (*ScheduleList._COLUMNS, *(("actions",) if visit.get().can_change else ()))
+        columns = (*ScheduleList._COLUMNS, *more)
         cells = [_linked_row(it) for it in schedules_in(context.reader, rows)]
     cells = [["-" if cell is None else cell for cell in row] for row in cells]
     return table(columns, cells, "") if cells else None, following

@@ -28,9 +28,9 @@ _RUNS_READ = 100
 _ROWS = 200
 _ABOUT = (
     f"This page covers the latest {_READ:,} coordinations, including up to {_RUNS_READ} workflow "
-    "runs. The page of a run lists all actions on it. Actions on stores, locks, schedules and "
-    "drafts are listed only since the service last started. The page of a draft has the reason "
-    "for its decision. The service's log has the full record."
+    "runs. The page of a run lists all actions on it. Actions on stores, locks, queues, "
+    "schedules and drafts, and reruns, are listed only since the service last started. The page "
+    "of a draft has the reason for its decision. The service's log has the full record."
 )
 _NEVER = datetime.min.replace(tzinfo=timezone.utc)
 

@@ -18,7 +18,16 @@ from .._views.masked import masked
 from .._views.svg import svg_of_picture
 from .._workflows.describing import read_run
 from .._workflows.description import WorkflowDescription, format_counts
-from .actions import abort_run, actions, cancel_run, redrive, resolve_step, retry_run, send_message
+from .actions import (
+    abort_run,
+    actions,
+    cancel_run,
+    plan_rerun,
+    redrive,
+    resolve_step,
+    retry_run,
+    send_message,
+)
 from .frame import Frame, notice, page, section
 from .markup import (
     Markup,
@@ -137,13 +146,15 @@ def _page(
         ", a run of ",
         link_to_workflow(run.workflow),
         None if run.parent is None else (", called by ", link_to_run(run.parent)),
+        None if run.rerun_of is None else (", a rerun of ", link_to_run(run.rerun_of)),
+        None if run.rerun_as is None else (", rerun as ", link_to_run(run.rerun_as)),
         None if run.process is None else f", in {_process(run.process)}",
     )
     timeline = drawing(svg_of_picture(run._lanes()), "timeline of the steps in the table below")
     parts = {
         "summary": summary,
         "message": _notice(run),
-        "buttons": actions(_buttons(record, run)) if is_open else None,
+        "buttons": actions(_buttons(record, run)),
         "parked": _parked(run) if is_open else None,
         "cause": _earlier_failure(run),
         "timeline": tag("section", timeline),
@@ -200,6 +211,8 @@ def _message(run: WorkflowDescription) -> Markup:
 
 def _buttons(record: CoordinationRecord, run: WorkflowDescription) -> list[Markup]:
     assert record._run is not None
+    if record.completed_at is not None:
+        return [] if run.parent or run.joined or run.rerun_as else [plan_rerun(run.id)]
     buttons = [retry_run(run.id)] if run.state == "parked" else []
     buttons.append(send_message(run.id, record._run["topics"]))
     is_cancelled = any(message.topic == CANCEL_TOPIC for message in run.messages)

@@ -52,12 +52,13 @@ def _step(run: WorkflowDescription, step: WorkflowStep, *, has_tracebacks: bool)
         outcome = tag("span", _cut(step.error), class_="preview error")
     else:
         outcome = tag("span", _preview(step), class_="preview")
+    attempts = count_of(step.attempts, "attempt") if step.attempts > 1 else ""
     summary = tag(
         "summary",
         tag("b", step.name, tag("span", f" {step.kind}", class_="note") if is_special else None),
         tag("span", pill(state_of(run, step))),
         outcome,
-        tag("span", count_of(step.attempts, "attempt") if step.attempts > 1 else "", class_="note"),
+        tag("span", "reused" if step.is_reused else attempts, class_="note"),
         tag("span", None if step.duration is None else shown(step.duration), class_="note took"),
     )
     whole = url_of("/step", run=run.id, id=step.coordination_id)
@@ -96,6 +97,7 @@ def step_details(
     most = _WHOLE_CHARACTERS if is_whole else _LISTED_CHARACTERS
     about = (
         ("id", _link(step)),
+        ("reused", "from the original run" if step.is_reused else None),
         ("started", step.started_at),
         ("next attempt", step.next_attempt_at if step.state == "retrying" else None),
     )

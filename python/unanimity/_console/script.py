@@ -38,7 +38,7 @@ addEventListener("toggle", event => {
   if (!form) return;
   form.scrollIntoView({block: "nearest"});
   const fields = [...form.querySelectorAll("input:not([type=hidden]), textarea")];
-  (fields.find(one => !one.value) || form.elements.reason).focus({preventScroll: true});
+  (fields.find(one => !one.value) || form.elements.reason)?.focus({preventScroll: true});
 }, true);
 // Show the confirmation of an action only once.
 const address = new URL(location.href);

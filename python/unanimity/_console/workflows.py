@@ -14,18 +14,21 @@ from .._base.formatting import duration
 from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.http_server import Response
+from .._workflows.bulk import STATES
 from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
 from .._workflows.unserved import read_roster
+from .actions import actions, count_runs
 from .dispatchers import KINDS, full_list, preview
 from .frame import Frame, notice, page, pager
-from .markup import Markup, age, link_to_run, pill, sentence, table, tag, time_ago, url_of
+from .markup import Markup, age, join, link_to_run, pill, sentence, table, tag, time_ago, url_of
 from .run_page import labels_of, link_to_workflow, one
 
 if TYPE_CHECKING:
     from .console import PageContext
 
 _ROWS = 50
-_FIELDS = ("id", "workflow", "state", "label")
+FILTERS = ("workflow", "state", "label")
+_FIELDS = ("id", *FILTERS)
 _OPEN = "open"
 _SEARCH_SECONDS = 4.0
 _HEADERS = ("run", "state", "workflow", "labels", "started", "duration", "message")
@@ -55,18 +58,36 @@ def listing(context: PageContext, frame: Frame) -> Response:
     kinds = () if cursor or any(query.values()) else KINDS
     # Each part keeps its position, so that a refresh does not disturb the form below it.
     parts = [tag("div", preview(context, it), data_id=it, class_="part") for it in kinds]
-    return page(frame, "/workflows", "Workflows", parts, _form(context, query, runs), rows)
+    running = [notice(join(["In progress: ", link])) for link in context.jobs.running()]
+    parts.insert(0, tag("div", running, data_id="jobs", class_="part"))
+    bulk = tag("div", _bulk_buttons(query), data_id="bulk", class_="part")
+    return page(frame, "/workflows", "Workflows", parts, _form(context, query, runs), bulk, rows)
+
+
+def _bulk_buttons(query: Mapping[str, str]) -> Markup | None:
+    filters = {name: query[name] for name in FILTERS if query[name].strip()}
+    kinds = [it for it in STATES if not query["state"] or states_for(it, query["state"])]
+    return actions(count_runs(it, filters) for it in kinds) if filters else None
+
+
+def states_for(action: str, state: str) -> list[str]:
+    """Return the states that a value of the filter selects, and that a bulk action applies to."""
+    wanted = OPEN_STATES if state == _OPEN else (state,)
+    return [it for it in STATES[action] if it in wanted]
+
+
+def label_in(text: str) -> dict[str, str] | None:
+    """Parse the label of the filter. Raises InvalidRequest if it is invalid."""
+    name, has_value, value = text.partition("=")
+    if text and not (name and has_value):
+        raise InvalidRequest(f"write the label as name=value, such as customer=ann, got {text!r}")
+    return {name: value} if name else None
 
 
 def _filter(query: Mapping[str, str], cursor: str) -> dict[str, Any]:
     """Build the filter for the engine. Raises InvalidRequest if a field is invalid."""
-    name, has_value, value = query["label"].partition("=")
-    if query["label"] and not (name and has_value):
-        raise InvalidRequest(
-            f"write the label as name=value, such as customer=ann, got {query['label']!r}"
-        )
     states = OPEN_STATES if query["state"] == _OPEN else query["state"] or None
-    chosen = run_filter(query["workflow"].strip() or None, states, {name: value} if name else None)
+    chosen = run_filter(query["workflow"].strip() or None, states, label_in(query["label"]))
     # The extra row tells whether there is another page.
     return {**chosen, **_position(cursor), "limit": _ROWS + 1}
 

@@ -18,7 +18,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._coordination.internals import Internals
-from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
+from .._exceptions import InvalidRequest, ServiceClosed
 from .operating import OPERATIONS, Report, operate
 
 if TYPE_CHECKING:
@@ -71,17 +71,18 @@ def follow(
     poll: Callable[[], dict[str, Any]], cancel: Callable[[], object], report: Report | None
 ) -> Any:
     """Wait for the result of an operation. Ctrl-C, or an error from `report`, cancels it."""
+    is_reporting = False
     try:
         while not (answer := poll())["is_done"]:
             if report is not None and answer.get("progress") is not None:
+                is_reporting = True
                 report(answer["progress"])
-    except UnanimityError:
-        # The operation has failed, or its service cannot be reached.
-        raise
-    except BaseException:
-        # It may have finished in the meantime.
-        with suppress(InvalidRequest):
-            cancel()
+                is_reporting = False
+    except BaseException as error:
+        if is_reporting or isinstance(error, KeyboardInterrupt):
+            # Its result may just have been delivered.
+            with suppress(InvalidRequest):
+                cancel()
         raise
     return answer["result"]
 

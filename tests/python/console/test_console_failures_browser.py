@@ -18,6 +18,7 @@ from urllib.parse import quote
 import pytest
 
 import console_runs as runs
+from bad_release import Incident, reach
 from browser import open_browser
 from console_service import TOKEN, RunningService, running_service
 from suite import ROOT
@@ -240,3 +241,42 @@ def test_a_schedule_is_paused_run_and_resumed(page: Page, journal: str) -> None:
         page.locator("main p .pill", has_text="completed").wait_for()
         page.get_by_role("link", name="Operators").click()
         page.get_by_text("paused the schedule nightly").wait_for()
+
+
+def test_an_incident_is_handled_in_the_console(page: Page, journal: str) -> None:
+    incident, errors = Incident(journal, None), []
+    page.on("pageerror", errors.append)
+
+    def preview(words: str) -> None:
+        page.locator("summary", has_text=words).click()
+        page.get_by_role("button", name=words).click()
+
+    with running_service(journal, {}, workflows=[incident.ingest]) as running:
+        running.run(incident.start(running.service, incident.ingest, "failed", "a", "b", "c"))
+        incident.is_fixed = True
+        log_in(page, running, "Workflows")
+        press(page, "Pause")
+        page.get_by_text("paused by Ada: ticket 7").wait_for()
+        page.get_by_role("link", name="Workflows").click()
+        page.get_by_role("link", name="a", exact=True).click()
+        preview("Plan a rerun")
+        page.get_by_text("its result still holds").wait_for()
+        press(page, "Start the rerun")
+        page.locator("main p .pill", has_text="queued").wait_for()
+        page.get_by_role("link", name="ingest").click()
+        preview("Rerun all")
+        page.get_by_text("3 runs matched: 2 would be rerun, 1 skipped").wait_for()
+        press(page, "Rerun 2 runs")
+        page.get_by_text("3 runs matched: 2 rerun, 1 skipped").wait_for()
+        page.get_by_role("link", name="Workflows").click()
+        press(page, "Resume")
+        rerun = running.run(running.service.get_workflow("c").describe()).rerun_as
+        running.run(reach(running.service, "completed", rerun))
+        page.get_by_role("link", name="Workflows").click()
+        page.get_by_role("link", name=rerun).click()
+        assert "reused" in page.locator(".steps summary").first.inner_text()
+        page.get_by_role("link", name="c", exact=True).click()
+        page.locator("main p .pill", has_text="failed").wait_for()
+        page.get_by_role("link", name="Operators").click()
+        assert "Ada" in page.locator("tr", has_text="asked to rerun all").inner_text()
+    assert not errors and incident.fetched == dict.fromkeys("abc", 1)

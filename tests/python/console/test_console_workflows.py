@@ -288,7 +288,7 @@ def test_a_waiting_run_gets_a_message_or_is_ended(
         assert_audited(ask, id, id)
     assert sorted(runs.released) == ["aborted", "cancelled"]
     assert_audited(ask, "sent", "sent a message: review")
-    assert forms(ask("/run", id="sent")) == {}
+    assert list(forms(ask("/run", id="sent"))) == ["Plan a rerun"]
     for words in ("Send a message", "Cancel run"):
         assert "has finished" in press(ask, page, words, 409, topic="review")
 
