@@ -23,11 +23,13 @@ from .._base.workflow_names import (
     is_run_of_workflow,
     workflows_in,
 )
-from .._engine import SCHEDULE_WORKFLOW, queue_id, slot_stalls
+from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
+from .._exceptions import JournalError
+from .._history.disk_space import full_disk
 from .._history.records import CoordinationRecord, history_filter
 from .._history.steps import DeadLetter, StepRecord, cause_of
 from .._types import CoordinationType, TransactionState
-from .._workflows.dispatchers import QueueSummary, ScheduleSummary, find_queues, schedule_of
+from .._workflows.dispatchers import QueueSummary, ScheduleSummary, queues_in, schedule_of
 from .._workflows.listing import OPEN_STATES, read_runs, run_filter
 from .._workflows.unserved import Roster, needs_process, no_process_has, read_roster
 from .causes import grouped
@@ -130,7 +132,8 @@ def find_open_work(
     stuck += [
         it for it in _unserved(reader, roster, most, only) if it.coordination_id not in listed
     ]
-    queues = find_queues(reader) if only is None or (only._run or {}).get("calls") else []
+    needs_queues = only is None or (only._run or {}).get("calls")
+    queues = queues_in(_dispatchers(reader, QUEUE_WORKFLOW) if needs_queues else [])
     if only is None:
         stuck += _paused_queues(queues, after_seconds)
     listed = {one.coordination_id for one in stuck}
@@ -141,7 +144,7 @@ def find_open_work(
         if it.coordination_id not in listed and only_id in (None, it.coordination_id)
     ]
     if only is None and (owners or stuck):
-        rows = read_runs(reader, run_filter(SCHEDULE_WORKFLOW, None, None))
+        rows = _dispatchers(reader, SCHEDULE_WORKFLOW)
         schedules = [
             (it, found) for it in rows if (found := schedule_of(reader.read_run(it["id"])))
         ]
@@ -178,6 +181,16 @@ def _unserved(
         for row in filter(needs_process, islice(rows, most)):
             since = utc_time(row["started_at"])
             yield Stuck("waiting", row["id"], None, row["state"], since, why, step, why, None, step)
+
+
+def _dispatchers(reader: Reader, kind: str) -> list[dict[str, Any]]:
+    """Return the rows of queues or schedules; none on a full disk, which is reported separately."""
+    try:
+        return list(read_runs(reader, run_filter(kind, None, None)))
+    except JournalError:
+        if full_disk(reader.status()["location"]) is None:
+            raise
+        return []
 
 
 def _paused_queues(queues: Iterable[QueueSummary], after_seconds: float) -> Iterator[Stuck]:
