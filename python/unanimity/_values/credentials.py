@@ -9,9 +9,12 @@ from itertools import islice, pairwise
 from typing import Any
 from urllib.parse import parse_qsl, quote, quote_plus, unquote, urlsplit
 
+from .secret_names import SENTENCE, is_descriptive, is_secret_name
+from .secret_text import MASK, masked_in_message, masked_in_source
 from .tags import SCALARS, Tagged, tagged
 
 __all__ = [
+    "MASK",
     "is_secret_field",
     "is_secret_option",
     "is_sensitive",
@@ -23,9 +26,9 @@ __all__ = [
     "without_credentials",
 ]
 
-MASK = "***"
 UNKNOWN = "\0unknown"
 """In a set of secrets: the search has failed, so any part of a message may be one."""
+# Decides what is removed from the record of an HTTP error, and so what a program receives.
 _SENSITIVE = re.compile(
     r"authorization|cookie|credential|passw(or)?d|secret|signature|api[-_]?key|access[-_]?key"
     r"|(^|[-_])(auth|jwt|key|pwd|session|sessionid|sig)$|token$",
@@ -40,47 +43,18 @@ _SECRET_MIN = 6
 _SECRET_MAX = 10_000
 _VALUES_SEARCHED = 10_000
 
-# Unlike headers, the application's fields named `key` or `session` are rarely credentials.
-_PASSWORD = r"passw(?:or)?d|passphrase|pwd|secret|(?:api|access|private|secret)[-_ ]?key"
-_NAME = rf"(?:{_PASSWORD}|(?<!page[-_])(?<!next[-_])token|authorization|credentials?)"
-_SECRET_FIELD = re.compile(rf"(?:{_NAME}|cookies?|jwt|passwords|secrets)$", re.IGNORECASE)
-# The keys of these say whose credential an entry is, and may be any word.
-_COLLECTION = re.compile(r"(?:cookies|passwords|secrets)$", re.IGNORECASE)
-# The fields of a credential that only say where it applies.
-_DESCRIPTIVE = re.compile(
-    r"(?:^|[-_])(?:account|bucket|database|endpoint|host|profile|project|region|scopes?|type|user)"
-    r"(?:[-_]?(?:id|name|url))?$",
-    re.IGNORECASE,
-)
-# Forms and validators list such sentences under the name of each invalid field.
-_SENTENCE = re.compile(r"[A-Z][a-z]* .*\.")
-_OPTION = rf"(?<![\w-])--(?!no-)[\w-]{{0,40}}{_NAME}"
-_SECRET_OPTION = re.compile(_OPTION, re.IGNORECASE)
-# The content of a string literal whose quote is the second group.
-_QUOTED = r"(?:\\.|(?!\2)[^\\\n]){1,2000}"
-# The start of a pair in a list, or of a pair of bytes. Other pairs are often two field names.
-_PAIR = r"(?:(?:\[|[)\]], )[(\[]b?|\(b)"
-_IN_SOURCE = (
-    re.compile(r"(://[^/\s:@'\"]{0,200}:)[^/\s'\"]{1,500}(?=@)"),
-    re.compile(rf"(?i)({_NAME}['\"]?\s?[=:]\s?b?(['\"])){_QUOTED}"),
-    re.compile(rf"(?i)({_OPTION}['\"], ?b?(['\"]))(?!--){_QUOTED}"),
-    re.compile(
-        rf"(?i)({_PAIR}['\"][\w-]{{0,40}}(?:{_NAME}|cookie)['\"], ?b?(['\"])){_QUOTED}(?=\2[)\]])"
-    ),
+_OPTION = re.compile(r"--[\w-]+")
+# Credentials that are recognized without a name. The first group stays visible.
+_BY_FORM = (
+    # The password in a URL. Digits before a slash are a port.
+    re.compile(r"(://[^/\s:@\['\"]{0,200}:)(?:[^/\s'\"]{1,500}|(?!\d{1,5}/)[^@\s'\"]{1,500})(?=@)"),
+    re.compile(r"(?s)(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----).+?(?=-----END|\Z)"),
     re.compile(r"(\b(?:Bearer|Basic) )(?![a-z]+\b(?![.~+/=-]\w))[\w.~+/=-]{8,}"),
     # The keys of well-known services, and JSON Web Tokens.
     re.compile(
         r"()\b(?:sk-[\w-]{16,}|[sr]k_(?:live|test)_\w{8,}|gh[opsu]_\w{20,}|xox[abp]-[\w-]{10,}"
-        r"|AKIA[A-Z0-9]{16}|eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)"
+        r"|AKIA[A-Z0-9]{16}|(?<!-)eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)"
     ),
-)
-# A remark on a credential: a phrase that starts with two plain words, or a validator's verdict.
-_REMARK = (
-    r"(?-i:[A-Za-z][a-z]{0,14}(?:'t)?,? [a-z]+(?![\w:=])|(?:[Rr]equired|[Mm]issing|[Ii]nvalid)\b)"
-)
-# In source code, these would be the names of variables.
-_IN_MESSAGES = re.compile(
-    rf"(?i)({_NAME}=|(?:(?:{_PASSWORD}): |{_OPTION} (?!-))(?!{_REMARK}))(?!b?['\"])[^\s&,;)'\"]+"
 )
 
 
@@ -108,13 +82,12 @@ def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[str]:
 
 def is_secret_field(name: object) -> bool:
     """Whether an argument or a field with this name usually contains a credential."""
-    text = _name_in(name)
-    return bool(_SECRET_FIELD.search(text[-40:])) and not _HARMLESS.search(text)
+    return is_secret_name(_name_in(name))
 
 
 def is_secret_option(word: object) -> bool:
     """Whether a word of a command line is an option that is followed by a credential."""
-    return bool(_SECRET_OPTION.fullmatch(_name_in(word)))
+    return bool(_OPTION.fullmatch(_name_in(word))) and is_secret_field(word)
 
 
 def _name_in(name: object) -> str:
@@ -158,12 +131,11 @@ def _owner_of(field: object, outer: str) -> str:
     """Return the name that makes a field a secret: its own, or that of the value that has it."""
     if is_secret_field(field):
         return _name_in(field)
-    is_exempt = outer and _DESCRIPTIVE.search(_name_in(field)) and not _COLLECTION.search(outer)
-    return "" if is_exempt else outer
+    return "" if outer and is_descriptive(_name_in(field), outer) else outer
 
 
 def _is_sentence(item: object) -> bool:
-    return issubclass(type(item), str) and bool(_SENTENCE.fullmatch(_name_in(item)))
+    return issubclass(type(item), str) and bool(SENTENCE.fullmatch(_name_in(item)))
 
 
 def _named_secrets(items: Sequence[Any]) -> Iterator[tuple[str, Any]]:
@@ -227,19 +199,23 @@ def secrets_masked_in(text: str, masked: str) -> set[str]:
 
 def masked_source(line: str, secrets: Iterable[str] = ()) -> str:
     """Mask the known secrets, and the literals that look like credentials, in a line of code."""
+    return masked_in_source(_masked_without_names(line, secrets))
+
+
+def _masked_without_names(text: str, secrets: Iterable[str]) -> str:
     for secret in sorted(secrets, key=len, reverse=True):
-        line = line.replace(secret, MASK)
-    for pattern in _IN_SOURCE:
-        line = pattern.sub(rf"\1{MASK}", line)
-    return line
+        text = text.replace(secret, MASK)
+    for pattern in _BY_FORM:
+        text = pattern.sub(rf"\1{MASK}", text)
+    return text
 
 
 def masked_message(text: str, secrets: Collection[str] = (), *, is_of_request: bool = False) -> str:
     """Mask the known secrets, and whatever looks like a credential, in a message."""
     if UNKNOWN in secrets:
         return MASK
-    text = masked_source(_masked_text(text, []) if is_of_request else text, secrets)
-    return _without_parameters(_IN_MESSAGES.sub(rf"\1{MASK}", text))
+    text = _masked_without_names(_masked_text(text, []) if is_of_request else text, secrets)
+    return _without_parameters(masked_in_message(text))
 
 
 def without_credentials(record: Any, secrets: set[str]) -> Any:
