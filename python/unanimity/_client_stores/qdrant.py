@@ -335,6 +335,9 @@ class QdrantStore(StagedStore):
     def _query(
         self, vector: Any, limit: int, filter: Any, using: str | None, **more: Any
     ) -> list[Match]:
+        # A put takes a sparse vector as a dict, but the client's search does not.
+        if isinstance(vector, Mapping) and vector.keys() == {"indices", "values"}:
+            vector = self._models.SparseVector(**vector)
         try:
             with self._client_lock:
                 found = self.client.query_points(

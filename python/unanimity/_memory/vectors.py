@@ -289,7 +289,8 @@ class VectorDatabase(Vectors):
             if first and first[0].cosine is None:
                 await self.measured(embedding, await self._search(embedding, RESULTS_MAX))
             self._is_sampled = bool(first)
-        return self._has_other_order
+        # Other embeddings have no cosine, so the store's order is the only one.
+        return self._has_other_order and dense_query(embedding) is not None
 
     async def is_empty(self) -> bool:
         """Look for a point, because an empty collection may still have a length."""

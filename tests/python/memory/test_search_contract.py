@@ -19,6 +19,7 @@ from client_stores import make_chroma, pgvector_cluster
 from memory_parts import Database
 from search_model import FILTERS, SUBJECTS, SearchModel, embed, random_item, random_text
 from unanimity import InvalidRequest, MemoryStore, PostgresStore, SqliteStore
+from unanimity._memory.vectors import RESULTS_MAX
 from unanimity.contrib.langchain import LangChainStore
 from unanimity.contrib.langgraph import LangGraphStore
 from unanimity.contrib.llama_index import LlamaIndexStore
@@ -184,6 +185,27 @@ async def test_many_unnormalized_embeddings_are_ranked_by_similarity(kind, tmp_p
             assert ids(found) == list(angles)
             assert None not in [it.score for it in found]
             assert ids(await memory.recall([1, 0], where=where, limit=5)) == ids(found[:5])
+
+
+@pytest.mark.long("clients")
+async def test_a_sparse_search_is_unaffected_by_unnormalized_dense_embeddings(tmp_path):
+    store = QdrantStore(tmp_path / "qdrant", "facts", staging=str(tmp_path / "staging.db"))
+    models = store._models
+    store.client.create_collection(
+        "facts",
+        {"dense": models.VectorParams(size=2, distance="Euclid")},
+        sparse_vectors_config={"words": models.SparseVectorParams()},
+    )
+    query = {"words": {"indices": [1], "values": [1.0]}}
+    async with Memory(SqliteStore(tmp_path / "rows.db"), store, journal="memory:") as memory:
+        async with memory.service.transaction() as tx:
+            for number in range(1, RESULTS_MAX + 1):
+                words = {"indices": [1], "values": [float(number)]}
+                vector = {"dense": [number, 1.0], "words": words}
+                await memory.remember(f"{number}", "text", vector, tx=tx)
+        before = ids(await memory.recall(query, limit=2))
+        await memory.recall({"dense": [1.0, 0.0]}, limit=2)
+        assert len(before) == 2 and ids(await memory.recall(query, limit=2)) == before
 
 
 async def test_langchain_agrees_with_the_model(memory, random):
