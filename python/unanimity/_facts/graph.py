@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import sha256
+from time import monotonic
 from typing import Any
 
 from .._client_stores.falkor import FalkorStore
@@ -26,6 +27,8 @@ GraphStore = FalkorStore | LadybugStore
 
 _Statement = tuple[str, dict[str, Any]]
 _INTEGER_MAX = 2**31 - 1
+# Counting scans both stores, and until the graph is filled, the table gives the same results.
+_RECOUNT_SECONDS = 60
 _FACT = "(f:MemoryFact {id: $id})"
 
 
@@ -46,7 +49,7 @@ class FactGraph:
         """Keep the graph in `store`."""
         self.store = store
         self._dialect = _Ladybug(store) if isinstance(store, LadybugStore) else _Falkor(store)
-        self._is_filled = False
+        self._is_filled, self._count_at = False, monotonic()
 
     async def create(self) -> None:
         """Create the tables or indexes that do not exist yet."""
@@ -62,11 +65,12 @@ class FactGraph:
 
     async def is_filled_from(self, table: LinkTable) -> bool:
         """Whether the graph has the table's links. A store that was added later lacks some."""
-        if not self._is_filled:
+        if not self._is_filled and monotonic() >= self._count_at:
             before = await table.count_entities()
             [[edges]] = await self.store.fetch("MATCH ()-[n:MEMORY_NAMES]->() RETURN count(n)")
             # Facts may be added or deleted in the meantime.
             self._is_filled = edges >= before and edges >= await table.count_entities()
+            self._count_at = monotonic() + _RECOUNT_SECONDS
         return self._is_filled
 
     async def facts_naming(

@@ -17,6 +17,7 @@ from suite import seed
 from unanimity import CoordinationService, DraftOutdated, FileStore, SqliteStore
 from unanimity._audit import fact_keys
 from unanimity._client_stores.ladybug import LadybugStore
+from unanimity._facts.links import LinkTable
 from unanimity._memory.adoption import adopt
 from unanimity.memory import Memory
 
@@ -237,3 +238,17 @@ async def test_searches_find_facts_that_are_older_than_the_graph_store(
         await memory.remember("job", "Ann works", entities=["Acme"])
         assert [it.id for it in await memory.recall(words="Ann", hops=1)] == ["job", "office"]
         assert [it.id for it in await memory.related("Acme")] == ["job", "office"]
+
+
+async def test_searches_do_not_count_an_unfilled_graph_each_time(
+    store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counted, count = [], LinkTable.count_entities
+    monkeypatch.setattr(LinkTable, "count_entities", lambda it: counted.append(it) or count(it))
+    monkeypatch.setattr("unanimity._facts.graph._RECOUNT_SECONDS", 3600)
+    async with memory_in(tmp_path, True) as memory:
+        await memory.remember("office", "It is in Oslo", entities=["Acme"])
+    async with memory_in(tmp_path, store) as memory:
+        for _ in range(3):
+            assert [it.id for it in await memory.related("Acme")] == ["office"]
+    assert len(counted) == 1
