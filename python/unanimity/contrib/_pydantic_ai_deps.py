@@ -13,7 +13,7 @@ from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache, cached_property
+from functools import cached_property, lru_cache
 from hashlib import sha256
 from inspect import getattr_static
 from itertools import chain, islice
@@ -56,7 +56,10 @@ def digests_of(deps: object) -> dict[str, str]:
 def _public_fields(value: object) -> dict[str, object]:
     """Read attributes without running properties."""
     fields = dict(getattr(value, "__dict__", {}))
-    for name in chain.from_iterable(vars(it).get("__slots__", ()) for it in type(value).__mro__):
+    if isinstance(value, BaseModel):
+        fields |= value.model_extra or {}
+    slotted = (vars(it) for it in type(value).__mro__ if "__slots__" in vars(it))
+    for name in (it for it in chain.from_iterable(slotted) if not it.startswith("_")):
         if isinstance(getattr_static(value, name, None), MemberDescriptorType):
             fields[name] = getattr(value, name, None)
     return {
@@ -116,7 +119,8 @@ def with_changes(step: str, result: object, before: dict[str, str], deps: object
     return {**(result if isinstance(result, dict) else {_RESULT: result}), _CHANGED: changed}
 
 
-@cache
+# The keys of a dict are fields too, so there may be any number of them.
+@lru_cache(maxsize=1_000)
 def _warn_once(step: str, field: str) -> None:
     _LOG.warning(
         "ctx.deps%s changed while the step %s was running; if the step changed it, a run that is "

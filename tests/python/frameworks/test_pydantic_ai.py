@@ -19,6 +19,7 @@ import pytest
 if sys.version_info < (3, 11):
     pytest.skip("platform: pydantic-ai needs Python 3.11", allow_module_level=True)
 pytest.importorskip("pydantic_ai")
+from pydantic import BaseModel
 from pydantic_ai import Agent, ModelResponse, ModelRetry, RunContext, TextPart, Tool, ToolCallPart
 from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, ModelFallback
 from pydantic_ai.exceptions import (
@@ -33,6 +34,7 @@ from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 
 from suite import seed
 from unanimity import ConfigError, CoordinationService, InvalidRequest, InvalidUse, durable, sync
+from unanimity.contrib._pydantic_ai_deps import digests_of
 from unanimity.contrib.pydantic_ai import UnanimityDurability, send_answer
 from unanimity.testing import memory_service, skip_time
 from waiting import until
@@ -448,3 +450,17 @@ async def test_a_replay_is_parked_only_if_it_lacks_a_change_to_the_deps(
         assert "ctx.deps.items changed" in caplog.text
     else:
         assert first == second == ["tea"] * (changer != "cache")
+
+
+def test_a_change_to_any_stored_field_of_the_deps_is_noticed() -> None:
+    class Slotted:
+        __slots__ = "count"
+
+    class Open(BaseModel, extra="allow"):
+        pass
+
+    for deps in (Slotted(), Open()):
+        deps.count = 1
+        before = digests_of(deps)
+        deps.count = 2
+        assert digests_of(deps) != before
