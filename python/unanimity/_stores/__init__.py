@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._engine import EarlierResults
+from .._engine import EarlierResults, NativeStore
 from .._types import Event as Event
 
 _MISSING = "__unanimity_missing__"
@@ -389,7 +389,7 @@ class PythonStore:
             numbers_operations=getattr(store, "_numbers_operations", False) is True,
             is_native_subclass=(
                 isinstance(store, IStorageStore)
-                and hasattr(store, "_native")
+                and isinstance(getattr(store, "_native", None), NativeStore)
                 and not store.is_volatile
             ),
         )

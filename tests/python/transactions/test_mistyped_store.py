@@ -27,6 +27,7 @@ from unanimity import (
     PrepareResult,
     Saga,
 )
+from unanimity._stores import PythonStore
 from unanimity.stores import FileStore, MySqlStore, PostgresStore, RedisStore, SqliteStore
 from waiting import PATIENCE, until
 
@@ -184,3 +185,11 @@ async def test_an_open_saga_waits_for_the_class_that_it_began_with(
     async with CoordinationService({"data": store, "shop": shop}, journal=journal) as service:
         result = await asyncio.wait_for(service.wait_for("order"), PATIENCE)
         assert (result.outcome.name, await store.get("7")) == ("ABORTED", None)
+
+
+def test_a_custom_store_is_not_taken_for_a_subclass_by_an_attribute_name(tmp_path: Path) -> None:
+    class Custom(Participant):
+        _native = "a client of the application"
+
+    assert not PythonStore.adapt("data", Custom("data")).is_native_subclass
+    assert PythonStore.adapt("data", LoggedFiles(tmp_path)).is_native_subclass
