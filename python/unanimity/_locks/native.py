@@ -193,10 +193,15 @@ class NativeLockManager(LoopBound, AsyncResource, IDistributedLockManager):
         if not self._is_loop_running() or get_ident() != self._thread:
             self._attach_to_loop()
         pairs = [(resource_id, lock_type) for resource_id, lock_type in wishes]
-        answer = self._native.hold_many(pairs, requester_id, timeout_seconds, lease_seconds)
-        if isinstance(answer, _engine.LockWait):
-            return await _await_grant(answer)
-        return answer
+        try:
+            answer = self._native.hold_many(pairs, requester_id, timeout_seconds, lease_seconds)
+            return await _await_grant(answer) if isinstance(answer, _engine.LockWait) else answer
+        except LockLost as error:
+            error.hint = (
+                "none of the locks is held; call acquire_many() again, and make lease_seconds "
+                "longer than the wait"
+            )
+            raise
 
     async def renew(self, lock_id: str, lease_seconds: float | None = None) -> bool:
         """Renew a lock's lease. Returns False if the lock is no longer held.

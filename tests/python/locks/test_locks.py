@@ -492,6 +492,7 @@ def test_acquire_many_never_returns_a_lock_that_expired_during_the_wait(run: Run
             taken = await manager.acquire_lock(first, X, "cy", ANSWER_SECONDS)
         (result,) = await asyncio.gather(waiting, return_exceptions=True)
         assert isinstance(result, LockLost) == taken.acquired
+        assert not taken.acquired or ("lease_seconds" in str(result) and result.lock_id)
         for who in ("ann", "cy"):
             await manager.release_all(who)
 
