@@ -17,7 +17,7 @@ use crate::protocol::Effect;
 /// The prefix of the message of a run that this code cannot continue.
 pub const NEEDS_CODE: &str = "waits for other code: ";
 /// How an operator retries whatever is parked in a run.
-pub(super) const RETRY_HINT: &str = "send the message 'unanimity.retry' to the run";
+pub(super) const RETRY_HINT: &str = "call run.retry() or send the message 'unanimity.retry'";
 /// The number of open calls that a status names.
 const CALLS_NAMED: usize = 5;
 /// The number of parked calls that a status lists. Others appear when these have been handled.
