@@ -490,10 +490,14 @@ def test_acquire_many_never_returns_a_lock_that_expired_during_the_wait(run: Run
             await wait_until(is_waiting)
             # A cluster starts the leases with the last grant, so that the lock does not expire.
             taken = await manager.acquire_lock(first, X, "cy", ANSWER_SECONDS)
+            # If the request in the queue was only the parallel attempt, ann now waits for cy.
+            await manager.release_all("cy")
         (result,) = await asyncio.gather(waiting, return_exceptions=True)
-        assert isinstance(result, LockLost) == taken.acquired
-        assert not taken.acquired or ("lease_seconds" in str(result) and result.lock_id)
-        for who in ("ann", "cy"):
-            await manager.release_all(who)
+        if isinstance(result, LockLost):
+            assert taken.acquired and result.lock_id and "lease_seconds" in str(result)
+        else:
+            assert isinstance(result, list)
+            assert not taken.acquired or result[0].fencing_token > taken.fencing_token
+        await manager.release_all("ann")
 
     run(scenario)
