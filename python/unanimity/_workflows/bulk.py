@@ -7,6 +7,7 @@ so an interrupted call can be repeated. A run that starts after the count is lef
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
@@ -31,6 +32,8 @@ STATES = {"cancel": OPEN_STATES, "retry": ("parked",), "rerun": ("failed", "comp
 _PAGE = 200
 # The runs that are changed concurrently, so that they share the journal's syncs.
 _CONCURRENCY = 32
+# How long an interrupted action waits for the changes that it has begun.
+_FINISH_SECONDS = 5.0
 _ERRORS_MAX = 20
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -162,10 +165,11 @@ async def _apply(
 
 
 async def _apply_to(runs: list[WorkflowSummary], act: _Action, before: BulkResult) -> BulkResult:
-    remaining, changed, errors = iter(runs), list[bool](), dict[str, str]()
+    remaining, changed, errors = deque(runs), list[bool](), dict[str, str]()
 
     async def work() -> None:
-        for run in remaining:
+        while remaining:
+            run = remaining.popleft()
             try:
                 changed.append(await act(run))
             except InvalidRequest as error:
@@ -173,7 +177,13 @@ async def _apply_to(runs: list[WorkflowSummary], act: _Action, before: BulkResul
 
     workers = [asyncio.ensure_future(work()) for _ in runs[:_CONCURRENCY]]
     try:
-        await asyncio.gather(*workers)
+        for worker in asyncio.as_completed(workers):
+            await worker
+    except asyncio.CancelledError:
+        # The caller may close the service next, and a repeat would then wait for recovery.
+        remaining.clear()
+        await asyncio.wait(workers, timeout=_FINISH_SECONDS)
+        raise
     finally:
         for worker in workers:
             worker.cancel()

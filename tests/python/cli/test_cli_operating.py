@@ -17,6 +17,7 @@ from bad_release import incident as incident
 from cli_journals import start, write_story
 from unanimity import CoordinationService
 from unanimity._base.users import user_name
+from unanimity._workflows.runtime import Workflows
 from unanimity.cli import main
 from waiting import until
 
@@ -120,6 +121,27 @@ async def test_a_bulk_rerun_is_interrupted_and_repeated(incident: Incident) -> N
         await reach(service, "completed", *(it.rerun_as for it in described))
         assert len([it async for it in service.list_workflows()]) == 500
     assert incident.fetched == dict.fromkeys(ids, 1)
+
+
+@pytest.mark.long
+async def test_an_interrupted_bulk_rerun_leaves_no_transaction_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    incident, start_run = Incident(str(tmp_path / "journal.db"), None), Workflows.start
+    async with incident.worker() as service:
+        await incident.start(service, incident.ingest, "failed", "a")
+
+    async def interrupted_while_committing(*arguments: Any) -> Any:
+        task.cancel()
+        # Unless the action waits for its transaction, the service closes in the meantime.
+        await asyncio.wait([task], timeout=0.5)
+        return await start_run(*arguments)
+
+    monkeypatch.setattr(Workflows, "start", interrupted_while_committing)
+    async with CoordinationService({}, journal=incident.journal, workflows=[]) as service:
+        task = asyncio.ensure_future(service.rerun_workflows("ingest"))
+        await asyncio.wait([task])
+        assert task.cancelled() and len(await ids_in(service, "queued")) == 1
 
 
 async def test_a_command_takes_over_nothing_that_it_has_no_code_for(tmp_path: Path) -> None:
