@@ -27,7 +27,8 @@ pub enum EngineError {
     },
     /// The coordination does not exist.
     #[error(
-        "no coordination '{id}' is known to this journal; it never started, or retention has removed it"
+        "no coordination '{id}' is known to this journal; it never started, or retention has \
+         removed it"
     )]
     NotFound {
         /// The coordination id.

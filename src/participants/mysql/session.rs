@@ -26,8 +26,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that was used within this time is not pinged.
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Finds the stored code in MariaDB that reads the last value of a sequence. Only routines are cheap
-/// to search in all databases.
+/// Finds the stored code in MariaDB that reads the last value of a sequence. Only routines are
+/// cheap to search in all databases.
 const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
      SELECT routine_definition AS code FROM information_schema.routines \
      UNION ALL SELECT action_statement FROM information_schema.triggers \
@@ -145,7 +145,7 @@ impl MySqlConnector {
         Ok(())
     }
 
-    /// Whether stored code may read a sequence. After an error, the session must be replaced anyway.
+    /// Whether stored code may read a sequence. After an error, the session is replaced anyway.
     async fn may_read_sequences(&self, session: &mut Session) -> bool {
         let known = *lock(&self.has_sequence_readers);
         if let Some((found, _)) = known.filter(|(_, at)| at.elapsed() < CATALOG_AGE_MAX) {

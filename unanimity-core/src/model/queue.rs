@@ -108,7 +108,7 @@ pub struct Declaration {
     /// Whether it only finishes its running steps.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_closing: bool,
-    /// An operator's changes to a queue, oldest first. If there are any, the other fields are empty.
+    /// An operator's changes to a queue, oldest first. With any, the other fields are empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub controls: Vec<Control>,
 }
