@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
 use super::changes::literals;
-use crate::model::notes::RERUN_KEY;
+use crate::model::notes::{RERUN_KEY, WORKFLOWS_STORE};
 use crate::model::rerun::Inheritance;
 use crate::model::traceback::TRACEBACK_KEY;
 use crate::model::value::{Typed, Value};
@@ -162,7 +162,11 @@ impl Subject {
                 let kind = value.get("type").and_then(Value::as_text);
                 let has_statement = matches!(kind, Some("execute" | "check"));
                 let is_operation = has_statement || kind.is_some() && value.get("store").is_some();
+                let starts_run = kind == Some("start")
+                    && value.get("store").and_then(Value::as_text) == Some(WORKFLOWS_STORE);
                 strongest(entries.iter().map(|(key, inner)| match inner {
+                    // Like the options in the run's own request.
+                    _ if starts_run && key == "options" => Mention::None,
                     _ if is_operation && STRUCTURAL_FIELDS.contains(&key.as_str()) => Mention::None,
                     Value::Text(statement) if has_statement && key == "statement" => {
                         self.in_statement(statement)
