@@ -201,7 +201,6 @@ impl Jobs {
     /// Checks all jobs, once they have finished.
     pub(super) fn check_final_state(&self, workflows: &Workflows, missed: Missed) -> Verdict {
         let (mut rows, network) = (rows(workflows), &workflows.network);
-        rows.iter().try_for_each(|row| check_controls(network, row))?;
         rows.retain(|row| !row.request.is_dispatcher());
         let (mut starts, mut times) = (Vec::new(), BTreeSet::new());
         for row in &rows {
@@ -243,8 +242,9 @@ impl Jobs {
     }
 }
 
-/// Checks the grants in the history of a queue against the changes that precede them.
-fn check_controls(network: &Network, row: &Coordination) -> Verdict {
+/// Checks the grants in the history of a queue against the changes that precede them. A queue
+/// drops its old records, so this must be repeated.
+pub(super) fn check_controls(network: &Network, row: &Coordination) -> Verdict {
     let (mut stages, mut is_paused, mut most) = (BTreeMap::new(), false, None);
     for entry in entries(row) {
         let Entry::Queue(entry) = entry else { continue };

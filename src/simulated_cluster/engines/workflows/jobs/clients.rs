@@ -12,7 +12,7 @@ use super::super::super::world::{SETTLE_MAX, World};
 use super::super::function::TOPIC;
 use super::super::play::with_faults;
 use super::super::request;
-use super::checks::{check_without_workers, rows, unfinished};
+use super::checks::{check_controls, check_without_workers, rows, unfinished};
 use super::{INTERVAL, Jobs, Kind, MESSAGES, SCHEDULE, STORE, WORKFLOW};
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
@@ -183,6 +183,9 @@ pub(super) fn play(world: &mut World) {
             clients.push(client);
         }
         if has_operator && every(700) {
+            for row in ["runs", "steps"].iter().filter_map(|it| workflows.row(&queue_id(it))) {
+                check_controls(&network, &row).unwrap_or_else(|invariant| network.fail(invariant));
+            }
             // The workers check the declared limits, so an override does not raise them.
             let lower = Change::Override(Limits { max_running: Some(1), ..Limits::default() });
             let changes = [Change::Pause, Change::Resume, lower, Change::ClearOverride];
