@@ -188,6 +188,10 @@ async fn kill(store: &Store, what: &str, connection: u64) {
 async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, StatementError> {
     let lease = store.pool.lease(Purpose::Work).await;
     let mut lease = lease.map_err(StatementError::Refused)?;
+    if lease.was_idle() {
+        let forgotten = store.pool.connector.forget_sequences(lease.session(), &[text]).await;
+        forgotten.map_err(StatementError::Refused)?;
+    }
     if statement::taints_session(text) {
         lease.discard();
     }

@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Finds the stored code in MariaDB that reads the last value of a sequence. Only routines are
-/// cheap to search in all databases.
+/// cheap to search in all databases. Unreadable code counts if the database has a sequence.
 const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
      SELECT routine_definition AS code FROM information_schema.routines \
      UNION ALL SELECT action_statement FROM information_schema.triggers \
@@ -35,8 +35,10 @@ const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
      UNION ALL SELECT view_definition FROM information_schema.views \
      WHERE table_schema = DATABASE() \
      UNION ALL SELECT column_default FROM information_schema.columns \
-     WHERE table_schema = DATABASE()) AS stored_code \
-     WHERE LOWER(code) RLIKE 'lastval|currval|previous[[:space:]]+value' LIMIT 1";
+     WHERE table_schema = DATABASE() AND column_default <> '') AS stored_code \
+     WHERE LOWER(code) RLIKE 'lastval|currval|previous[[:space:]]+value' \
+     OR IFNULL(code, '') = '' AND EXISTS (SELECT 1 FROM information_schema.tables \
+     WHERE table_schema = DATABASE() AND table_type = 'SEQUENCE') LIMIT 1";
 
 /// Opens a store's connections.
 pub(crate) struct MySqlConnector {

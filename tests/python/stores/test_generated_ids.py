@@ -116,6 +116,8 @@ async def test_mariadb_forgets_the_values_of_sequences(request: pytest.FixtureRe
             for previous in ("LASTVAL(numbers)", "PREVIOUS VALUE FOR numbers"):
                 await served.execute(route, "INSERT INTO orders VALUES (NEXTVAL(numbers), 1)")
                 await served.execute(route, f"INSERT INTO items VALUES ({previous})")
+            await served.execute(route, "INSERT INTO orders VALUES (NEXTVAL(numbers), 1)")
+            assert await served.fetch("SELECT PREVIOUS VALUE FOR numbers AS id") == [{"id": None}]
     assert database.sql("SELECT DISTINCT order_id FROM items") == [{"order_id": None}]
 
 
