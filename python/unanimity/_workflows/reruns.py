@@ -200,6 +200,10 @@ def _planned(call: dict[str, Any]) -> PlannedStep:
         reason = _REASONS[call["fate"]]
     elif "returned" not in call["completion"]:
         reason = "the workflow has handled its error"
+    elif call.get("is_cleanup") and not target.get("is_read_only"):
+        reason = "it has cleaned up after the error; if it undid a step, name that as from_step"
+    elif call.get("may_differ"):
+        reason = "it is still in effect; the rerun may fail here if it passes a new time or id"
     else:
         reason = "it is still in effect" if call.get("is_lasting") else "its result still holds"
     if not is_reused and "child" in call:

@@ -276,7 +276,8 @@ class Run:
     def _inherit(self, origin: dict[str, Any], arguments: dict[str, Any]) -> dict[str, Any]:
         """Take the time and the random values of the original, and return its arguments."""
         if (seed := origin["seed"]) is not None:
-            self._seed, self.now = (seed["run"], seed["number"]), seed["began_at"] / 1e6
+            self._seed = seed["run"], seed["number"]
+            self.now = self.now if seed["began_at"] is None else seed["began_at"] / 1e6
             self.last_hash = crc32(seed["run"].encode())
         return arguments if origin["arguments"] is None else origin["arguments"]
 

@@ -2,7 +2,9 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
+from itertools import product
 
 import pytest
 
@@ -515,6 +517,7 @@ async def test_an_error_that_was_handled_with_an_alternative_is_not_retried():
     async with with_counter(order) as service:
         run = await failed(service, order)
         world.fix()
+        assert "cleaned up" in (await run.rerun(dry_run=True)).steps[-1].reason
         await (await run.rerun()).result(30)
         assert (world.since_fix, await STORES["rows"].get("state")) == (["ship"], "shipped")
 
@@ -592,30 +595,141 @@ async def test_a_rejected_step_gets_a_new_key():
     assert len(set(keys)) == 2
 
 
-async def test_an_agents_calls_are_reused_although_their_messages_have_new_times():
-    world, calls = World("ship"), Counter()
-    model, ship = world.step("model", read_only=True), world.step("ship")
-
-    async def tool():
-        calls["tool"] += 1
-        return calls["tool"]
+async def test_a_changed_time_is_a_changed_argument():
+    world = World("ship")
+    read, ship = world.step("read", read_only=True), world.step("ship")
 
     @durable.workflow
-    async def agent() -> list:
-        messages = []
-        for _ in range(3):
-            messages.append(
-                {"at": datetime.now(timezone.utc), "text": await durable.call("tool", tool)}
-            )
-            await model(messages)
+    async def report() -> None:
+        await read(datetime(2030, 1, 1 if world.broken else 2, tzinfo=timezone.utc))
         await ship()
-        return [it["text"] for it in messages]
 
-    async with memory_service(workflows=[agent]) as service:
-        run = await failed(service, agent)
+    async with memory_service(workflows=[report]) as service:
+        run = await failed(service, report)
         world.fix()
-        assert await (await run.rerun()).result(30) == [1, 2, 3]
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["read", "ship"]
+
+
+@pytest.mark.parametrize("shape", ["loop", "gather", "window"])
+@pytest.mark.parametrize("is_transaction", [False, True])
+async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
+    """With stable arguments the failed item is made up for. Otherwise the rerun may fail."""
+    paid, keys, is_down, users = [], set(), True, ["ann", "bob", "cy", "di"]
+
+    @durable.step(max_retries=0, read_only=True)
+    async def fetch(user: str) -> None:
+        if is_down and user == bad:
+            raise ValueError("it is broken")
+
+    async def pay_in(tx, user: str, extra) -> None:
+        tx.on("rows").put(user, 1)
+        paid.append(user)
+
+    @durable.step
+    async def pay_outside(user: str, extra) -> None:
+        if durable.idempotency_key() not in keys:
+            keys.add(durable.idempotency_key())
+            paid.append(user)
+
+    pay = durable.transaction(pay_in) if is_transaction else pay_outside
+
+    @durable.workflow
+    async def batch(extra: str) -> None:
+        done = []
+
+        async def one(user: str) -> bool:
+            try:
+                await fetch(user)
+            except ValueError:
+                if extra == "fallback":
+                    await pay(user, "default")
+                return False
+            values = {"now": durable.now, "id": durable.uuid4, "count": done.__len__}
+            await pay(user, values.get(extra, int)())
+            done.append(user)
+            return True
+
+        if shape == "loop":
+            results = [await one(it) for it in users]
+        else:
+            results = await durable.map(one, users, window=2 if shape == "window" else None)
+        if not all(results):
+            raise RuntimeError("an item is broken")
+
+    async with with_counter(batch) as service:
+        for extra, bad in product(["stable", "now", "id", "count", "fallback"], ["ann", "cy"]):
+            is_down = True
+            paid.clear()
+            run = await failed(service, batch, extra, id=f"{extra} {bad}")
+            is_down = False
+            with suppress(durable.StepFailed, RuntimeError):
+                await (await run.rerun()).result(30)
+            assert max(Counter(paid).values()) == 1, (extra, bad)
+            assert sorted(paid) == users or extra != "stable"
+
+
+async def test_a_fallback_with_the_same_step_is_kept():
+    world = World(("ask", "first"), "ship")
+    ask, ship = world.step("ask", read_only=True), world.step("ship")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            answer = await ask("first")
+        except ValueError:
+            answer = await ask("second")
+        await count("rows", len(answer))
+        await ship()
+
+    async with with_counter(order) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
     assert world.since_fix == ["ship"]
+
+
+async def test_a_call_after_a_failure_in_the_background_is_no_cleanup():
+    world = World("ship")
+    quote, ship = world.step("quote", read_only=True), world.step("ship")
+
+    @durable.workflow
+    async def order() -> None:
+        shipping = asyncio.ensure_future(ship())
+        while not shipping.done():
+            await durable.sleep(0.01)
+        await quote()
+        await count("rows", 1 if shipping.exception() else 10)
+        await shipping
+
+    async with with_counter(order) as service:
+        run = await failed(service, order)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="was not called"):
+            await (await run.rerun()).result(30)
+        assert await STORES["rows"].get("count") == 1
+
+
+async def test_a_transaction_in_effect_keeps_its_random_id_after_a_compensated_step():
+    world = World("ship")
+    reserve, ship = world.step("reserve", undone=True), world.step("ship")
+
+    @durable.transaction
+    async def insert(tx, id: str) -> None:
+        tx.on("rows").put(id, 1)
+
+    @durable.workflow
+    async def order() -> str:
+        await reserve()
+        await insert(id := str(durable.uuid4()))
+        await ship()
+        return id
+
+    async with with_counter(order) as service:
+        run = await (await failed(service, order)).rerun()
+        await shows(run, "failed")
+        world.fix()
+        assert await STORES["rows"].get(await (await run.rerun()).result(30)) == 1
 
 
 async def test_a_rerun_does_not_replace_a_later_run():

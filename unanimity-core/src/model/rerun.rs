@@ -57,6 +57,7 @@ pub enum IfChanged {
 
 /// A call of the original.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct EarlierCall {
     /// The position in the function.
     pub path: Text,
@@ -64,9 +65,9 @@ pub struct EarlierCall {
     pub target: Arc<Target>,
     /// The digest of the arguments.
     pub digest: Text,
-    /// For a read-only step whose arguments contain times: their digest without those.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub timeless_digest: Option<Text>,
+    /// In a loop: the digests of the values that tie it to its item.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marks: Vec<Text>,
     /// The idempotency key.
     pub key: Key,
     /// What happens if the function makes the same call.
@@ -82,6 +83,12 @@ pub struct EarlierCall {
     /// Whether its effect lasts, whatever happens to the calls before it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lasting: bool,
+    /// Whether the function has made it because the run was failing or was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cleanup: bool,
+    /// Whether it is in effect, and has a time or an id that may be another one in the rerun.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_differ: bool,
     /// Whether it is a closure that can be recognized only while the script is followed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_script: bool,
@@ -109,8 +116,8 @@ pub struct Seed {
     pub run: CoordinationId,
     /// Its incarnation, plus its generation.
     pub number: i64,
-    /// The function's first time.
-    pub began_at: Timestamp,
+    /// The function's first time. With `None`, it is the present.
+    pub began_at: Option<Timestamp>,
 }
 
 /// The results of a finished run, and how a rerun uses them.
@@ -127,6 +134,9 @@ pub struct Inheritance {
     pub script: Vec<(Cue, Timestamp)>,
     /// The time up to which the timers of the function count as elapsed after the script.
     pub script_end: Timestamp,
+    /// Whether the function keeps the random values of the seed after the script.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_seed: bool,
     /// The calls, except for compensations.
     pub calls: Vec<EarlierCall>,
     /// The messages that the function receives again.
@@ -142,7 +152,7 @@ pub struct Inheritance {
 }
 
 impl EarlierCall {
-    /// Whether only its position identifies it, because it has no recorded arguments.
+    /// Whether it is a call of a function that is not a declared step.
     pub fn is_closure(&self) -> bool {
         self.target.kind == CallKind::Step && self.target.module.is_empty()
     }

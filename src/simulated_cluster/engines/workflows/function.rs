@@ -45,7 +45,7 @@ impl Function {
         let mut function = Self {
             program,
             position: 0,
-            time: seed.map_or(Timestamp(started_at), |it| it.began_at),
+            time: seed.and_then(|it| it.began_at).unwrap_or(Timestamp(started_at)),
             timer: None,
             seen: Vec::new(),
             awaited: BTreeSet::new(),

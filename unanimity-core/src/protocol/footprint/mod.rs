@@ -206,6 +206,7 @@ impl<'a> Footprint<'a> {
             taken_ids,
             script: _,
             script_end: _,
+            keeps_seed: _,
             stores: _,
         } = inheritance;
         let runs = taken_ids.iter().chain([of]).chain(seed.iter().map(|it| &it.run));
@@ -230,7 +231,9 @@ impl<'a> Footprint<'a> {
             child,
             path: _,
             digest: _,
-            timeless_digest: _,
+            marks: _,
+            is_cleanup: _,
+            may_differ: _,
             fate: _,
             if_changed: _,
             is_lasting: _,

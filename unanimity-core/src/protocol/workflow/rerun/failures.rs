@@ -2,10 +2,12 @@
 //!
 //! A call that the function has abandoned, after a timeout or in a race, counts as a failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::super::history::History;
 use super::branches::task_of;
-use super::plan::{Item, dependents, moments};
+use super::loops::{Loop, scalars};
+use super::plan::{Item, moments};
 use crate::model::history::Completion;
 use crate::model::rerun::Fate;
 
@@ -43,30 +45,52 @@ pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) {
     }
 }
 
+/// Marks the calls with which the function has reacted to the end of the run: those that it made
+/// directly after a fatal failure or a cancellation, and the calls that those have led to.
+pub(super) fn mark_cleanup(items: &mut [Item<'_>], cancelled: Option<usize>) {
+    let fatal = items.iter().filter(|it| it.is_fatal).map(|it| it.ended);
+    let mut causes: BTreeSet<_> = fatal.chain(cancelled).collect();
+    let mut tasks = BTreeSet::new();
+    for item in items {
+        let task = task_of(&item.call.scheduled.path);
+        if causes.contains(&item.cause) || tasks.contains(task) {
+            item.earlier.is_cleanup = true;
+            causes.insert(item.ended);
+            tasks.insert(task);
+        }
+    }
+}
+
 /// Reuses the failures that the function has handled by changing something else. If such a call
 /// succeeded now, both it and its alternative would be in effect.
-pub(super) fn keep_handled(items: &mut [Item<'_>]) {
-    let (starts, is_cleanup) =
-        (moments(&*items, |it| it.made), dependents(items, |it| it.is_fatal));
-    let in_effect =
-        items.iter().zip(is_cleanup).filter(|(it, cleans)| it.is_in_effect() && !cleans);
-    let in_effect: Vec<_> = in_effect.map(|(it, _)| it).collect();
-    let is_handled = |item: &Item<'_>| {
-        let (task, ended) = (task_of(&item.earlier.path), moments([item], |it| it.ended));
-        let is_alternative = |other: &&Item<'_>| {
-            let is_retry =
-                other.name() == item.name() && other.earlier.digest == item.earlier.digest;
-            // A loop has only continued with its next item.
-            let is_next = other.is_in_loop && task_of(&other.earlier.path) == task;
-            (is_retry || !is_next) && ended.precedes((&other.earlier.path, other.made), &starts)
-        };
-        let later = &in_effect[in_effect.partition_point(|it| it.made <= item.ended)..];
-        matches!(item.earlier.fate, Fate::Repeated | Fate::Rejected)
-            && !item.is_fatal
-            && later.iter().any(is_alternative)
+pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
+    let is_handled = |it: &Item<'_>| !it.call.has_succeeded() && !it.is_fatal;
+    let names: BTreeSet<_> =
+        items.iter().filter(|it| is_handled(it)).map(|it| it.earlier.target.name.clone()).collect();
+    for item in items.iter_mut().filter(|_| !names.is_empty()) {
+        item.scalars = item.arguments(history).as_ref().map(scalars).unwrap_or_default();
+    }
+    let loops: BTreeMap<_, _> = names.iter().map(|it| (it.as_str(), Loop::of(it, items))).collect();
+    let starts = moments(&*items, |it| it.made);
+    let effects = items.iter().enumerate().filter(|(_, it)| it.is_in_effect());
+    let effects: Vec<_> = effects.filter(|(_, it)| !it.earlier.is_cleanup).collect();
+    let has_alternative = |index: usize| {
+        let item = &items[index];
+        let (calls, ended) = (&loops[item.name()], moments([item], |it| it.ended));
+        let later = &effects[effects.partition_point(|(_, it)| it.made <= item.ended)..];
+        calls.has_retried(index, items)
+            || later.iter().any(|&(position, other)| {
+                !calls.separates(item, (position, other))
+                    && ended.precedes((&other.earlier.path, other.made), &starts)
+            })
     };
-    let handled: Vec<_> = items.iter().map(is_handled).collect();
-    for (item, _) in items.iter_mut().zip(handled).filter(|(_, is_handled)| *is_handled) {
-        item.earlier.fate = Fate::Reused;
+    let failed = (0..items.len()).filter(|it| is_handled(&items[*it]));
+    let failed =
+        failed.filter(|it| matches!(items[*it].earlier.fate, Fate::Repeated | Fate::Rejected));
+    for index in failed.filter(|it| has_alternative(*it)).collect::<Vec<_>>() {
+        items[index].earlier.fate = Fate::Reused;
+    }
+    for (index, marks) in loops.into_values().flat_map(|it| it.marked) {
+        items[index].earlier.marks.extend(marks);
     }
 }

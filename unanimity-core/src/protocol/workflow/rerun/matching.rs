@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use super::super::Workflow;
 use super::super::boundary::NewCall;
 use super::branches::task_of;
-use super::{digest_of, timeless};
+use super::digest_of;
+use super::loops::scalars;
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
 use crate::model::rerun::{EarlierCall, Fate, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -25,11 +26,12 @@ pub(in super::super) struct Heir {
     by_digest: Index,
     /// Only the calls that must be recognized even if their position and arguments change.
     by_task: Index,
+    by_mark: Index,
 }
 
 impl Heir {
     pub(super) fn new(inheritance: Inheritance) -> Self {
-        let [mut by_path, mut by_digest, mut by_task] = [(); 3].map(|()| Index::new());
+        let [mut by_path, mut by_digest, mut by_task, mut by_mark] = [(); 4].map(|()| Index::new());
         let mut counts = BTreeMap::<&Text, usize>::new();
         for call in &inheritance.calls {
             *counts.entry(&call.target.name).or_default() += 1;
@@ -39,16 +41,20 @@ impl Heir {
                 index.entry((call.target.name.clone(), key.into())).or_default().push(position);
             };
             add(&mut by_path, &call.path);
-            if !call.is_closure() {
+            if !call.is_positional() {
                 add(&mut by_digest, &call.digest);
+            }
+            for mark in &call.marks {
+                add(&mut by_mark, mark);
             }
             let is_only = counts[&call.target.name] == 1;
             let is_guarded = call.is_lasting || call.if_changed == IfChanged::Fail;
-            if call.if_changed != IfChanged::Ignore && (is_only || is_guarded) {
+            let is_found = call.if_changed == IfChanged::Ignore || !call.marks.is_empty();
+            if !is_found && (is_only || is_guarded) {
                 add(&mut by_task, if is_only { "" } else { task_of(&call.path) });
             }
         }
-        Self { inheritance, by_path, by_digest, by_task }
+        Self { inheritance, by_path, by_digest, by_task, by_mark }
     }
 }
 
@@ -58,7 +64,9 @@ fn conflict(earlier: &EarlierCall) -> String {
     let advice = if earlier.target.kind == CallKind::Step && !earlier.target.is_pivot {
         format!("to call it anyway, rerun with from_step='{name}'")
     } else {
-        "if this is another call, give it another name; otherwise start a new run".to_owned()
+        "if this is another call, give it another name; otherwise pass it the same arguments, for \
+         example by creating times and ids inside it, or finish the work without this call"
+            .to_owned()
     };
     format!(
         "{name}() was not called, because the run '{run}' has called it with an effect that still \
@@ -83,13 +91,7 @@ impl Workflow {
             found.map(|it| (*it, &heir.inheritance.calls[*it])).filter(is_unused).take(2).collect()
         };
         let is_same = |(_, it): &&(usize, &EarlierCall)| {
-            let is_same_but_for_times = || {
-                it.timeless_digest
-                    .as_ref()
-                    .is_some_and(|it| *it == digest_of(&timeless(&new.arguments)))
-            };
-            (is_scripted || !it.needs_script)
-                && (it.digest == digest || (is_scripted && is_same_but_for_times()))
+            (is_scripted || !it.needs_script) && it.digest == digest
         };
         let here = unused(&heir.by_path, &new.path);
         let same = here
@@ -101,8 +103,10 @@ impl Workflow {
             Some(same) => (false, same),
             None => {
                 let tasks = [task_of(&new.path), ""].into_iter();
-                let mut near =
-                    here.into_iter().chain(tasks.flat_map(|it| unused(&heir.by_task, it)));
+                let marks = (!heir.by_mark.is_empty()).then(|| scalars(&new.arguments));
+                let mut near = (marks.iter().flatten().flat_map(|it| unused(&heir.by_mark, it)))
+                    .chain(here.into_iter().filter(|(_, it)| it.marks.is_empty()))
+                    .chain(tasks.flat_map(|it| unused(&heir.by_task, it)));
                 (true, near.find(|(_, it)| it.if_changed != IfChanged::Ignore)?)
             }
         };

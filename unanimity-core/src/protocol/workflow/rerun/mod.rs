@@ -1,16 +1,18 @@
 //! Runs a finished run again, as a new run that reuses the results that still hold.
 //!
 //! `plan` derives an [`Inheritance`] from the original's history, with the dependencies from
-//! `branches` and the causes of its end from `failures`. The function of the rerun is called like
-//! any other. `matching` recognizes the calls that the original has made, and completes them
-//! without an attempt. `script` delivers the first events in the original's order and with its
-//! times, so that the function repeats those calls.
+//! `branches` and the causes of its end from `failures` and `loops`. The function of the rerun is
+//! called like any other.
+//! `matching` recognizes the calls that the original has made, and completes them without an
+//! attempt. `script` delivers the first events in the original's order and with its times, so that
+//! the function repeats those calls.
 //!
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
 
 mod branches;
 mod failures;
+mod loops;
 mod matching;
 mod plan;
 mod script;
@@ -25,7 +27,7 @@ use super::Workflow;
 use super::values::digest;
 use crate::model::history::Entry;
 use crate::model::rerun::Inheritance;
-use crate::model::value::{Text, Typed, Value};
+use crate::model::value::{Text, Value};
 
 /// Identifies the arguments of a call.
 fn digest_of(arguments: &Value) -> Text {
@@ -34,21 +36,6 @@ fn digest_of(arguments: &Value) -> Text {
         let _ = write!(text, "{byte:02x}");
     }
     text.into()
-}
-
-/// The value without its times. The messages of a conversation get new ones in every execution.
-fn timeless(value: &Value) -> Value {
-    match value {
-        Value::Typed(typed) if typed.name() == "datetime" => Value::Null,
-        Value::Typed(typed) => {
-            Value::Typed(Box::new(Typed::new(&typed.tag, timeless(&typed.value))))
-        }
-        Value::List(items) => Value::List(items.iter().map(timeless).collect()),
-        Value::Map(items) => {
-            Value::Map(items.iter().map(|(key, item)| (key.clone(), timeless(item))).collect())
-        }
-        other => other.clone(),
-    }
 }
 
 impl Workflow {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use super::super::history::{Call, History};
 use super::branches::{Earliest, task_of};
-use super::{digest_of, failures, timeless};
+use super::loops::{has_time, has_uuid};
+use super::{digest_of, failures};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
@@ -58,8 +59,10 @@ pub(super) struct Item<'a> {
     pub(super) timed_out: Option<usize>,
     /// Whether its failure has ended the run.
     pub(super) is_fatal: bool,
-    /// Whether its task has made several calls with its name.
-    pub(super) is_in_loop: bool,
+    /// When the function received the event that has led to it.
+    pub(super) cause: usize,
+    /// The scalars in its arguments, if the function has handled a failure.
+    pub(super) scalars: BTreeSet<Text>,
     /// The number of events that the function had received when it made the call.
     events: usize,
 }
@@ -67,6 +70,10 @@ pub(super) struct Item<'a> {
 impl Item<'_> {
     pub(super) fn name(&self) -> &str {
         &self.earlier.target.name
+    }
+
+    pub(super) fn arguments(&self, history: &History) -> Option<Value> {
+        history.values.get(&self.call.scheduled.arguments)
     }
 
     fn is_internal(&self) -> bool {
@@ -95,7 +102,7 @@ pub(super) fn moments<'a>(
 }
 
 /// For each item, whether it depends on one of the chosen ones.
-pub(super) fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
+fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
     let starts = moments(items, |it| it.made);
     let ends = moments(items.iter().filter(|it| is_chosen(it)), |it| it.ended);
     items.iter().map(|it| ends.precedes((&it.earlier.path, it.made), &starts)).collect()
@@ -128,18 +135,20 @@ pub fn plan(
     let mut items = items_of(original, &history, inherited.as_ref(), &mut children)?;
     keep_applied_drafts(&mut items);
     failures::mark_fatal(&mut items, history.abort_reason.as_ref().map_or(original.error, |_| ""));
-    failures::keep_handled(&mut items);
+    failures::mark_cleanup(&mut items, cancelled_at(original.log, &history));
+    failures::keep_handled(&mut items, &history);
     let mut unused = unused_calls(&history, inherited.as_ref());
     if let Some(name) = from_step {
         choose(name, &mut items, &mut unused)?;
     }
-    spread(&mut items, &history, from_step);
+    spread(&mut items, from_step);
     let mut plan = Inheritance {
         of: id.clone(),
         arguments: history.generation.as_ref().map(|it| it.arguments.clone()),
         seed: Some(own_seed(original.request, &history)),
         script: Vec::new(),
         script_end: Timestamp::default(),
+        keeps_seed: false,
         calls: Vec::new(),
         messages: Vec::new(),
         dropped_topics: Vec::new(),
@@ -165,13 +174,23 @@ pub fn plan(
     Ok(plan)
 }
 
+/// When the function received a cancellation.
+fn cancelled_at(log: &RunLog, history: &History) -> Option<usize> {
+    log.batches.iter().flat_map(|it| it.iter()).position(|entry| match entry {
+        Entry::Delivered { event: Event::Message(id), .. } => {
+            matches!(history.message(id).map(|it| &it.body), Some(MessageBody::Cancel { .. }))
+        }
+        _ => false,
+    })
+}
+
 fn own_seed(request: &CoordinationRequest, history: &History) -> Seed {
     let started = request.incarnation().unwrap_or_default();
     let number = started.saturating_add_unsigned(history.generation_number());
     Seed {
         run: request.id.clone(),
         number,
-        began_at: history.began_at.unwrap_or(Timestamp(started)),
+        began_at: history.began_at.or(Some(Timestamp(started))),
     }
 }
 
@@ -195,7 +214,7 @@ fn items_of<'a>(
     let mut published = BTreeMap::<CallNumber, Vec<(Text, Value)>>::new();
     for (moment, entry) in original.log.batches.iter().flat_map(|it| it.iter()).enumerate() {
         match entry {
-            Entry::Scheduled(it) => drop(made.insert(it.call, (moment, events))),
+            Entry::Scheduled(it) => drop(made.insert(it.call, (moment, events, last_event))),
             Entry::Completed { call, completion: Completion::Stopped { .. }, .. } => {
                 ended.insert(*call, (last_event, last_timer));
             }
@@ -224,11 +243,21 @@ fn items_of<'a>(
         let child = own_plan.or_else(|| inherited?.of_child(origin?));
         let mut earlier = earlier_call(&original.request.id, history, call, child)?;
         earlier.published = published.remove(number).unwrap_or_default();
-        let (made, events) = made.get(number).copied().unwrap_or_default();
+        let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
-        let (is_fatal, is_in_loop) = (false, false);
-        items.push(Item { call, earlier, made, ended, timed_out, is_fatal, is_in_loop, events });
+        let (is_fatal, scalars) = (false, BTreeSet::new());
+        items.push(Item {
+            call,
+            earlier,
+            made,
+            ended,
+            timed_out,
+            is_fatal,
+            cause,
+            scalars,
+            events,
+        });
     }
     guard_repeated_steps(&mut items);
     Ok(items)
@@ -273,12 +302,10 @@ fn earlier_call(
         // It runs again only if its results no longer hold.
         child.invalidate();
     }
-    let digest = digest_of(&arguments);
-    let timeless_digest = target.is_read_only.then(|| digest_of(&timeless(&arguments)));
     let generation = history.generation_number();
     Ok(EarlierCall {
-        timeless_digest: timeless_digest.filter(|it| *it != digest),
-        digest,
+        digest: digest_of(&arguments),
+        marks: Vec::new(),
         key: inherited_key.unwrap_or_else(|| Key {
             run: run.clone(),
             generation,
@@ -289,6 +316,8 @@ fn earlier_call(
         completion: Some(completion),
         published: Vec::new(),
         is_lasting: is_opaque || (fate == Fate::Reused && (is_once || target.is_compensable)),
+        is_cleanup: false,
+        may_differ: false,
         needs_script: false,
         child: child.map(Box::new),
         path,
@@ -306,11 +335,11 @@ fn guard_repeated_steps(items: &mut [Item<'_>]) {
     for item in items {
         let tasks = &counts[item.call.scheduled.target.name.as_str()];
         let is_repeated = tasks[task_of(&item.earlier.path)] > 1;
-        item.is_in_loop = is_repeated;
         // Tasks that share a list of items may divide it differently.
         item.earlier.needs_script =
-            item.earlier.is_closure() && !item.is_internal() && is_repeated && tasks.len() > 1;
-        let is_unclear = item.earlier.needs_script || (is_repeated && !item.earlier.is_closure());
+            item.earlier.is_positional() && !item.is_internal() && is_repeated && tasks.len() > 1;
+        let is_unclear =
+            item.earlier.needs_script || (is_repeated && !item.earlier.is_positional());
         if is_unclear && item.is_in_effect() && item.earlier.target.kind == CallKind::Step {
             item.earlier.if_changed = IfChanged::Fail;
         }
@@ -368,28 +397,22 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
 }
 
 /// Applies the consequences of the calls that run again to the others.
-fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
+fn spread(items: &mut [Item<'_>], from_step: Option<&str>) {
     let is_source =
         |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
     let stale = dependents(items, is_source);
     let after_failure =
         dependents(items, |it| !it.call.has_succeeded() && it.earlier.fate != Fate::Reused);
-    let after_end = dependents(items, |it| it.is_fatal || Some(it.name()) == from_step);
-    let is_cancellation = |(event, _): &(Event, Timestamp)| match event {
-        Event::Message(id) => {
-            matches!(history.message(id).map(|it| &it.body), Some(MessageBody::Cancel { .. }))
-        }
-        _ => false,
-    };
-    let cancelled = history.events.iter().position(is_cancellation).unwrap_or(usize::MAX);
+    let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
+    let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
     for (index, item) in items.iter_mut().enumerate() {
+        let has_effect = item.is_in_effect();
         if stale[index] {
             item.earlier.invalidate();
         }
         // The function may now take another path, with other calls in these positions.
-        let is_cleanup = after_failure[index] && after_end[index] || item.events > cancelled;
-        let may_move = after_failure[index] && (item.is_in_loop || !item.earlier.is_lasting);
-        if (is_cleanup || may_move) && item.earlier.child.is_none() {
+        let is_reaction = item.earlier.is_cleanup || overruled.contains(&item.cause);
+        if (is_reaction || after_failure[index] && !has_effect) && item.earlier.child.is_none() {
             item.earlier.if_changed = IfChanged::Ignore;
         }
     }
@@ -417,7 +440,7 @@ fn write_script(
     let fresh_at = fresh.map(|it| it.call.scheduled.at);
     // That call needs the present time and new random values for its arguments.
     let most = fresh.map_or(usize::MAX, |it| it.events.saturating_sub(1));
-    plan.seed.take_if(|_| fresh.is_some_and(|it| it.events == 0));
+    let begins_fresh = fresh.is_some_and(|it| it.events == 0);
     let unfinished =
         items.iter().find(|it| it.earlier.fate != Fate::Reused && it.call.delivered_as.is_none());
     let timers_until = unfinished.map_or(usize::MAX, |it| it.events);
@@ -456,9 +479,21 @@ fn write_script(
     let length = plan.script.len();
     let next = history.events.get(length).filter(|it| length == most && it.0 == Event::Time);
     plan.script_end = next.map(|(_, at)| *at).unwrap_or_default();
+    let has_time_of_original = plan.seed.as_ref().is_some_and(|it| it.began_at.is_some());
+    let is_scripted = |it: &Item<'_>| it.events <= length && has_time_of_original && !begins_fresh;
+    plan.keeps_seed = plan.seed.is_some() && needs_same_ids(items, history, is_scripted);
+    if begins_fresh {
+        let seed = plan.seed.take().filter(|_| plan.keeps_seed);
+        plan.seed = seed.map(|it| Seed { began_at: None, ..it });
+    }
     for item in items {
-        let is_scripted = item.events <= length && plan.seed.is_some();
-        item.earlier.needs_script |= is_scripted && item.earlier.is_closure();
+        let is_scripted = is_scripted(item);
+        let is_new = |it: Value| has_time(&it) || !plan.keeps_seed && has_uuid(&it);
+        item.earlier.may_differ = !is_scripted
+            && item.is_in_effect()
+            && !item.earlier.is_cleanup
+            && item.arguments(history).is_some_and(is_new);
+        item.earlier.needs_script |= is_scripted && item.earlier.is_positional();
         if item.is_draft() && item.earlier.fate == Fate::Reused && !is_scripted {
             return Err("it has a draft that is still in effect, after a call that would run \
                         again; start a new run instead"
@@ -468,12 +503,35 @@ fn write_script(
     Ok(())
 }
 
+/// Whether a call that is in effect needs the original's random ids after the script, and the
+/// function would draw them in the same order, and give none of them to a call with a new key.
+fn needs_same_ids(
+    items: &[Item<'_>],
+    history: &History,
+    is_scripted: impl Fn(&Item<'_>) -> bool,
+) -> bool {
+    let has_id = |it: &Item<'_>| it.arguments(history).is_some_and(|it| has_uuid(&it));
+    let is_obstacle = |it: &Item<'_>| match it.earlier.fate {
+        _ if task_of(&it.earlier.path) != task_of(&items[0].earlier.path) || it.is_draft() => true,
+        Fate::Reused => false,
+        _ if !it.call.has_succeeded() && !it.is_fatal => true,
+        fate => fate != Fate::Repeated && (it.earlier.is_closure() || has_id(it)),
+    };
+    items.iter().any(|it| it.is_in_effect() && !is_scripted(it) && has_id(it))
+        && !items.iter().any(is_obstacle)
+}
+
 /// Whether a message is the one that has ended the script of a rerun.
 pub(super) fn is_resumption(message: &Message) -> bool {
     matches!(&message.body, MessageBody::Value { topic, .. } if topic == RESUMPTION_TOPIC)
 }
 
 impl EarlierCall {
+    /// Whether only its position identifies it, because nothing is recorded about its arguments.
+    pub(super) fn is_positional(&self) -> bool {
+        self.is_closure() && self.digest == digest_of(&Value::Map(Vec::new()))
+    }
+
     /// Notes that a call before this one no longer holds.
     fn invalidate(&mut self) {
         if self.is_lasting {
@@ -497,7 +555,7 @@ impl Inheritance {
         if self.arguments.is_some() {
             return;
         }
-        (self.seed, self.script) = (None, Vec::new());
+        (self.seed, self.script, self.keeps_seed) = (None, Vec::new(), false);
         self.messages.clear();
         self.calls.iter_mut().for_each(EarlierCall::invalidate);
         self.taken_ids.extend(self.calls.iter().filter_map(|it| it.target.id.clone()));

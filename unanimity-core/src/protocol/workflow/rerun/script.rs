@@ -116,9 +116,10 @@ impl Workflow {
 
     fn end_script(&mut self, heir: &Heir) {
         let request = &self.assignment.request;
-        let number = request.incarnation().unwrap_or_default();
-        let value =
-            vec![request.id.as_str().into(), number.into(), heir.inheritance.script_end.0.into()];
+        let own = (&request.id, request.incarnation().unwrap_or_default());
+        let kept = heir.inheritance.seed.as_ref().filter(|_| heir.inheritance.keeps_seed);
+        let (run, number) = kept.map_or(own, |it| (&it.run, it.number));
+        let value = vec![run.as_str().into(), number.into(), heir.inheritance.script_end.0.into()];
         let body = MessageBody::Value { topic: RESUMPTION_TOPIC.into(), value: Value::List(value) };
         // With this time, it precedes all other messages and results.
         let message = Message { id: resumption_id(request), sent_at: Timestamp::default(), body };
