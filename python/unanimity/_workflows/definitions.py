@@ -278,10 +278,12 @@ class StepFunction(Generic[_Parameters, _Result]):
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
 
     def _check_unrecorded(self) -> None:
-        if (self.options.compensation or self.options.is_pivot) and IS_DYNAMIC_TOOL.get():
+        options = self.options
+        if (options.compensation or options.is_pivot or options.queue) and IS_DYNAMIC_TOOL.get():
             raise InvalidUse(
-                f"{self.name}() is a pivot or has a compensation, which has no effect in a dynamic "
-                "toolset; pass it to the agent with tools=[...], or in a FunctionToolset"
+                f"{self.name}() is a pivot or has a compensation or a queue, which has no effect "
+                "in a dynamic toolset; pass it to the agent with tools=[...], or in a "
+                "FunctionToolset"
             )
 
     async def _run_unrecorded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Result:

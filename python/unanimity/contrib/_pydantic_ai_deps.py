@@ -8,14 +8,12 @@ still has that state. It has another if workflow code made the change, or if the
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache
 from hashlib import sha256
-from inspect import getattr_static
 from itertools import chain, islice
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
@@ -26,73 +24,111 @@ from pydantic import BaseModel
 from .._base.log import logger
 from .._exceptions import InvalidUse
 
-__all__ = ["checked_result", "digests_of", "with_changes"]
+__all__ = ["checked_result", "digests_of", "fields_of", "with_changes"]
 
 _LOG = logger("unanimity.workflows")
 
 # These keys are stored data. Earlier releases ignore the first in the result of a tool.
 _CHANGED, _RESULT = "unanimity.changed_deps", "unanimity.result"
 # Every step examines the deps twice, so the rest of a larger field is left out.
-_VALUES_MAX = 10_000
+_VALUES_MAX = 100_000
+# The other items of a dict count as one field.
+_KEYS_MAX = 1_000
+_LITERALS = frozenset((type(None), bool, float, str, bytes))
 _SCALARS = (type(None), int, float, str, bytes, Decimal, UUID, date, time, timedelta)
 _SETS = (set, frozenset)
 _CONTAINERS = (dict, list, tuple, deque, *_SETS)
 _ADVICE = (
     "Return the data from the step, and store it in a hook or in a tool with durable=False. If "
-    "the workflow does not depend on it, as with a cache, begin the field's name with an underscore"
+    "the workflow does not depend on it, as with a cache, keep it in an attribute whose name "
+    "begins with an underscore"
 )
 
 
-def digests_of(deps: object) -> dict[str, str]:
-    """Return a digest of the plain data in each public field, by the field's name in messages."""
+def fields_of(deps: object) -> dict[str, object]:
+    """Return the public attributes or the items of the deps, by their names in messages."""
     if isinstance(deps, dict):
-        items = islice(deps.copy().items(), _VALUES_MAX)
-        return {f"[{key!r}]": _digest(it) for key, it in items if not str(key).startswith("_")}
+        items = iter(deps.copy().items())
+        named = {f"[{key!r}]": it for key, it in islice(items, _KEYS_MAX)}
+        return named | {"[...]": rest} if (rest := dict(items)) else named
     if isinstance(deps, (*_CONTAINERS, *_SCALARS)):
-        return {"": _digest(deps)}
-    return {f".{name}": _digest(it) for name, it in _public_fields(deps).items()}
+        return {"": deps}
+    return {f".{name}": it for name, it in _public_fields(deps).items()}
+
+
+def digests_of(deps: object) -> dict[str, str]:
+    """Return a digest of the plain data in each field."""
+    return {name: _digest(it, name) for name, it in fields_of(deps).items()}
 
 
 def _public_fields(value: object) -> dict[str, object]:
     """Read attributes without running properties."""
-    fields = dict(getattr(value, "__dict__", {}))
-    if isinstance(value, BaseModel):
-        fields |= value.model_extra or {}
-    slotted = (vars(it) for it in type(value).__mro__ if "__slots__" in vars(it))
-    for name in (it for it in chain.from_iterable(slotted) if not it.startswith("_")):
-        if isinstance(getattr_static(value, name, None), MemberDescriptorType):
-            fields[name] = getattr(value, name, None)
-    return {
-        name: it
-        for name, it in fields.items()
-        if not name.startswith("_")
-        and not isinstance(getattr_static(type(value), name, None), cached_property)
+    slots, cached = _layout_of(type(value))  # type: ignore[arg-type]
+    fields = dict(getattr(value, "__dict__", {})) | {it: getattr(value, it, None) for it in slots}
+    public = {
+        name: it for name, it in fields.items() if not name.startswith("_") and name not in cached
     }
+    # Extra fields are data, like the keys of a dict.
+    return public | (value.model_extra or {}) if isinstance(value, BaseModel) else public
 
 
-def _digest(value: object) -> str:
-    return sha256(ascii(list(_tokens(value))).encode()).hexdigest()[:16]
+@lru_cache(maxsize=1_000)
+def _layout_of(kind: type) -> tuple[list[str], set[str]]:
+    """Return the names of the public slots of a class, and of its cached properties."""
+    slotted = chain.from_iterable(vars(it) for it in kind.__mro__ if "__slots__" in vars(it))
+    members = {name: it for base in kind.__mro__[::-1] for name, it in vars(base).items()}
+    slots = [it for it in slotted if isinstance(members[it], MemberDescriptorType)]
+    cached = {name for name, it in members.items() if isinstance(it, cached_property)}
+    return [it for it in slots if not it.startswith("_")], cached
 
 
-def _tokens(root: object) -> Iterator[object]:
-    """Describe a value breadth first, in the same way in every process."""
-    pending, room = deque([root]), _VALUES_MAX
-    while pending:
-        value = pending.popleft()
-        if isinstance(value, Enum):
-            yield value.name
-        elif isinstance(value, int):
-            # The decimal form has a limit on its length.
-            yield hex(value)
-        elif isinstance(value, _SCALARS):
-            yield value if isinstance(value, bytes) else str(value)
-        elif (parts := _parts_of(value)) is None:
-            # A client that is created on first use is not a change.
-            yield str(None)
-        else:
-            yield type(value).__name__, len(parts)
-            pending += parts[:room]
-            room = max(room - len(parts), 0)
+def _digest(root: object, field: str = "") -> str:
+    """Hash a value level by level, in the same way in every process."""
+    digest, level, room = sha256(), [root], _VALUES_MAX
+    # The value is kept so that its id is not reused.
+    seen: dict[int, tuple[int, object]] = {}
+    while level:
+        below: list[object] = []
+        for place, value in enumerate(level):
+            kind = type(value)
+            if kind in _LITERALS or (kind is int and value.bit_length() < 64):  # type: ignore[attr-defined]
+                continue
+            if id(value) in seen:
+                level[place] = "seen", seen[id(value)][0]
+            elif (parts := _parts_of(value)) is None:
+                level[place] = _token_of(value)
+            else:
+                if not isinstance(value, (tuple, frozenset)):
+                    seen[id(value)] = len(seen), value
+                if len(parts) > room:
+                    _warn_too_large(field)
+                level[place] = kind.__name__, len(parts)
+                below += parts[:room]
+                room = max(room - len(parts), 0)
+        digest.update(ascii(level).encode())
+        level = below
+    return digest.hexdigest()[:16]
+
+
+def _token_of(value: object) -> object:
+    if isinstance(value, Enum):
+        return value.name
+    if isinstance(value, int):
+        # The decimal form has a limit on its length.
+        return hex(value)
+    # A client that is created on first use is not a change.
+    return str(value) if isinstance(value, _SCALARS) else None
+
+
+@lru_cache(maxsize=1_000)
+def _warn_too_large(field: str) -> None:
+    _LOG.warning(
+        "ctx.deps%s has more than %s values, and the rest is not checked for changes; if a step "
+        "changes it, a run that is resumed later silently lacks that change. %s",
+        field,
+        f"{_VALUES_MAX:,}",
+        _ADVICE,
+    )
 
 
 def _parts_of(value: Any) -> list[object] | None:

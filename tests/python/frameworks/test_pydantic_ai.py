@@ -120,10 +120,19 @@ async def test_cancellation_compensates_the_steps_and_transactions_of_tools() ->
         assert (undone, await service.stores["loans"].get("Emma")) == (["Emma"], None)
 
 
-async def test_a_compensation_in_a_dynamic_toolset_is_rejected() -> None:
-    @durable.step(compensation=lambda: None)
-    async def book() -> None:
-        pytest.fail("nothing could compensate it")
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"compensation": lambda: None},
+        {"pivot": True},
+        {"queue": durable.Queue("desk", max_starts=1, per_seconds=1)},
+    ],
+)
+async def test_a_step_that_would_lose_an_option_in_a_dynamic_toolset_is_rejected(
+    options: dict[str, Any],
+) -> None:
+    @durable.step(**options)
+    async def book() -> None: ...
 
     toolset = DynamicToolset(lambda ctx: FunctionToolset([book]), id="late")
     agent = Agent("test", name="agent", toolsets=[toolset], capabilities=[UnanimityDurability()])
@@ -464,3 +473,35 @@ def test_a_change_to_any_stored_field_of_the_deps_is_noticed() -> None:
         before = digests_of(deps)
         deps.count = 2
         assert digests_of(deps) != before
+
+
+def documents(count: int) -> list[dict[str, Any]]:
+    return [{"id": it, "title": f"t{it}", "is_read": False} for it in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("deps", "change"),
+    [
+        (lambda: {"_id": 1}, lambda it: it.update(_id=2)),
+        (lambda: {"docs": documents(3000)}, lambda it: it["docs"][-1].update(is_read=True)),
+        (lambda: Basket(["tea"] * 50_000), lambda it: it.items.__setitem__(-1, "milk")),
+        (lambda: dict.fromkeys(range(12_000), 0), lambda it: it.update({11_999: 1})),
+    ],
+)
+def test_a_change_to_large_deps_or_to_any_key_is_noticed(deps: Any, change: Any) -> None:
+    changed = deps()
+    before = digests_of(changed)
+    assert digests_of(deps()) == before
+    change(changed)
+    assert digests_of(changed) != before
+
+
+def test_deps_that_are_too_large_to_check_cause_one_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cycle: list[Any] = []
+    cycle.append(cycle)
+    for _ in range(2):
+        digests_of({"cycle": cycle, "pages": [0] * 200_000})
+    [message] = caplog.messages
+    assert message.startswith("ctx.deps['pages'] has more than 100,000 values")
