@@ -39,6 +39,7 @@ from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
 from ._workflows import fan_out, streams
 from ._workflows.bulk import BulkResult
 from ._workflows.callables import as_function
+from ._workflows.closure_fingerprints import fingerprint_of
 from ._workflows.closures import call_closure
 from ._workflows.definitions import (
     CallKind,
@@ -299,10 +300,11 @@ def call(
     backoff: Backoff | None = None,
     queue: Queue | None = None,
 ) -> Coroutine[Any, Any, Any]:
-    """Call a function without arguments as a step, and record only `name` and the result.
+    """Call a function without arguments as a step, and record `name` and the result.
 
     The function may be a closure over values that cannot be recorded. It has no compensation. The
-    options are those of `step`.
+    options are those of `step`. A rerun recognizes the call by a digest of the strings, bytes,
+    integers and UUIDs that are bound to the function.
 
     Examples:
         >>> from unanimity import durable
@@ -316,7 +318,7 @@ def call(
     options = step_options(
         max_retries, permanent, backoff, timeout_seconds=timeout_seconds, queue=queue
     )
-    return call_closure(name, function, options)
+    return call_closure(name, function, options, fingerprint=fingerprint_of(function))
 
 
 @overload

@@ -18,6 +18,7 @@ from .._views.masked import masked
 from .._views.model import Code, Facts, Lane, Lanes, Section, Span, State, Table, View
 from .._views.shortened import shortened
 from .._views.viewed import Drawn
+from .closure_fingerprints import without_fingerprint
 
 __all__ = [
     "WorkflowDescription",
@@ -120,7 +121,8 @@ class WorkflowStep:
             values: tuple[Any, Any] = vars(self).get("_values", (None, None))
             return values
         call, of_run = vars(self)["_recorded"]
-        arguments, result = call.arguments(), (call.outcome() or {}).get("value")
+        arguments = without_fingerprint(call.arguments())
+        result = (call.outcome() or {}).get("value")
         secrets = of_run() | secrets_in_value(arguments)
         return masked(arguments, secrets), masked(result, secrets)
 

@@ -16,6 +16,7 @@ from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
 from .._types import CoordinationResult, TransactionState
 from .causes import PAUSE_SECONDS
+from .closure_fingerprints import without_fingerprint
 
 if TYPE_CHECKING:
     from .._coordination.service import ServiceCore
@@ -115,7 +116,8 @@ def _row_of(id: str, run: dict[str, Any], records: str | None) -> dict[str, Any]
     store, is_done = run["participating_stores"][0], state == "committed"
     operation = {
         **{"store": store, "type": call.name, "operation_id": f"{id}:0"},
-        **{"work": "undo" if call.is_compensation else "step", "arguments": call.arguments()},
+        "work": "undo" if call.is_compensation else "step",
+        "arguments": without_fingerprint(call.arguments()),
     }
     error = None if is_done else call.error
     outcome = {

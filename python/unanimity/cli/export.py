@@ -18,6 +18,7 @@ from .._history.export import PAGE, csv_rows, pages
 from .._history.records import CoordinationRecord
 from .._views.data import as_json, as_plain
 from .._views.shortened import shortened
+from .._workflows.closure_fingerprints import without_fingerprint
 from .._workflows.describing import describe_with
 from .._workflows.legacy import history_of
 from .journal import filter_of, open_reader, short_record, whole_records
@@ -87,7 +88,7 @@ def _step_of(call: RecordedCall, run_id: str) -> dict[str, Any]:
         "attempts": call.attempts,
         "started_at": utc_time(call.started_at),
         "completed_at": utc_time_or_none(call.completed_at),
-        "arguments": call.arguments(),
+        "arguments": without_fingerprint(call.arguments()),
         "result": call.outcome(),
         "traceback": call.traceback or next((it[3] for it in call.errors()[::-1] if it[3]), None),
         "errors": [error for _, _, error, _ in call.errors()[-20:]],

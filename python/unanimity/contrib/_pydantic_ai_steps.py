@@ -1,7 +1,7 @@
 """Maps the operations of pydantic-ai to steps, and its external events to messages.
 
-Invariants: the arguments of an operation are not recorded, so the journal grows linearly with the
-conversation; step names and topics are stored data, and must not change.
+Invariants: an operation records only a digest of its arguments, so the journal grows linearly with
+the conversation; step names and topics are stored data, and must not change.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from .._workflows.definitions import StepFunction, StepOptions, WorkflowFunction
 from .._workflows.keys import CURRENT_TASK, IS_DYNAMIC_TOOL
 from .._workflows.transactions import TransactionFunction
 from ._pydantic_ai_deps import checked_result, digests_of, with_changes
+from ._pydantic_ai_fingerprints import fingerprint_of_operation
 
 __all__ = ["MessageWaiter", "NotRetryable", "StepBackend", "finds_tool_functions", "message_for"]
 
@@ -47,8 +48,8 @@ _NAME_MAX = 64
 _RETRY_AFTER_SECONDS_MAX = 3600
 _TOPIC_PREFIX = "answer-"
 _RECORDED = (StepFunction, TransactionFunction, WorkflowFunction)
-_DEPS: ContextVar[object] = ContextVar("unanimity_deps", default=None)
-"""The deps of the operation that is being dispatched."""
+_PARAMS: ContextVar[object] = ContextVar("unanimity_params")
+"""The parameters of the operation that is being dispatched."""
 
 
 class _ByPredicate(type):
@@ -73,7 +74,12 @@ def _step_name(name: str) -> str:
     return f"{name[:20]}~{sha256(name.encode()).hexdigest()[:8]}~{name[-34:]}"
 
 
-async def _call(name: str, body: Callable[[], Awaitable[object]], config: _Config) -> object:
+async def _call(
+    name: str,
+    body: Callable[[], Awaitable[object]],
+    config: _Config,
+    fingerprint: str | None = None,
+) -> object:
     async def attempt() -> Any:
         # Each attempt has its own context.
         IS_DYNAMIC_TOOL.set("__dynamic_toolset__" in name)
@@ -86,7 +92,13 @@ async def _call(name: str, body: Callable[[], Awaitable[object]], config: _Confi
                 raise durable.RetryAfter(seconds) from error
             raise
 
-    return await call_closure(_step_name(name), attempt, config.options, code=config.tool_function)
+    return await call_closure(
+        _step_name(name),
+        attempt,
+        config.options,
+        code=config.tool_function,
+        fingerprint=fingerprint,
+    )
 
 
 def _function_of(tool: object) -> Any:
@@ -133,7 +145,7 @@ async def _with_own_usage(call_tool: Callable[[Any], Awaitable[Any]], params: An
 
 
 class _Bound(BoundDurableOperation[Any, Any, Any]):
-    """Passes the deps to `StepBackend.execute`, which does not receive the parameters."""
+    """Passes the parameters to `StepBackend.execute`, which does not receive them."""
 
     def __init__(self, bound: BoundDurableOperation[Any, Any, Any]) -> None:
         self._bound = bound
@@ -143,11 +155,11 @@ class _Bound(BoundDurableOperation[Any, Any, Any]):
         return self._bound.operation
 
     async def __call__(self, params: Any, *, config: object | None = None) -> Any:
-        token = _DEPS.set(getattr(_context_in(params), "deps", None))
+        token = _PARAMS.set(params)
         try:
             return await self._bound(params, config=config)
         finally:
-            _DEPS.reset(token)
+            _PARAMS.reset(token)
 
 
 class StepBackend(JournalCallableOperationBackend[_Config]):
@@ -177,7 +189,9 @@ class StepBackend(JournalCallableOperationBackend[_Config]):
         self, *, name: str, body: Callable[[], Awaitable[object]], config: _Config, **_: object
     ) -> object:
         """Run the operation, or return its recorded result."""
-        deps, before = _DEPS.get(), None
+        params = _PARAMS.get()
+        ctx = _context_in(params)
+        deps, before = getattr(ctx, "deps", None), None
 
         async def watched() -> object:
             nonlocal before
@@ -185,7 +199,7 @@ class StepBackend(JournalCallableOperationBackend[_Config]):
             before = digests_of(deps) if before is None else before
             return with_changes(name, await body(), before, deps)
 
-        recorded = await _call(name, watched, config)
+        recorded = await _call(name, watched, config, fingerprint_of_operation(params, ctx))
         return checked_result(name, recorded, deps, is_replay=before is None)
 
     def execution_attempt(self) -> int:

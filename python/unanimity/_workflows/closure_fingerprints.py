@@ -1,0 +1,106 @@
+"""Identifies a call of a closure, so that a rerun does not give it the result of another call.
+
+A closure records `{"fingerprint": <digest>}` as its arguments, or nothing. Invariants: the digest
+is the same in every process; it is stored data, so another way to compute it makes reruns repeat
+calls.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dis import get_instructions
+from functools import lru_cache, partial
+from hashlib import sha256
+from types import CodeType, FunctionType
+from typing import Any
+from uuid import UUID
+
+from .fingerprint import nested_code
+
+__all__ = ["arguments_with", "digest_of", "fingerprint_of", "scalars_in", "without_fingerprint"]
+
+_KEY = "fingerprint"
+_DEPTH_MAX = 20
+# No common hash has this length, so an argument of a declared step is not mistaken for one.
+_DIGITS = 22
+_DIGEST = re.compile(f"[0-9a-f]{{{_DIGITS}}}")
+
+
+def arguments_with(fingerprint: str | None) -> dict[str, Any]:
+    """Return the arguments that a closure records."""
+    return {} if fingerprint is None else {_KEY: fingerprint}
+
+
+def without_fingerprint(arguments: Any) -> Any:
+    """Return the recorded arguments of a call as they are shown."""
+    value = arguments.get(_KEY) if isinstance(arguments, dict) and len(arguments) == 1 else None
+    return {} if isinstance(value, str) and _DIGEST.fullmatch(value) else arguments
+
+
+def digest_of(description: object) -> str:
+    """Hash a value whose `repr` is the same in every process."""
+    return sha256(ascii(description).encode()).hexdigest()[:_DIGITS]
+
+
+def fingerprint_of(function: Callable[..., Any]) -> str | None:
+    """Hash the immutable scalars that are bound to a function. Returns None if there are none."""
+    scalars = scalars_in(_bound_values(function))
+    return digest_of(scalars) if scalars else None
+
+
+def scalars_in(values: Mapping[str, object]) -> list[tuple[str, object]]:
+    """Describe the strings, bytes, integers and UUIDs, and the tuples that contain any."""
+    described = ((name, _described(value)) for name, value in values.items())
+    return sorted((it for it in described if it[1] is not None), key=lambda it: it[0])
+
+
+def _described(value: object, depth: int = 0) -> object:
+    # A subclass may have a `repr` with an address.
+    if isinstance(value, str):
+        return "str", str.__str__(value)
+    if isinstance(value, bytes):
+        return "bytes", sha256(value).hexdigest()
+    if isinstance(value, int):
+        # The decimal form has a limit on its length.
+        return hex(value)
+    if isinstance(value, UUID):
+        return "uuid", value.hex
+    if isinstance(value, tuple) and depth < _DEPTH_MAX:
+        members = [_described(it, depth + 1) for it in value]
+        return members if any(members) else None
+    return None
+
+
+def _bound_values(function: Any) -> dict[str, object]:
+    """Return what a function receives without being passed anything, by name or position."""
+    if isinstance(function, partial):
+        positional = {str(place): it for place, it in enumerate(function.args)}
+        inner = {f"func.{name}": it for name, it in _bound_values(function.func).items()}
+        return inner | positional | function.keywords
+    values: dict[str, object] = {"__self__": getattr(function, "__self__", None)}
+    function = getattr(function, "__func__", function)
+    if not isinstance(function, FunctionType):
+        return values
+    code = function.__code__
+    names = reversed(code.co_varnames[: code.co_argcount])
+    values |= zip(names, reversed(function.__defaults__ or ()), strict=False)
+    values |= function.__kwdefaults__ or {}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        # A variable that the function assigns has another value if earlier calls are reused.
+        if name not in _assigned_cells(code):
+            # The cell is empty until its variable is assigned.
+            with suppress(ValueError):
+                values[name] = cell.cell_contents
+    return values
+
+
+@lru_cache(maxsize=1_000)
+def _assigned_cells(code: CodeType) -> frozenset[str]:
+    return frozenset(
+        it.argval
+        for inner in nested_code(code)
+        for it in get_instructions(inner)
+        if it.opname == "STORE_DEREF" and it.argval in inner.co_freevars
+    )

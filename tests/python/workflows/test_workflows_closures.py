@@ -1,0 +1,109 @@
+"""A rerun tells closures apart by their fingerprints, which a replay ignores."""
+
+from functools import partial
+from uuid import UUID
+
+import pytest
+
+from unanimity import CoordinationService, durable
+from unanimity._workflows.closure_fingerprints import arguments_with, fingerprint_of
+from unanimity._workflows.closures import call_closure
+from unanimity.testing import memory_service
+from workflow_journals import shows
+
+
+def shown(value):
+    return repr(value)[:50]
+
+
+def in_cell(value):
+    return lambda: shown(value)
+
+
+async def rerun_with(before, after):
+    """Return the result of a rerun that calls the second closure, and whether it was reused."""
+    closures = [before]
+
+    @durable.workflow
+    async def flow():
+        result = await durable.call("show", closures[-1])
+        if len(closures) == 1:
+            raise ValueError("broken")
+        return result
+
+    async with memory_service(workflows=[flow]) as service:
+        run = await service.start_workflow(flow)
+        with pytest.raises(ValueError, match="broken"):
+            await run.result(30)
+        closures.append(after)
+        rerun = await run.rerun()
+        result, [step] = await rerun.result(30), (await rerun.describe()).steps
+        assert step.arguments == {}
+        return result, step.is_reused
+
+
+@pytest.mark.parametrize(
+    ("make", "old", "new"),
+    [
+        (in_cell, "ann", "bob"),
+        (in_cell, "1", 1),
+        (in_cell, b"a", b"b"),
+        (in_cell, UUID(int=1), UUID(int=2)),
+        (in_cell, (("a",), "b"), (("a", "b"),)),
+        (lambda it: lambda value=it: value, 1, 2),
+        (lambda it: lambda *, value=it: value, 1, 2),
+        (lambda it: lambda fingerprint=it: fingerprint, "ann", "bob"),
+        (lambda it: partial(shown, it), "ann", "bob"),
+        (lambda it: partial(shown, value=it), "ann", "bob"),
+        (lambda it: partial(in_cell(it)), "ann", "bob"),
+        (lambda it: it.upper, "ann", "bob"),
+    ],
+)
+async def test_a_closure_is_reused_only_with_the_same_values(make, old, new):
+    assert await rerun_with(make(old), make(old)) == (make(old)(), True)
+    assert await rerun_with(make(old), make(new)) == (make(new)(), False)
+
+
+async def test_other_objects_and_the_counters_of_a_closure_do_not_identify_it():
+    attempts = 0
+
+    def make(client):
+        def count():
+            nonlocal attempts
+            attempts += len(client)
+            return attempts
+
+        return count
+
+    assert await rerun_with(make([object()]), make([object()])) == (1, True)
+
+
+def test_the_stored_form_of_a_fingerprint_stays_the_same():
+    function = in_cell(("a", b"b", 1, UUID(int=2)))
+    assert arguments_with(fingerprint_of(function)) == {"fingerprint": "5b057ce2e3db28f0aae19c"}
+    assert arguments_with(fingerprint_of(in_cell([1]))) == {}
+
+
+async def test_any_string_or_integer_has_a_fingerprint():
+    value = "\ud800", 10**5000
+    assert await rerun_with(lambda: len(value), lambda: len(value)) == (2, True)
+
+
+@pytest.mark.parametrize("has_fingerprint", [True, False])
+async def test_a_replay_ignores_the_fingerprint(has_fingerprint, tmp_path):
+    @durable.workflow
+    async def flow():
+        # Earlier releases recorded no fingerprint.
+        call = durable.call if has_fingerprint or value == "new" else call_closure
+        result = await call("show", in_cell(value))
+        await durable.receive("go")
+        return result
+
+    for value in ("old", "new"):
+        async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[flow]) as service:
+            run = await service.start_workflow(flow, id="run")
+            if value == "old":
+                await shows(run, "go")
+            else:
+                await run.send("go", None)
+                assert await run.result(30) == "'old'"
