@@ -204,3 +204,14 @@ async def test_the_messages_of_a_conversation_are_hashed_once(
     async with memory_service(workflows=[flow]) as service:
         await (await service.start_workflow(flow)).result(30)
     assert str(hashed).count("a long page") == 4
+
+
+async def test_no_request_is_repeated_after_a_fix_has_dropped_an_item() -> None:
+    calls: list[Any] = []
+    agent = echoing(calls)
+
+    async def work(is_fixed: bool) -> list[str]:
+        users = ("bob", "cy") if is_fixed else ("ann", "bob", "cy")
+        return [(await agent.run(it)).output for it in users]
+
+    assert (await rerun_of(work, calls), calls) == (["about bob", "about cy"], [])
