@@ -15,11 +15,13 @@ from .tags import SCALARS, Tagged, tagged
 
 __all__ = [
     "MASK",
+    "is_descriptive_field",
     "is_secret_field",
     "is_secret_option",
     "is_sensitive",
     "masked_message",
     "masked_source",
+    "named_fields",
     "secrets_in",
     "secrets_in_value",
     "secrets_masked_in",
@@ -36,7 +38,7 @@ _SENSITIVE = re.compile(
 )
 # These names look like credentials, but programs need their values.
 _HARMLESS = re.compile(r"idempotency|(page|next|continuation)[-_]?token", re.IGNORECASE)
-_USER_INFO = re.compile(r"(?<=://)[^/\s@'\"]+@")
+_USER_INFO = re.compile(r"(?<=://)[^/\s@'\"]+@(?:[^/\s?#,'\"]+@)?")
 _PARAMETER = re.compile(r"(?<=[?&])([\w.%-]+)=([^&\s'\"#)]*)")
 # A shorter string could occur in ordinary text by chance.
 _SECRET_MIN = 6
@@ -44,12 +46,31 @@ _SECRET_MAX = 10_000
 _VALUES_SEARCHED = 10_000
 
 _OPTION = re.compile(r"--[\w-]+")
+# JSON may escape slashes.
+_SLASH = r"\\{0,15}/"
+_AUTHORITY = rf":{_SLASH}{_SLASH}"
+# A user name may be an email address. After `git@host:` comes a path.
+_USER = r"(?!git@)[^/\s:\['\"]{0,200}:"
+_SERVERS = r"(?:mysql|mariadb|postgres(?:ql)?|mssql|oracle|mongodb|rediss?|amqps?|smtps?|nats)"
+_TOKEN = r"[\w.~+/=-]{8,}"
+_END_OF_WORD = r"\b(?![.~+/-]\w|=)"
+_WORDS = r"(?:(?:[A-Z][a-z]{2,20}){1,3}|[a-z]{1,20}|[A-Z]{1,20}|\d{1,8})"
 # Credentials that are recognized without a name. The first group stays visible.
 _BY_FORM = (
-    # The password in a URL. Digits before a slash are a port.
-    re.compile(r"(://[^/\s:@\['\"]{0,200}:)(?:[^/\s'\"]{1,500}|(?!\d{1,5}/)[^@\s'\"]{1,500})(?=@)"),
+    # A token in place of the user name: it is long, or the password is a placeholder.
+    re.compile(
+        rf"(https?{_AUTHORITY})(?:[\w-]{{20,500}}(?=@)|[\w.-]{{1,500}}(?=:(?:x-oauth-basic|[xX])?@))"
+    ),
+    # The password in a URL. Digits before a slash are a port,
+    re.compile(
+        rf"({_AUTHORITY}{_USER})(?:[^/\s'\"]{{1,500}}|(?!\d{{1,5}}{_SLASH})[^@\s'\"]{{1,500}})(?=@)"
+    ),
+    # except for servers whose paths have no at sign.
+    re.compile(rf"({_SERVERS}(?:\+\w{{1,20}})?{_AUTHORITY}{_USER})[^@?\s'\"]{{1,500}}(?=@)"),
     re.compile(r"(?s)(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----).+?(?=-----END|\Z)"),
-    re.compile(r"(\b(?:Bearer|Basic) )(?![a-z]+\b(?![.~+/=-]\w))[\w.~+/=-]{8,}"),
+    # The schemes are also ordinary words, so ordinary words after them stay visible.
+    re.compile(rf"(\b(?:Bearer|BEARER) )(?![A-Z]?[a-z]+{_END_OF_WORD}){_TOKEN}"),
+    re.compile(rf"(\b(?:Basic|bearer) )(?!{_WORDS}(?:[./-]{_WORDS}){{0,3}}{_END_OF_WORD}){_TOKEN}"),
     # The keys of well-known services, and JSON Web Tokens.
     re.compile(
         r"()\b(?:sk-[\w-]{16,}|[sr]k_(?:live|test)_\w{8,}|gh[opsu]_\w{20,}|xox[abp]-[\w-]{10,}"
@@ -83,6 +104,20 @@ def secrets_in(url: str, headers: Iterable[tuple[str, str]]) -> set[str]:
 def is_secret_field(name: object) -> bool:
     """Whether an argument or a field with this name usually contains a credential."""
     return is_secret_name(_name_in(name))
+
+
+def is_descriptive_field(field: object, credential: object) -> bool:
+    """Whether a field of a credential only says where the credential applies."""
+    return not is_secret_field(field) and is_descriptive(_name_in(field), _name_in(credential))
+
+
+def named_fields(fields: Iterable[tuple[object, Any]]) -> list[tuple[object, Any]]:
+    """Return the fields. If an entry names a credential, its `value` gets that name."""
+    fields = list(fields)
+    labels = (it for name, it in fields if _name_in(name) in ("name", "Name", "key", "Key"))
+    if (label := next(filter(is_secret_field, labels), None)) is None:
+        return fields
+    return [(label if _name_in(name) in ("value", "Value") else name, it) for name, it in fields]
 
 
 def is_secret_option(word: object) -> bool:
@@ -122,7 +157,7 @@ def _secrets_in_value(value: Any) -> set[str]:
                 waiting += [(owner, it) for it in items if not (owner and _is_sentence(it))]
                 waiting += _named_secrets(items)
             else:
-                fields = islice(_fields_of(item), room)
+                fields = named_fields(islice(_fields_of(item), room))
                 waiting += [(_owner_of(name, owner), it) for name, it in fields]
     return found
 
@@ -131,7 +166,7 @@ def _owner_of(field: object, outer: str) -> str:
     """Return the name that makes a field a secret: its own, or that of the value that has it."""
     if is_secret_field(field):
         return _name_in(field)
-    return "" if outer and is_descriptive(_name_in(field), outer) else outer
+    return "" if outer and is_descriptive_field(field, outer) else outer
 
 
 def _is_sentence(item: object) -> bool:

@@ -24,7 +24,7 @@ _NAME = re.compile(r"[\w-]*")
 _QUALIFIER = re.compile(r"[ .][A-Za-z]+")
 _TYPE = r"[A-Za-z_][\w.]{0,60}(?:\[[^=\n]{1,80}\])?"
 _SEPARATOR = re.compile(
-    rf"""(?P<quoted>{_QUOTE}\]?)?
+    rf"""(?: (?P<quoted>{_QUOTE}\]?) | (?:\]|%5[Dd])(?==|%3[Dd]) )?
     (?: (?P<assignment>
             :[ ]?{_TYPE}(?:[ ]?\|[ ]?{_TYPE}){{0,5}}(?:[ ]=[ ]|=(?={_QUOTE}\w))
             | [ \t]*(?::=|=>|[=!]=[ ]|=) | %3[Dd] )
@@ -33,6 +33,14 @@ _SEPARATOR = re.compile(
       | (?P<call>\()
       | (?P<space>[ \t])
     )[ \t]*""",
+    re.VERBOSE,
+)
+_SPACE = r"(?:\s|\\{1,16}[nrt]){0,80}"
+# The name is itself a value: of an entry with a name and a value, or of a lookup with a default.
+_INDIRECT = re.compile(
+    rf"""(?: (?:{_QUOTE},|(?:{_QUOTE})?(?=[\r\n]|\\{{1,16}}[nr])) {_SPACE}
+            (?:{_QUOTE})?(?:[Vv]alue|default|fallback)(?:{_QUOTE})?[ ]?[:=][ ]?
+      | {_QUOTE}\)[ ]or[ ](?={_PREFIX}{_QUOTE}) )""",
     re.VERBOSE,
 )
 _TAG_START = re.compile(r"<(?:\w+:)?$")
@@ -66,6 +74,10 @@ _REMARK = re.compile(
     r"[A-Za-z][a-z]{0,14}(?:'t)?,? [a-z]+(?![^\s,.;)'\"])"
     r"|(?:[Rr]equired|[Mm]issing|[Ii]nvalid|[Ee]xpired)(?![\w-])"
     r"|[^\w\s'\"]{1,2}(?: [a-z]|\Z)"
+)
+# The error that follows a phrase such as "cannot read the token:".
+_CAUSE = re.compile(
+    r"[\w.]{0,80}(?:[Ee]rror|Exception|Timeout|ConnectionPool)(?:\(|: )|\[(?:Errno|WinError) -?\d"
 )
 _REMARK_ON_OPTION = re.compile(
     r"-|(?:is|are|was|has|must|can|cannot|and|or|not|to|needs|requires|option|flag|argument) "
@@ -138,6 +150,8 @@ def _value_of(text: str, start: int, end: int, kind: _Kind) -> _Value:
     name, before = text[start:end], text[max(start - 24, 0) : start]
     if _TAG_START.search(before) and (element := _ELEMENT.match(text, end)):
         return _Value([element.span(1)], element.end())
+    if indirect := _INDIRECT.match(text, end):
+        return _value_at(text, indirect.end(), name, kind, _WORD_END)
     if not (separator := _SEPARATOR.match(text, end)):
         return _NONE
     at, is_option = separator.end(), name.startswith("--")
@@ -150,7 +164,7 @@ def _value_of(text: str, start: int, end: int, kind: _Kind) -> _Value:
     elif separator["space"]:
         if not is_option or separator["quoted"] or _REMARK_ON_OPTION.match(text, at):
             return _NONE
-    elif separator["colon"] and (before.endswith(("//", "@")) or _is_remark(text, at, name)):
+    elif separator["colon"] and (before.endswith(("//", "\\/", "@")) or _is_remark(text, at, name)):
         # In a URL, the name is that of a user or a host.
         return _NONE
     is_header = separator["colon"] and not separator["quoted"] and _HEADER.search(name)
@@ -168,7 +182,7 @@ def _is_remark(text: str, at: int, name: str) -> bool:
         return False
     word = _SHORT_WORD.match(text, at) if _ORDINARY_NAME.fullmatch(name) else None
     is_scheme = word and _HEADER.search(name) and text.startswith(" ", word.end())
-    return bool(_REMARK.match(text, at) or (word and not is_scheme))
+    return bool(_REMARK.match(text, at) or _CAUSE.match(text, at) or (word and not is_scheme))
 
 
 def _next_item(text: str, at: int, before: str, is_option: bool) -> _Value:

@@ -1,6 +1,6 @@
 """Copies recorded values for display, without their credentials.
 
-Invariant: a field whose name suggests a credential is never shown, and neither is a known secret.
+Invariant: a known secret is never shown, and a credential shows at most where it applies.
 """
 
 from __future__ import annotations
@@ -9,7 +9,14 @@ from collections.abc import Collection
 from itertools import pairwise
 from typing import Any
 
-from .._values.credentials import MASK, is_secret_field, is_secret_option, masked_message
+from .._values.credentials import (
+    MASK,
+    is_descriptive_field,
+    is_secret_field,
+    is_secret_option,
+    masked_message,
+    named_fields,
+)
 from .._values.tags import Tagged
 
 __all__ = ["masked"]
@@ -29,8 +36,10 @@ def masked(value: Any, secrets: Collection[str] = ()) -> Any:
         return masked_message(value[:_SEARCHED_MAX]) + value[_SEARCHED_MAX:]
     if type(value) is dict:
         return {
-            name: MASK if is_secret_field(name) and _is_set(it) else masked(it, secrets)
-            for name, it in value.items()
+            key: _masked_credential(name, it, secrets)
+            if is_secret_field(name)
+            else masked(it, secrets)
+            for key, (name, it) in zip(value, named_fields(value.items()), strict=True)
         }
     if type(value) in (list, tuple) and not _NUMBERS.issuperset(map(type, value)):
         # Headers are often pairs of a name and a value.
@@ -41,6 +50,15 @@ def masked(value: Any, secrets: Collection[str] = ()) -> Any:
             for before, it in pairwise([None, *value])
         )
     return value
+
+
+def _masked_credential(name: object, value: Any, secrets: Collection[str]) -> Any:
+    """Mask a credential, except for fields such as its region, host or user."""
+    while isinstance(value, Tagged):
+        value = value.plain()
+    if type(value) is dict and (shown := {it for it in value if is_descriptive_field(it, name)}):
+        return {key: masked(it, secrets) if key in shown else MASK for key, it in value.items()}
+    return MASK if _is_set(value) else value
 
 
 def _masked_word(item: Any, secrets: Collection[str]) -> Any:

@@ -10,7 +10,14 @@ from itertools import product
 import pytest
 
 import suite
-from unanimity._values.credentials import is_secret_field, masked_message, masked_source
+from unanimity._values.credentials import (
+    is_secret_field,
+    masked_message,
+    masked_source,
+    secrets_in_value,
+    without_credentials,
+)
+from unanimity._views.masked import masked
 
 STYLES: tuple[Callable[[list[str]], str], ...] = (
     "_".join,
@@ -30,6 +37,8 @@ LITERAL_SYNTAXES = (
     *("N=Q", "N = Q", "N: Q", "N := Q", "N => Q", "N == Q", "self.N = Q", "f(N=bQ, a=1)"),
     *("N: str = Q", "N: Optional[str] | None = Q", "os.environ['N'] = Q", "getenv('N', Q)"),
     *("{'N': Q}", '{"a":1,"N":Q}', "{b'N': bQ}", "[('N', Q)]", '[["a", "b"], ["N", Q]]'),
+    *("environ.get('N', default=Q)", "env(key='N', default=Q, cast=str)", "getenv('N') or Q"),
+    *("{'name': 'N', 'value': Q}", "Variable(name='N', value=Q)"),
     *("['run', '--N', Q]", "run --N Q", "N=Secret(Q)", "N=lib.Secret(value=Q)", "Secret(Q)"),
     *("{'N': ['a', Q]}", "{'N': {'a': [{'b': Q}, Q]}}", "N=(Q, Q)", "{'N': Q, 'pwd': Q}"),
     *('{"N": [\n  Q,\n  Q\n]}', "{'credentials': {'user': {'N': Q}, 'host': 'h', 'a': Q}}"),
@@ -39,7 +48,7 @@ WORD_SYNTAXES = (
     *("https://h/?N=W&a=1", "a%26N%3DW", "<N>W</N>", '<x:N a="b">W</x:N>', "N: [W, W]"),
     *("N: Bearer W", "Authorization: Token W\n", "Authorization: Custom W\n", "N=Secret(W)"),
     *("Cookie: a=W; b=W\n", "curl -H 'Cookie: a=W; b=W'", 'Authorization: Digest a="W", b="W"\n'),
-    "postgresql://ann:W@db/a",
+    *("postgresql://ann:W@db/a", "user[N]=W", "- name: N\n  value: W"),
 )
 WORD_VALUES = ("Zq7", "Zq7,Zq7", "Zq7&Zq7", "Zq7/+Zq7==", "Zq7@#Zq7", "Zq7;Zq7", "!Zq7éZq7")
 LITERAL_VALUES = (
@@ -99,6 +108,62 @@ def test_an_unquoted_value_after_a_name_is_masked(nest: Callable[[str], str]) ->
             assert nest is not repr or "Zq7" not in masked_source(f"connect({text})"), text
 
 
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("smtp://ann@example.com:W@mail:587", "smtp://ann@example.com:a/W@mail"),
+        *("https://W:x-oauth-basic@github.com/a", "https://W:@api", "https://WWW@github.com/a"),
+        *("mysql://ann:123/W@db/a", "postgresql+asyncpg://ann:1/W@db", "https://ann:W@host/a"),
+        *("user[password]=W", "https://h/?user%5Bpassword%5D=W&a=1", "a=b;AccountKey=W==;c=d"),
+        *("bearer W", "BEARER W", "Basic W", "Basic dXNlcjpwYXNzW"),
+    ],
+)
+def test_a_credential_in_a_url_or_a_header_is_masked_at_every_level_of_escaping(form: str) -> None:
+    text = f"before {form.replace('W', 'Zq7hunter')} after"
+    for nest, slash in product(NESTINGS, ("/", r"\/")):
+        shown = masked_message(nest(text.replace("/", slash)))
+        assert "Zq7" not in shown and "before" in shown and "after" in shown, shown
+
+
+def test_the_record_of_an_http_error_has_no_part_of_a_user_name_with_an_at_sign() -> None:
+    assert without_credentials("https://ann@example.com:Zq7@host/a", set()) == "https://host/a"
+
+
+@pytest.mark.parametrize(("label", "field"), [("name", "value"), ("Key", "Value")])
+def test_an_entry_that_names_a_credential_has_its_value_masked(label: str, field: str) -> None:
+    entries = [{label: "DB_PASSWORD", field: "Zq7hunter"}, {label: "DB_HOST", field: "db.example"}]
+    assert masked(entries) == [{label: "DB_PASSWORD", field: "***"}, entries[1]]
+    assert secrets_in_value(entries) == {"Zq7hunter"}
+    for nest, indent in product(NESTINGS, (None, 2)):
+        shown = masked_message(nest(json.dumps(entries, indent=indent)))
+        assert "Zq7" not in shown and "db.example" in shown, shown
+
+
+def test_a_displayed_credential_shows_only_where_it_applies() -> None:
+    given = {"region": "eu-1", "host": "redis://:Zq7@db", "key": "Zq7", "more": {"a": "Zq7"}}
+    shown = {"region": "eu-1", "host": "redis://:***@db", "key": "***", "more": "***"}
+    assert masked({"credentials": given}) == {"credentials": shown}
+    assert masked({"passwords": {"user": "Zq7"}}) == {"passwords": "***"}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("Basic Economics", "Basic Authentication is disabled", "Basic JavaScript."),
+        *("plan Basic 2024-2025 ended", "Basic Object-Oriented Design", "Bearer Certificate"),
+        *("use bearer token-based access", "Failed to refresh token: ConnectionError('refused')"),
+        *("no secret: [Errno 13] Permission denied", "no password: socket.gaierror: unknown"),
+        *("no token: httpx.ReadTimeout('slow')", "no token: HTTPSConnectionPool(host='a')"),
+        *("postgresql://db:5432/a?user=ann@example.com", "ssh://git@example.com:ann/a@v1"),
+        *(r"https:\/\/token-db:8080\/a@b", "https://ann@example.com:8080/a@b"),
+        "{'name': 'DB_PASSWORD', 'valueFrom': 'vault'}",
+    ],
+)
+def test_text_that_resembles_a_credential_is_unchanged(text: str) -> None:
+    for nest in NESTINGS[:3]:
+        assert masked_message(nest(text)) == nest(text)
+
+
 def test_a_truncated_value_is_masked() -> None:
     for syntax in LITERAL_SYNTAXES:
         text = filled(syntax, "password", "'Zq7 and Zq7'")
@@ -143,6 +208,7 @@ def test_source_code_without_a_literal_credential_is_unchanged() -> None:
         *("token", "token ", "token=", "token='a", "token=[", "token=[a,", "token: a b", "\\"),
         *('("token", \'a', "<token>", "<token ", "token=', ", "token={user:'", "token: A[", " "),
         *("://a:", "eyJ-", "Bearer ", "Cookie: ", "'Cookie: a", "?a", "token=)", "--token "),
+        *("Basic Abc", "Abc-", "bearer a", "://a@", "mysql://a:1/", "token', ", "token: a."),
     ],
 )
 def test_a_long_repetitive_text_is_masked_in_linear_time(part: str) -> None:
