@@ -285,7 +285,7 @@ class QdrantStore(StagedStore):
         """Search the committed points and return the nearest ones first.
 
         Args:
-            vector: The query vector.
+            vector: The query vector. A sparse one is a `SparseVector`, or a dict of its fields.
             limit: The maximum number of matches.
             where: Maps payload fields to the required value, or to a list of allowed values. A
                 Qdrant `Filter` is passed through unchanged.
@@ -293,6 +293,11 @@ class QdrantStore(StagedStore):
             among: Restricts the search to these keys. Unlike `where`, it needs neither a payload
                 nor an index.
         """
+        if hasattr(vector, "model_dump") and not isinstance(vector, self._models.SparseVector):
+            raise ValueError(
+                f"nearest() needs a vector, got a {type(vector).__name__}; for other queries, "
+                "call store.client.query_points()"
+            )
         vector, where = snapshot((vector, where))
         if among is not None:
             return await in_thread(self._nearest_among, vector, limit, where, using, list(among))

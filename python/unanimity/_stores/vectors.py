@@ -153,6 +153,9 @@ def _plain(value: Any) -> Any:
     if isinstance(value, Mapping):
         return dict(value)
     kind = type(value).__name__
+    # Matched by name, so that Qdrant's client is not imported.
+    if kind == "SparseVector" and type(value).__module__.startswith("qdrant_client."):
+        return {"indices": value.indices, "values": value.values}
     raise ValueError(
         f"the value contains an object of type {kind}, which JSON cannot represent; use a string "
         "or a number"

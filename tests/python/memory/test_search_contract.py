@@ -18,7 +18,7 @@ import suite
 from client_stores import make_chroma, pgvector_cluster
 from memory_parts import Database
 from search_model import FILTERS, SUBJECTS, SearchModel, embed, random_item, random_text
-from unanimity import InvalidRequest, MemoryStore, PostgresStore, SqliteStore
+from unanimity import CoordinationService, InvalidRequest, MemoryStore, PostgresStore, SqliteStore
 from unanimity._memory.vectors import RESULTS_MAX
 from unanimity.contrib.langchain import LangChainStore
 from unanimity.contrib.langgraph import LangGraphStore
@@ -206,6 +206,23 @@ async def test_a_sparse_search_is_unaffected_by_unnormalized_dense_embeddings(tm
         before = ids(await memory.recall(query, limit=2))
         await memory.recall({"dense": [1.0, 0.0]}, limit=2)
         assert len(before) == 2 and ids(await memory.recall(query, limit=2)) == before
+
+
+@pytest.mark.long("clients")
+async def test_qdrant_accepts_the_sparse_vectors_of_its_client(tmp_path):
+    store = QdrantStore(":memory:", "facts", staging=str(tmp_path / "staging.db"))
+    models = store._models
+    sparse = {"words": models.SparseVectorParams()}
+    store.client.create_collection("facts", {}, sparse_vectors_config=sparse)
+    vector = models.SparseVector(indices=[1], values=[2.0])
+    async with CoordinationService({"facts": store}, journal="memory:") as service:
+        async with service.transaction() as tx:
+            tx.on(store).put("a", {"words": vector})
+        for among in (None, ["a"]):
+            [found] = await store.nearest(vector, using="words", among=among)
+            assert (found.key, found.score) == ("a", 4.0)
+        with pytest.raises(ValueError, match=r"client\.query_points"):
+            await store.nearest(models.FusionQuery(fusion="rrf"))
 
 
 async def test_langchain_agrees_with_the_model(memory, random):
