@@ -251,7 +251,9 @@ def _without_resumed(found: OpenWork, source: Source) -> list[Stuck]:
 
 
 def state_of(store: StoreState) -> str:
-    """Describe a store as paused or not responding."""
+    """Describe a store as paused, replaced or not responding."""
+    if store.remedy is not None:
+        return "was replaced"
     return "is paused" if store.is_paused else "is not responding"
 
 

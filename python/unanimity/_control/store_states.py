@@ -1,4 +1,4 @@
-"""Finds the stores that receive no work because they are paused or not responding.
+"""Finds the stores that receive no work because they are paused, replaced or not responding.
 
 Only a running service knows this, and only for its own process. Invariant: a service that does not
 respond quickly is skipped.
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from .._base.outages import replaced_store
 from .._base.shell import command
 from .._base.times import utc_time_or_none
 from .._base.workflow_names import workflows_in
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class StoreState:
-    """A store that is paused or not responding."""
+    """A store that is paused, replaced or not responding."""
 
     store: str
     is_paused: bool
@@ -30,10 +31,14 @@ class StoreState:
     by: str | None
     """The user who paused it."""
     why: str
+    remedy: str | None = None
+    """What to do, if it is not the store that an open coordination began with."""
 
     @property
     def what(self) -> str:
         """A description of the state, without the reason."""
+        if self.remedy is not None:
+            return f"store '{self.store}' was replaced"
         since = "" if self.since is None else f" since {self.since:%Y-%m-%d %H:%M:%SZ}"
         if not self.is_paused:
             return f"store '{self.store}' is not responding{since}"
@@ -44,7 +49,10 @@ class StoreState:
         """The recommended action."""
         if self.is_paused:
             return f"run `{command('resume', self.store)}` to resume it"
-        return "make the store available again; the service then continues automatically"
+        return (
+            self.remedy
+            or "make the store available again; the service then continues automatically"
+        )
 
     def __str__(self) -> str:
         return f"{self.what}: {self.why}; {self.next_step}"
@@ -61,18 +69,23 @@ def states_of(services: Mapping[str, Service]) -> States:
     them.
     """
     found: dict[tuple[str, str], StoreState] = {}
-    first: dict[tuple[str, bool], StoreState] = {}
+    first: dict[tuple[str, bool, str | None], StoreState] = {}
     for owner, service in services.items():
         try:
             rows = service.stores()
         except UnanimityError:
             continue
-        for state in filter(None, map(_state_of, rows)):
+        # A store's own pause or outage takes precedence over what other rows say about it.
+        for state in sorted(filter(None, map(_state_of, rows)), key=lambda it: it.remedy is None):
             found[owner, state.store] = state
-            known = first.setdefault((state.store, state.is_paused), state)
+            known = first.setdefault(_kind_of(state), state)
             if state.since is not None and (known.since is None or state.since < known.since):
-                first[state.store, state.is_paused] = state
-    return {key: first[state.store, state.is_paused] for key, state in found.items()}
+                first[_kind_of(state)] = state
+    return {key: first[_kind_of(state)] for key, state in found.items()}
+
+
+def _kind_of(state: StoreState) -> tuple[str, bool, str | None]:
+    return state.store, state.is_paused, state.remedy
 
 
 def _state_of(row: dict[str, Any]) -> StoreState | None:
@@ -80,6 +93,10 @@ def _state_of(row: dict[str, Any]) -> StoreState | None:
     if row["paused"] is not None:
         since = utc_time_or_none(row["paused_at"])
         return StoreState(store, True, since, row["paused_by"], row["paused"])
+    if (replaced := replaced_store(row["away_because"] or "")) is not None:
+        why, _, remedy = row["away_because"].removeprefix(f"store '{replaced}'").partition("; ")
+        since = utc_time_or_none(row["away_since"])
+        return StoreState(replaced, False, since, None, f"it{why}", remedy)
     # One step that cannot reach its server says nothing about the other steps of its workflow.
     if row["away_since"] is not None and not workflows_in([store]):
         return StoreState(

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from .._base.outages import replaced_store
+
 _HOUR = 3_600.0
 _DAY = 86_400.0
 _SLOW_SHARE = 0.05
@@ -287,8 +289,12 @@ def _in_doubt(evidence: _RuleInput, is_firing: bool) -> Finding | None:
 def _undelivered(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     silent = evidence.reading.silent
     away = "; ".join(
-        f"store '{store}' is not responding: " + error.removeprefix(f"store '{store}': ")
-        for store, error in silent
+        dict.fromkeys(
+            error
+            if replaced_store(error)
+            else f"store '{store}' is not responding: " + error.removeprefix(f"store '{store}': ")
+            for store, error in silent
+        )
     )
     message = (
         f"decided, but not acknowledged by every store; {away or 'the service is retrying'}; run "

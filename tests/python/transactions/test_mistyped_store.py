@@ -187,6 +187,26 @@ async def test_an_open_saga_waits_for_the_class_that_it_began_with(
         assert (result.outcome.name, await store.get("7")) == ("ABORTED", None)
 
 
+@pytest.mark.parametrize("new", ["subclass", "mistyped"])
+async def test_stuck_names_the_store_that_was_replaced(new: str, tmp_path: Path) -> None:
+    address, journal = str(tmp_path / "invoices"), str(tmp_path / "journal.db")
+    die_in_child("files", address, journal, "transaction")
+    store = CLASSES[new](address) if new == "subclass" else CLASSES["files"](address + "s")
+    service = CoordinationService({"data": store, "mail": Mail()}, journal=journal)
+    await service.start()
+
+    async def is_explained() -> bool:
+        return any(it.store for it in await service.stuck(after_seconds=0))
+
+    try:
+        await until(is_explained)
+        [found] = await service.stuck(after_seconds=0)
+    finally:
+        await service.close(timeout=0)
+    assert found.store == "data" and "not responding" not in found.why
+    assert ("previous class" if new == "subclass" else "correct it") in found.next_step
+
+
 def test_a_custom_store_is_not_taken_for_a_subclass_by_an_attribute_name(tmp_path: Path) -> None:
     class Custom(Participant):
         _native = "a client of the application"
