@@ -137,7 +137,7 @@ def find_open_work(
     if only is None:
         stuck += _paused_queues(queues, after_seconds)
     listed = {one.coordination_id for one in stuck}
-    stalled = _stalled(reader, [it.name for it in queues if it.waiting], alive)
+    stalled = _stalled(reader, queues, alive)
     stuck += [
         it
         for it in stalled
@@ -219,8 +219,11 @@ def _run_row(reader: Reader, id: str) -> dict[str, Any]:
     return (reader.describe(id) or {}).get("run") or {}
 
 
-def _stalled(reader: Reader, busy: list[str], alive: Collection[str]) -> Iterator[Stuck]:
+def _stalled(
+    reader: Reader, known: Collection[QueueSummary], alive: Collection[str]
+) -> Iterator[Stuck]:
     """Yield the runs that wait for each other's slots, if the engine may fail none of them."""
+    busy = [it.name for it in known if it.waiting]
 
     def examine() -> list[tuple[list[str], list[str]]]:
         return slot_stalls(
@@ -231,15 +234,45 @@ def _stalled(reader: Reader, busy: list[str], alive: Collection[str]) -> Iterato
     # The reads are not a snapshot.
     for ids, queues in filter(suspected.__contains__, examine() if suspected else ()):
         cause = f"runs wait for each other's slots in the queue {' and '.join(queues)}"
-        step = (
-            "raise the queue's limit, or cancel a run that is not past its pivot; give children "
-            "and steps a queue or a key that their callers do not use"
-        )
-        for run in filter(None, (_run_row(reader, id) for id in ids)):
+        runs = list(filter(None, (_run_row(reader, id) for id in ids)))
+        ways = [way for it in known if it.name in queues for way in _ways_to_add_slots(it)]
+        step = ", or ".join(ways) or "raise the queue's limit"
+        if any(_is_behind_pivot(reader, run) for run in runs):
+            step += "; do not cancel these runs, because a run past its pivot would keep its slot"
+        else:
+            step += ", or cancel one of these runs"
+        step += "; give children and steps a queue or a key that their callers do not use"
+        for run in runs:
             since, why = utc_time(run["started_at"]), f"{len(ids)} {cause}"
             yield Stuck(
                 "waiting", run["id"], None, run["state"], since, why, step, cause, None, step
             )
+
+
+def _ways_to_add_slots(queue: QueueSummary) -> Iterator[str]:
+    """Yield the actions that raise the limits which a queue may have reached."""
+    limits = {}
+    if queue.max_running is not None and queue.running >= queue.max_running:
+        limits["max-running"] = str(queue.max_running + 1)
+    if queue.max_per_key is not None:
+        limits["max-per-key"] = str(queue.max_per_key + 1)
+    if limits:
+        override = command("queue override", queue.name, **limits)
+        yield f"run `{override}` (with a higher limit if the wait continues)"
+    if queue.max_per_process is not None:
+        yield f"start another worker for '{queue.name}' (max_per_process cannot be overridden)"
+
+
+def _is_behind_pivot(reader: Reader, run: dict[str, Any]) -> bool:
+    """Whether a run or one of its ancestors, which its failure would park, is past its pivot."""
+    # With reused ids, a run can seem to be its own ancestor.
+    seen = set()
+    while run and run["id"] not in seen:
+        if run.get("is_past_pivot"):
+            return True
+        seen.add(run["id"])
+        run = _run_row(reader, run["parent"]) if run["parent"] else {}
+    return False
 
 
 def _overdue_schedules(
@@ -435,9 +468,21 @@ def _classify(
             "it is waiting for a process with compatible code: "
             f"{last_error.removeprefix(NEEDS_CODE)}"
         )
+        cause = f"no running process has compatible code for {stores}"
+        if run is not None and run.get("is_stuck"):
+            abort = command("abort", record.coordination_id, reason="why")
+            step = (
+                f"start a version of your code that can continue the run, or end it without "
+                f"compensation: `{abort}`; cancelling has no effect after a pivot, and other runs "
+                "may be waiting for its slot in a queue"
+            )
+            return replace(
+                stuck("waiting", why, step, f"{cause} after its pivot"),
+                next_for_all=step.replace(abort, command("abort", "ID", reason="why")),
+            )
         other = "resolve the coordination" if run is None else "retry, cancel or abort the run"
         step = f"start a compatible version of your code, or {other}"
-        return stuck("waiting", why, step, f"no running process has compatible code for {stores}")
+        return stuck("waiting", why, step, cause)
     if driver is None:
         is_offered = record.owner == NOBODY
         why = "no process owns it" if is_offered else f"its process {record.owner} is dead"

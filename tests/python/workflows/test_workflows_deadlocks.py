@@ -1,11 +1,13 @@
 """Runs that wait for each other's slots get an error, or a warning if they may still continue."""
 
 import asyncio
+import shlex
 from datetime import datetime
 from functools import partial
 
 import pytest
 
+from cli_journals import run as run_command
 from unanimity import CoordinationService, DeadlockDetected, durable
 from waiting import until
 from workflow_journals import on_journal as on_journal
@@ -23,6 +25,11 @@ async def is_listed(service, queue, *ids):
     found = {it.coordination_id: it for it in await service.stuck(after_seconds=0)}
     for id in ids:
         assert f"each other's slots in the queue {queue}" in found[id].why
+
+
+async def advice_for(service, id):
+    found = await service.stuck(after_seconds=0)
+    return next((it.next_step for it in found if it.coordination_id == id), "")
 
 
 async def start_together(service, parent):
@@ -104,6 +111,8 @@ async def test_a_cycle_that_another_worker_would_end_is_reported(caplog, tmp_pat
         await until(lambda: "in the queue left and right (one, other)" in caplog.text, seconds=30)
         assert "another worker" in caplog.text and "DeadlockDetected" not in caplog.text
         await is_listed(service, "left and right", "one", "other")
+        advice = await advice_for(service, "one")
+        assert "start another worker" in advice and "queue override" not in advice
         await younger.cancel("make room")
         await older.result(30)
 
@@ -126,6 +135,7 @@ async def test_a_cycle_that_a_timer_or_a_message_may_end_is_reported(caplog, als
         older, younger = await start_together(service, parent)
         await until(lambda: "slots in the queue tenants (older, " in caplog.text, seconds=30)
         await is_listed(service, "tenants", "older", "younger")
+        assert "or cancel one of these runs" in await advice_for(service, "younger")
         await younger.cancel("make room")
         await older.result(30)
         assert not await service.stuck()
@@ -187,8 +197,43 @@ async def test_a_cycle_past_the_pivots_is_logged_and_ends_with_a_higher_limit(
         if who == "order":
             await until_suspended(service, "older", "younger")
         await is_listed(service, "tenants", "older", "younger")
+        assert "do not cancel" in await advice_for(service, "older")
     async with release(3)[1] as service:
         assert [await service.get_workflow(it.id).result(30) for it in runs] == ["labelled"] * 2
+
+
+@pytest.mark.parametrize("is_child_cancelled", [False, True])
+async def test_the_advice_for_a_cycle_past_the_pivots_ends_the_wait(tmp_path, is_child_cancelled):
+    queue, journal = durable.Queue("tenants", max_per_key=2, max_running=9), tmp_path / "journal.db"
+
+    @durable.step(pivot=True)
+    async def ship() -> None: ...
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def label(tenant: str) -> str:
+        return "labelled"
+
+    @durable.workflow(queue=queue, key="tenant")
+    async def parent(tenant: str) -> str:
+        await durable.receive("go")
+        await ship()
+        return await label.options(id=f"label of {durable.run_id()}")(tenant)
+
+    async with service_of(parent, label, journal=journal) as service:
+        older, younger = await start_together(service, parent)
+        await until(partial(advice_for, service, "label of younger"))
+        advice = await advice_for(service, "label of younger")
+        assert "`unanimity queue override tenants --max-per-key 3 --journal" in advice
+        assert "do not cancel" in advice
+        if is_child_cancelled:
+            await service.get_workflow("label of younger").cancel("make room")
+            await shows(younger, "parked")
+            advice = await advice_for(service, "younger")
+            assert "`unanimity abort younger" in advice and "slot" in advice
+        words = shlex.split(advice.split("`")[1])[1:]
+        done = await asyncio.to_thread(run_command, *words)
+        assert done.returncode == 0, done.stderr
+        assert await older.result(30) == "labelled"
 
 
 @pytest.mark.parametrize("outcome", ["commit", "abort"])
