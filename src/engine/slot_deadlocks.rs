@@ -63,8 +63,8 @@ pub(super) async fn run(this: Weak<Core>) {
             if *sightings.entry(stall.clone()).and_modify(|it| *it += 1).or_insert(1) == 2 {
                 let ends = "and no call is failed, because they are past their pivots, or a \
                     timer, a message or another worker process may still end that; if none \
-                    does, raise the queue's limit with `unanimity queue override`, or start another \
-                    worker if it is max_per_process; `unanimity stuck` names the limit";
+                    does, raise the queue's limit with `unanimity queue override`, or start \
+                    another worker if it is max_per_process; `unanimity stuck` names the limit";
                 warn(&stall, ends);
             }
         }
