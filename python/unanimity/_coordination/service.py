@@ -45,7 +45,7 @@ from .._runtime.bridge import bridge_for_running_loop
 from .._runtime.cleanup import run_to_completion
 from .._runtime.portions import taken
 from .._runtime.resource import AsyncResource
-from .._runtime.steps import is_in_attempt
+from .._runtime.steps import is_awaited_by_close, is_in_attempt
 from .._stores import IStorageStore
 from .._stores.in_use import register
 from .._stores.operations import FieldCheck
@@ -333,8 +333,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
 
     async def _ready(self) -> _engine.Coordinator:
         """Start the coordinator if necessary and return it. Checks the event loop and process."""
-        if self._closed and (self._hurried is None or not is_in_attempt()):
-            # A step that is being drained may still use the service.
+        # A step or a participant that is being drained may still use the service.
+        is_drained = is_awaited_by_close() or (self._hurried is not None and is_in_attempt())
+        if self._closed and not is_drained:
             raise ServiceClosed("the service is closed; create a new CoordinationService")
         if self._started is None:
             if self._endpoint is None:

@@ -21,6 +21,8 @@ __all__ = [
     "AbandonedStep",
     "CancellableSteps",
     "as_step",
+    "awaited_by_close",
+    "is_awaited_by_close",
     "is_in_attempt",
     "may_cancel",
     "waiting_for_thread",
@@ -163,6 +165,21 @@ def is_in_attempt() -> bool:
     """Whether the caller is a step of a workflow that has not ended."""
     step = CURRENT.get()
     return isinstance(step, RunningStep) and step.attempt is not None and not step.is_over
+
+
+_IS_AWAITED = ContextVar("unanimity_is_awaited_by_close", default=False)
+is_awaited_by_close = _IS_AWAITED.get
+"""Returns whether the caller is inside `awaited_by_close`."""
+
+
+@contextmanager
+def awaited_by_close() -> Iterator[None]:
+    """Let a participant use its service while that is closing, and waiting for the participant."""
+    token = _IS_AWAITED.set(True)
+    try:
+        yield
+    finally:
+        _IS_AWAITED.reset(token)
 
 
 def may_cancel(context: Context, task: asyncio.Task[Any]) -> bool:

@@ -1,4 +1,8 @@
-"""The workflow operations that take effect when a transaction commits: starts and messages."""
+"""The workflow operations that take effect when a transaction commits: starts and messages.
+
+Invariant: prepare rejects everything that the engine would reject after the commit, because the
+delivery would then be repeated forever.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import NAME_MAX, checked_text
 from .._base.workflow_names import INBOX_STORE
-from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW
+from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, check_request
 from .._exceptions import InvalidRequest
+from .._runtime.steps import awaited_by_close
 from .._stores import (
     AbortResult,
     CommitResult,
@@ -19,15 +24,16 @@ from .._stores import (
     PrepareRequest,
     PrepareResult,
 )
+from .._types import CoordinationRequest, CoordinationType
 from .legacy_messages import forward
 from .texts import limited_text
-from .values import plain
+from .values import is_same, plain
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
     from .runtime import Workflows
 
-__all__ = ["Inbox", "checked_id", "operation_to_send", "operation_to_start"]
+__all__ = ["Inbox", "checked_id", "checked_new_id", "operation_to_send", "operation_to_start"]
 
 _ID_MAX = 100
 
@@ -43,22 +49,43 @@ class Inbox(IStorageStore):
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Deliver a message that is stored in the format of an earlier release."""
-        await forward(self._workflows, request.operation)
+        with awaited_by_close():
+            await forward(self._workflows, request.operation)
         return OperationResult(self.store_name, "SUCCESS")
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
-        """Check that every run and workflow is known."""
-        started = {it["run"] for it in request.operations if it["type"] == "start"}
-        for operation in request.operations:
-            if operation["type"] == "send" and operation["run"] in started:
-                continue
-            problem = await self._workflows.problem_of(operation)
-            if problem is not None:
-                return PrepareResult(self.store_name, "ABORT", problem)
+        """Check that every run can be started, and every message sent."""
+        with awaited_by_close():
+            problem = await self._problem_of(request.operations)
+        if problem is not None:
+            return PrepareResult(self.store_name, "ABORT", problem)
         return PrepareResult(self.store_name, "COMMIT")
+
+    async def _problem_of(self, operations: list[dict[str, Any]]) -> str | None:
+        starts = {it["run"]: it for it in operations if it["type"] == "start"}
+        for operation in operations:
+            start = starts.get(operation["run"])
+            if operation["type"] != "start":
+                if not _is_message(operation):
+                    return "a message needs a topic, a value and an id; use tx.send()"
+                if start is not None:
+                    continue
+            elif start is not operation and not _is_same_start(operation, starts[operation["run"]]):
+                return (
+                    f"the transaction starts the run '{operation['run']}' twice, with another "
+                    "workflow or other arguments; give each run a different id"
+                )
+            if (problem := await self._workflows.problem_of(operation)) is not None:
+                return problem
+        return None
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Apply the recorded operations. This is idempotent: the record determines all ids."""
+        with awaited_by_close():
+            await self._apply(transaction_id)
+        return CommitResult(self.store_name, "SUCCESS")
+
+    async def _apply(self, transaction_id: str) -> None:
         record = await self._workflows.internals.describe(transaction_id)
         operations = [] if record is None else record.operations
         own = [it for it in operations if it["store"] == self.store_name]
@@ -76,11 +103,19 @@ class Inbox(IStorageStore):
             key = (operation["workflow"], options.get("key", ""))
             await workflows.do_with_commit(operation, at + rivals[key])
             rivals[key] += 1
-        return CommitResult(self.store_name, "SUCCESS")
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Do nothing, because prepare has no effects."""
         return AbortResult(self.store_name, "SUCCESS")
+
+
+def _is_message(operation: dict[str, Any]) -> bool:
+    texts = operation.get("topic"), operation.get("message_id")
+    return "value" in operation and all(isinstance(it, str) for it in texts)
+
+
+def _is_same_start(one: dict[str, Any], other: dict[str, Any]) -> bool:
+    return one["workflow"] == other["workflow"] and is_same(one["arguments"], other["arguments"])
 
 
 def checked_id(run_id: str) -> str:
@@ -96,6 +131,19 @@ def checked_id(run_id: str) -> str:
     return text
 
 
+def checked_new_id(run_id: str) -> str:
+    """Validate the id of a run that the engine sees only after a transaction has committed."""
+    text, store = checked_id(run_id), Inbox.store_name
+    operations = [{"store": store, "type": "start"}]
+    try:
+        check_request(
+            CoordinationRequest(text, CoordinationType.TWO_PHASE_COMMIT, [store], operations)
+        )
+    except InvalidRequest as error:
+        raise InvalidRequest(str(error).replace("coordination_id", "id")) from None
+    return text
+
+
 def operation_to_start(
     workflow: WorkflowFunction[..., Any],
     args: tuple[Any, ...],
@@ -104,7 +152,7 @@ def operation_to_start(
 ) -> tuple[str, str, dict[str, Any]]:
     """Return the operation with which a transaction starts a run."""
     chosen, arguments = workflow.bind_start(args, kwargs, run_id)
-    run_id = checked_id(chosen or run_id)
+    run_id = checked_new_id(chosen or run_id)
     fields: dict[str, Any] = {
         "workflow": workflow.name,
         "run": run_id,

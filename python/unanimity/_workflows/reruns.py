@@ -30,7 +30,7 @@ from .._exceptions import InvalidRequest
 from .._views.model import Facts, Table, View
 from .._views.viewed import Viewed
 from .identity import id_of_rerun
-from .inbox import checked_id
+from .inbox import checked_new_id
 from .legacy import Describe, outcome_of
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ async def _inheritance(
 def _new_id(run: CoordinationRecord, id: str | None, from_step: str | None) -> str:
     if from_step is not None:
         checked_text(from_step, "from_step", NAME_MAX)
-    return id_of_rerun(run.coordination_id, _link_id(run)) if id is None else checked_id(id)
+    return id_of_rerun(run.coordination_id, _link_id(run)) if id is None else checked_new_id(id)
 
 
 def _was_rerun(run: CoordinationRecord, answer: dict[str, Any]) -> InvalidRequest:

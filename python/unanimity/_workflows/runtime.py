@@ -27,7 +27,10 @@ from .._engine import (
     REMOTE_ARGUMENTS,
     RERUN_KEY,
     RETRY_TOPIC,
+    check_request,
+    is_small,
     request_of_runs,
+    values_to_json,
 )
 from .._exceptions import ConfigError, InvalidRequest, UnanimityError
 from .._runtime.cleanup import run_to_completion
@@ -61,6 +64,8 @@ _logger = logger("unanimity.workflows")
 _CHECK_SECONDS, _CHECK_WAIT_SECONDS = 5.0, 1.0
 # How long cancelled steps may take to clean up before `close()` stops waiting for them.
 _CLEANUP_SECONDS = 1.0
+# A request with at most this many values, and bytes in a string, fits into every journal.
+_SMALL = (4_096, 1_024)
 SETTINGS: dict[str, float] = {}
 """Overrides the engine's delays for runs in new services. Only tests use this."""
 
@@ -69,6 +74,17 @@ SETTINGS: dict[str, float] = {}
 def _request_of_runs(name: str) -> tuple[CoordinationType, str, dict[str, Any], int, str]:
     kind, store, operation, timeout, consistency = request_of_runs(name)
     return CoordinationType(kind), store, operation, timeout, consistency
+
+
+def _start_in(
+    operation: dict[str, Any], at: int | None = None
+) -> tuple[str, dict[str, Any], str, dict[str, Any]]:
+    """Return the arguments of `Workflows.start` for the operation of a transaction."""
+    fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options", RERUN_KEY: "rerun"}
+    metadata = {key: operation[it] for key, it in fields.items() if it in operation}
+    if (at := operation.get("at", at)) is not None:
+        metadata[WORKFLOW_KEY] = at
+    return operation["workflow"], operation["arguments"], operation["run"], metadata
 
 
 class _AlwaysRunning:
@@ -240,18 +256,37 @@ class Workflows:
         if name not in self.known:
             # A service without workflows has not prepared the journal for runs.
             await is_older_release_running(self)
-        kind, store, operation, timeout, consistency = _request_of_runs(name)
-        operations = [{**operation, "arguments": arguments}]
-        metadata = {WORKFLOW_KEY: self.runs.time(), **metadata}
-        result = await self.submit(
-            CoordinationRequest(run_id, kind, [store], operations, timeout, consistency, metadata)
-        )
+        result = await self.submit(self._request(name, arguments, run_id, metadata))
         if result.outcome is Outcome.REFUSED or result.code == "journal.unconfirmed":
             self.internals.note_rejection(result)
             result.raise_for_state()
         if name not in self.known and result.outcome is Outcome.UNKNOWN:
             await self.warn_unless_served(name)
         return result
+
+    def _request(
+        self, name: str, arguments: dict[str, Any], run_id: str, metadata: dict[str, Any]
+    ) -> CoordinationRequest:
+        kind, store, operation, timeout, consistency = _request_of_runs(name)
+        body = [{**operation, "arguments": arguments}]
+        metadata = {WORKFLOW_KEY: self.runs.time(), **metadata}
+        return CoordinationRequest(run_id, kind, [store], body, timeout, consistency, metadata)
+
+    async def _check(self, request: CoordinationRequest) -> None:
+        """Raise `InvalidRequest` if the engine would never accept the request of a run."""
+        if await is_older_release_running(self):
+            # The engine accepts the options of a run only once that release has exited.
+            check_request(request)
+        else:
+            (await self.internals.ready()).explain(request)
+        parts = [*request.operations, request.metadata]
+        if not is_small(parts, *_SMALL):
+            size = sum(len(values_to_json(it, "the request").encode()) for it in parts)
+            if size > self.limits[0]:
+                raise InvalidRequest(
+                    f"its request exceeds the journal's limit of {self.limits[0] >> 20} MiB as "
+                    "JSON; store large content elsewhere and pass a reference to it"
+                )
 
     async def warn_unless_served(self, name: str) -> None:
         """Log a warning if no live process executes a workflow."""
@@ -430,6 +465,10 @@ class Workflows:
         name, run_id = operation["workflow"], operation["run"]
         if not self._can_start(name):
             return f"the workflow '{name}' is not registered with this service"
+        try:
+            await self._check(self._request(*_start_in(operation)))
+        except InvalidRequest as error:
+            return f"the run {run_id!r} cannot be started: {error}"
         if await self.internals.describe(run_id) is None:
             return None
         if "rerun" in operation:
@@ -446,14 +485,7 @@ class Workflows:
         """Start a run or send a message for a committed transaction. `at` is the start time."""
         if operation["type"] == "start":
             try:
-                fields = {LABELS_KEY: "labels", OPTIONS_KEY: "options", RERUN_KEY: "rerun"}
-                at = operation.get("at", at)
-                metadata = {key: operation[it] for key, it in fields.items() if it in operation}
-                if at is not None:
-                    metadata[WORKFLOW_KEY] = at
-                await self.start(
-                    operation["workflow"], operation["arguments"], operation["run"], metadata
-                )
+                await self.start(*_start_in(operation, at))
             except InvalidRequest as refusal:
                 if refusal.code != "request.conflict":
                     raise
@@ -462,13 +494,19 @@ class Workflows:
                 _logger.warning("a transaction could not start its workflow run: %s", refusal)
         else:
             run, topic, value = (operation[name] for name in ("run", "topic", "value"))
-            if not await self.deliver(run, topic, value, operation["message_id"]):
+            try:
+                if await self.deliver(run, topic, value, operation["message_id"]):
+                    return
                 # Also possible if the message was received, and the commit is being repeated.
-                _logger.warning(
-                    "the run %s had already finished when a transaction sent it the message '%s'",
-                    run,
-                    topic,
-                )
+                fate = "already finished"
+            except InvalidRequest as refusal:
+                if refusal.code != "request.not_found":
+                    raise
+                # The run existed at the time of the vote. Retrying cannot bring it back.
+                fate = "been removed"
+            _logger.warning(
+                "the run %s had %s when a transaction sent it the message '%s'", run, fate, topic
+            )
 
     # ---- the end ---------------------------------------------------------------------------------
 
