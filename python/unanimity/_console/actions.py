@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from .._base.formatting import plain
+from .._base.workflow_names import workflows_in
+from .._control.operating import check_override
 from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
 from .._types import CoordinationType, TransactionState
@@ -98,6 +100,11 @@ def pause(store: str) -> Markup:
         f"New coordinations that need {store} will be rejected with your reason until you resume "
         "the store or the service restarts."
     )
+    if workflows_in([store]):
+        explanation += (
+            " To hold back the workflow's runs through restarts and deployments, and reject none, "
+            "pause its queue on the Workflows page instead."
+        )
     return action(f"Pause {store}", explanation, "pause", store=store)
 
 
@@ -161,10 +168,7 @@ def for_queue(queue: QueueSummary) -> list[Markup]:
     name = queue.name
     pause = f"{name} starts nothing until you resume it. Work that has started continues."
     override = "Replaces the limits that you fill in, even after a deployment, until you clear it."
-    inputs = [
-        _field(it.replace("_", " ").capitalize(), it, inputmode="decimal", size="8")
-        for it in _LIMITS
-    ]
+    inputs = [_field(_label_of(it), it, inputmode="decimal", size="8") for it in _LIMITS]
     buttons = [
         action("Resume", f"{name} starts work again.", "resume-queue", "first", queue=name)
         if queue.is_paused
@@ -177,6 +181,10 @@ def for_queue(queue: QueueSummary) -> list[Markup]:
     return buttons
 
 
+def _label_of(limit: str) -> str:
+    return limit.replace("_", " ").capitalize()
+
+
 def limits_in(fields: Mapping[str, str]) -> dict[str, float]:
     """Return the limits that were entered in the form of an override."""
     limits = {}
@@ -186,7 +194,8 @@ def limits_in(fields: Mapping[str, str]) -> dict[str, float]:
                 limits[name] = kind(text)
             except ValueError:
                 what = "an integer" if kind is int else "a number"
-                raise InvalidRequest(f"{name} must be {what}, got {text!r}") from None
+                raise InvalidRequest(f"{_label_of(name)} must be {what}, got {text!r}") from None
+    check_override(fields["queue"], limits, _label_of)
     return limits
 
 
@@ -208,6 +217,8 @@ def count_runs(kind: str, filters: Mapping[str, str]) -> Markup:
     inputs = [_field(since, "since", type="datetime-local", step="1")]
     if kind == "rerun":
         inputs.append(_field("From step (optional)", "from_step"))
+        box = tag("input", type="checkbox", name="cancelled")
+        inputs.append(tag("label", "Only cancelled and aborted runs", box))
     words, fields = f"{kind.capitalize()} all…", {"bulk": kind, **filters}
     return action(words, explanation, "count-runs", "", instance_key="", inputs=inputs, **fields)
 

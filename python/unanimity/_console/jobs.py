@@ -122,13 +122,15 @@ class Jobs:
         workflow, state, label = (values.get(name, "") for name in FILTERS)
         since, now = parse_time("since", values.get("since", "")), datetime.now(timezone.utc)
         states = states_for(kind, state) if state else None
+        if values.get("cancelled"):
+            states = ["cancelled"]
         selection = Selection(workflow.strip() or None, states, label_in(label), since)
         # With `until`, a selection without any filter would be accepted.
         selection.filter_for(kind)
         selection = replace(selection, until=now)
         about: list[tuple[str, object]] = [
             ("workflow", selection.workflow),
-            ("state", ", ".join(selection.filter_for(kind)["wanted"])),
+            ("state", ", ".join(selection.states_for(kind))),
             *(("label", label), ("since", since and moment(since)), ("until", moment(now))),
             ("from step", from_step),
         ]

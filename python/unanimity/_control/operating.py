@@ -6,17 +6,20 @@ Invariant: arguments and results are plain data, so that service can be in anoth
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, cast
 
+from .._base.times import utc_time
 from .._coordination.internals import Internals
-from .._exceptions import InvalidRequest, InvalidUse
+from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._workflows import bulk
 from .._workflows.dispatchers import QueueChange, QueueSummary
 from .._workflows.listing import reject_dispatcher
 from .._workflows.queue_handle import QueueHandle
+from .._workflows.queues import Queue
 from .._workflows.reruns import PlannedStep, RerunPlan
 
 if TYPE_CHECKING:
@@ -30,6 +33,26 @@ InOwnService = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
 """Starts a service without stores and workflows, calls a function with it, and closes it."""
 
 _QUEUE_ACTIONS = ("pause", "resume", "override", "clear_override")
+LIMITS = ("max_running", "max_per_key", "max_starts", "per_seconds")
+"""The limits of a queue that can be overridden."""
+
+
+def check_override(name: str, limits: Mapping[str, Any], spell: Callable[[str], str]) -> None:
+    """Raise InvalidRequest for invalid limits. `spell` returns a tool's name for a limit."""
+    running, per_key, starts, seconds = map(spell, LIMITS)
+    if not limits:
+        raise InvalidRequest(f"an override needs {running}, {per_key}, or {starts} with {seconds}")
+    if ("max_starts" in limits) != ("per_seconds" in limits):
+        raise InvalidRequest(f"a rate limit needs both {starts} and {seconds}")
+    if limits.get("max_running") == 0:
+        raise InvalidRequest(f"{running} must be at least 1; to start nothing, pause the queue")
+    try:
+        Queue(name, **limits)
+    except ConfigError as error:
+        message = re.sub(f"^({'|'.join(LIMITS)})", lambda it: spell(it[0]), str(error))
+        raise InvalidRequest(
+            re.sub(", or None for no limit| or a timedelta", "", message)
+        ) from None
 
 
 async def _change_queue(
@@ -86,6 +109,19 @@ async def operate(
     """Perform one of the `OPERATIONS`. Raises InvalidUse if the service has no workflows."""
     workflows = cast("Workflows", Internals(service).required_workflows())
     return await OPERATIONS[kind](workflows, report, **arguments)
+
+
+async def _operate_before_closing(
+    service: ServiceCore, kind: str, arguments: Mapping[str, Any], report: Report
+) -> dict[str, Any]:
+    """Like `operate`, in a service that closes next, and may be the only one."""
+    workflows = cast("Workflows", Internals(service).required_workflows())
+    begun_at = utc_time(workflows.runs.time())
+    result = await operate(service, kind, arguments, report)
+    if result.get("action") == "cancel" and result["matched"] and not result["is_dry_run"]:
+        selection = bulk.Selection(**arguments["selection"])
+        result["note"] = await bulk.wait_for_queued(workflows, selection, begun_at)
+    return result
 
 
 def wording_of(kind: str, arguments: Mapping[str, Any]) -> str:
@@ -159,4 +195,4 @@ class Operator:
                 return service.work(kind, report, **arguments)
         if self.in_own_service is None:
             raise no_service()
-        return self.in_own_service(lambda service: operate(service, kind, arguments, report))
+        return self.in_own_service(lambda it: _operate_before_closing(it, kind, arguments, report))

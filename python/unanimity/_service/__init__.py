@@ -306,7 +306,8 @@ class CoordinationService(AuditedService, ICoordinationService):
         """Run the finished runs that match again, oldest first, like `WorkflowRun.rerun`.
 
         The arguments are those of `cancel_workflows`, but `since` and `until` apply to the time at
-        which a run finished. `state` is "failed" by default. A run that has a rerun is skipped.
+        which a run finished. `state` is "failed" by default. A run that has a rerun is skipped, and
+        so is one that was cancelled, replaced or aborted. The state "cancelled" selects those.
         """
         from .._workflows.bulk import Selection, rerun_all
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import checked_text
@@ -19,21 +20,37 @@ from .._base.formatting import count_of
 from .._base.times import utc_time
 from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest
+from .cancellations import has_cancellation, was_ended_on_purpose
 from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter
 from .reruns import find_link, finished_run, plan_of, rerun
 
 if TYPE_CHECKING:
     from .runtime import Workflows
 
-__all__ = ["STATES", "BulkResult", "Progress", "Selection", "cancel_all", "rerun_all", "retry_all"]
+__all__ = [
+    "STATES",
+    "BulkResult",
+    "Progress",
+    "Selection",
+    "cancel_all",
+    "rerun_all",
+    "retry_all",
+    "wait_for_queued",
+]
 
-STATES = {"cancel": OPEN_STATES, "retry": ("parked",), "rerun": ("failed", "completed")}
-"""The states of the runs that each action applies to."""
+STATES = {
+    "cancel": OPEN_STATES,
+    "retry": ("parked",),
+    "rerun": ("failed", "cancelled", "completed"),
+}
+"""The states of the runs that each action applies to. Lists show a cancelled run as failed."""
 _PAGE = 200
 # The runs that are changed concurrently, so that they share the journal's syncs.
 _CONCURRENCY = 32
 # How long an interrupted action waits for the changes that it has begun.
 _FINISH_SECONDS = 5.0
+# How long cancelled runs may take to leave their queues, and how often that is checked.
+_LEAVE_SECONDS, _POLL_SECONDS = 10.0, 0.05
 _ERRORS_MAX = 20
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -44,7 +61,8 @@ class BulkResult:
 
     `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
     retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
-    the reasons for the first 20 of those, by run id.
+    the reasons for the first 20 of those, by run id. `note` explains a result that might
+    mislead, such as that of a misspelled workflow name.
 
     Examples:
         >>> service = memory_service(workflows=[])
@@ -59,12 +77,14 @@ class BulkResult:
     skipped: int = 0
     failed: int = 0
     errors: dict[str, str] = field(default_factory=dict, hash=False)
+    note: str | None = None
 
     def __str__(self) -> str:
         done = {"cancel": "cancelled", "retry": "retried", "rerun": "rerun"}[self.action]
         parts = [f"{self.changed:,} {'would be ' * self.is_dry_run}{done}"]
         parts += [f"{n:,} {it}" for it in ("skipped", "failed") if (n := getattr(self, it))]
-        return f"{count_of(self.matched, 'run')} matched: {', '.join(parts)}"
+        note = "" if self.note is None else f"; {self.note}"
+        return f"{count_of(self.matched, 'run')} matched: {', '.join(parts)}{note}"
 
 
 Progress = Callable[[BulkResult], object]
@@ -82,10 +102,25 @@ class Selection:
     since: datetime | None = None
     until: datetime | None = None
 
+    def __post_init__(self) -> None:
+        if not (self.state is None or isinstance(self.state, str)):
+            # An iterator could be read only once.
+            object.__setattr__(self, "state", list(self.state))
+
+    def states_for(self, action: str) -> list[str]:
+        """Return the selected states, or else the action's default."""
+        allowed, given = STATES[action], self.state
+        if given is None:
+            return ["failed"] if action == "rerun" else list(allowed)
+        states = [given] if isinstance(given, str) else list(given)
+        if not states or any(it not in allowed for it in states):
+            raise InvalidRequest(
+                f"to {action} runs, state must be one of {', '.join(allowed)}, got {given!r}"
+            )
+        return states
+
     def filter_for(self, action: str) -> dict[str, Any]:
         """Validate the selection for an action."""
-        allowed = STATES[action]
-        default = ("failed",) if action == "rerun" else allowed
         for name in ("since", "until"):
             time = getattr(self, name)
             if time is not None and not (
@@ -95,19 +130,18 @@ class Selection:
                     f"{name} must be a datetime with a time zone, such as "
                     f"datetime.now(timezone.utc), got {time!r}"
                 )
+        if self.since and self.until and self.since > self.until:
+            raise InvalidRequest(
+                f"since ({self.since.isoformat()}) is later than until "
+                f"({self.until.isoformat()}), so no run can match"
+            )
         if self.state is None and not (self.workflow or self.labels or self.since or self.until):
             raise InvalidRequest(
                 f"{action}_workflows() needs a workflow, a state, labels or a time, so that it "
                 "does not apply to every run by mistake"
             )
-        chosen = run_filter(
-            self.workflow, default if self.state is None else self.state, self.labels
-        )
-        if not chosen["wanted"] or not set(chosen["wanted"]) <= set(allowed):
-            raise InvalidRequest(
-                f"to {action} runs, state must be one of {', '.join(allowed)}, got {self.state!r}"
-            )
-        return chosen
+        listed = ["failed" if it == "cancelled" else it for it in self.states_for(action)]
+        return run_filter(self.workflow, listed, self.labels)
 
     def includes(self, run: WorkflowSummary) -> bool:
         """Whether a run has finished in the range, or else was started in it."""
@@ -119,12 +153,28 @@ def _position(run: WorkflowSummary) -> tuple[int, str]:
     return (run.started_at - utc_time(0)) // _MICROSECOND, run.id
 
 
-async def _matching(
-    workflows: Workflows, selection: Selection, chosen: dict[str, Any]
-) -> AsyncIterator[WorkflowSummary]:
-    async for run in list_runs(workflows.service, chosen):
-        if selection.includes(run):
-            yield run
+async def _is_cancelled(workflows: Workflows, run: WorkflowSummary) -> bool:
+    record = await workflows.internals.describe(run.id) if run.state == "failed" else None
+    return record is not None and await was_ended_on_purpose(workflows.internals, record)
+
+
+async def _matches(
+    workflows: Workflows, selection: Selection, action: str, run: WorkflowSummary
+) -> bool:
+    if not selection.includes(run):
+        return False
+    return run.state in selection.states_for(action) or await _is_cancelled(workflows, run)
+
+
+async def _note_on_name(workflows: Workflows, selection: Selection) -> str | None:
+    """Point out a workflow name that no run in the journal has."""
+    if not isinstance(name := selection.workflow, str):
+        return None
+    chosen = {**run_filter(name, None, None), "limit": 1}
+    async with aclosing(list_runs(workflows.service, chosen)) as found:
+        if await anext(found, None) is not None:
+            return None
+    return f"the journal has no run of the workflow {name!r}"
 
 
 async def _apply(
@@ -139,11 +189,14 @@ async def _apply(
     # The positions of the newest and of the oldest run of each page.
     pages: list[list[tuple[int, str]]] = []
     matched = 0
-    async for run in _matching(workflows, selection, chosen):
+    async for run in list_runs(workflows.service, chosen):
+        if not await _matches(workflows, selection, result.action, run):
+            continue
         if matched % _PAGE == 0:
             pages.append([_position(run)] * 2)
         pages[-1][1], matched = _position(run), matched + 1
-    result = replace(result, matched=matched)
+    note = None if matched else await _note_on_name(workflows, selection)
+    result = replace(result, matched=matched, note=note)
     if progress is not None:
         progress(result)
     # Reruns keep their order. Cancelling the newest first lets no queued run take a freed slot.
@@ -154,7 +207,8 @@ async def _apply(
             async for run in found:
                 if _position(run) < oldest:
                     break
-                if _position(run) <= newest and selection.includes(run):
+                is_counted = _position(run) <= newest
+                if is_counted and await _matches(workflows, selection, result.action, run):
                     runs.append(run)
         result = await _apply_to(runs[::step], act, result)
         if progress is not None:
@@ -204,15 +258,43 @@ async def cancel_all(
     dry_run: bool,
     progress: Progress | None,
 ) -> BulkResult:
-    """Cancel the open runs of a selection."""
+    """Cancel the open runs of a selection that have no cancellation yet."""
     chosen, reason = selection.filter_for("cancel"), checked_text(reason, "reason")
 
     async def cancel(run: WorkflowSummary) -> bool:
+        if await has_cancellation(workflows.internals, run.id):
+            return False
         return dry_run or await workflows.cancel(run.id, reason)
 
     return await _apply(
         workflows, selection, chosen, BulkResult("cancel", dry_run, 0), cancel, progress
     )
+
+
+async def wait_for_queued(
+    workflows: Workflows, selection: Selection, begun_at: datetime
+) -> str | None:
+    """Wait for the queued runs of a cancellation to end. Returns a note if some remain.
+
+    Any open service ends such runs, but there may be no other one.
+    """
+    if "queued" not in selection.states_for("cancel"):
+        return None
+    chosen = run_filter(selection.workflow, "queued", selection.labels)
+    end = monotonic() + _LEAVE_SECONDS
+    while True:
+        remaining, is_late = 0, monotonic() >= end
+        async with aclosing(list_runs(workflows.service, chosen)) as found:
+            async for run in found:
+                remaining += run.started_at <= begun_at and selection.includes(run)
+                if remaining and not is_late:
+                    break
+        if not remaining:
+            return None
+        if is_late:
+            runs = count_of(remaining, "run is", "runs are")
+            return f"{runs} still queued, and will end when a service is running"
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def retry_all(
@@ -246,7 +328,7 @@ async def rerun_all(
         checked_text(from_step, "from_step")
     if not dry_run:
         await workflows.require_current_release("run runs again")
-    latest = 0
+    latest, has_cancelled = 0, "cancelled" in selection.states_for("rerun")
 
     async def rerun_one(summary: WorkflowSummary) -> bool:
         nonlocal latest
@@ -256,6 +338,9 @@ async def rerun_all(
         at = latest = max(latest + 1, workflows.runs.time())
         run = await finished_run(workflows, summary.id)
         if await find_link(workflows.internals.describe, run) is not None:
+            return False
+        is_unwanted = summary.state == "failed" and not has_cancelled
+        if is_unwanted and await was_ended_on_purpose(workflows.internals, run):
             return False
         if dry_run:
             await plan_of(workflows, run, None, from_step)

@@ -12,7 +12,7 @@ from functools import partial
 
 from .._base.formatting import count_of, plain
 from .._base.users import user_name
-from .._control.operating import Operator
+from .._control.operating import LIMITS, Operator, check_override
 from .._exceptions import InvalidRequest
 from .._workflows.bulk import BulkResult, Selection
 from .journal import parse_time
@@ -21,8 +21,6 @@ from .progress import Progress
 from .services import is_in_cluster, reader_in_cluster, services_of
 from .signature import signed_reason
 from .workflows import in_own_service, labels_of
-
-_LIMITS = ("max_running", "max_per_key", "max_starts", "per_seconds")
 
 
 def _operator(arguments: Namespace) -> Operator:
@@ -35,11 +33,16 @@ def _operator(arguments: Namespace) -> Operator:
 
 def queue_verb(arguments: Namespace) -> int:
     """Pause or resume a queue, or override its limits."""
-    limits = {name: it for name in _LIMITS if (it := getattr(arguments, name)) is not None}
+    limits = {name: it for name in LIMITS if (it := getattr(arguments, name)) is not None}
     if (arguments.what == "override") != bool(limits):
         options = "--max-running, --max-per-key, or --max-starts with --per-seconds"
         verb = "cannot be used with" if limits else "needs"
         raise UsageError(f"queue {arguments.what} {verb} {options}")
+    if limits:
+        try:
+            check_override(arguments.name, limits, lambda it: f"--{it.replace('_', '-')}")
+        except InvalidRequest as error:
+            raise UsageError(str(error)) from None
     action, reason = arguments.what.replace("-", "_"), arguments.reason or ""
     queue = _operator(arguments).change_queue(arguments.name, action, reason, user_name(), limits)
     if arguments.json:

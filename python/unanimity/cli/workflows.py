@@ -88,10 +88,17 @@ def list_dispatchers(arguments: Namespace) -> int:
 
 def labels_of(given: list[str] | None) -> dict[str, str]:
     """Parse the values of --label."""
+    labels: dict[str, str] = {}
     for label in given or ():
-        if "=" not in label:
+        name, has_value, value = label.partition("=")
+        if not has_value:
             raise UsageError(f"--label must have the form NAME=VALUE, got {label!r}")
-    return dict(label.split("=", 1) for label in given or ())
+        if labels.setdefault(name, value) != value:
+            raise UsageError(
+                f"--label gives {name!r} two values, but a run must have all of the labels; run "
+                "the command once for each value"
+            )
+    return labels
 
 
 def send_verb(arguments: Namespace) -> int:

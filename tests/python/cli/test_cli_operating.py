@@ -17,6 +17,7 @@ from bad_release import incident as incident
 from cli_journals import start, write_story
 from unanimity import CoordinationService
 from unanimity._base.users import user_name
+from unanimity._workflows import bulk
 from unanimity._workflows.runtime import Workflows
 from unanimity.cli import main
 from waiting import until
@@ -97,6 +98,35 @@ async def test_bulk_actions_change_only_the_runs_that_match(incident: Incident) 
         assert len(await ids_in(service, "queued")) == 2
 
 
+async def queue_runs(incident: Incident, *ids: str) -> None:
+    async with incident.worker() as service:
+        await service.get_queue("model").pause()
+        await incident.start(service, incident.ingest, "queued", *ids)
+
+
+@pytest.mark.long
+async def test_cancelled_runs_leave_their_queue_while_no_worker_is_running(tmp_path: Path) -> None:
+    incident = Incident(str(tmp_path / "journal.db"), None)
+    await queue_runs(incident, "a", "b")
+    assert "2 cancelled\n" in await command(incident, "cancel-all", "--workflow=ingest")
+    assert len(await command(incident, "list", "--runs", "--state=failed", "--json")) == 2
+    assert "0 rerun, 2 skipped" in await command(incident, "rerun-all", "--workflow=ingest")
+    assert "2 rerun" in await command(incident, "rerun-all", "--state=cancelled")
+
+
+async def test_a_cancellation_reports_the_runs_that_are_still_queued(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def not_yet_read(*_: Any) -> bool:
+        return True
+
+    incident = Incident(str(tmp_path / "journal.db"), None)
+    await queue_runs(incident, "a")
+    monkeypatch.setattr(Workflows, "cancel", not_yet_read)
+    monkeypatch.setattr(bulk, "_LEAVE_SECONDS", 0, raising=False)
+    assert "1 run is still queued" in await command(incident, "cancel-all", "--state=queued")
+
+
 @pytest.mark.long
 async def test_a_bulk_rerun_is_interrupted_and_repeated(incident: Incident) -> None:
     ids, words = [f"run-{it}" for it in range(250)], ("rerun-all", "--workflow", "ingest")
@@ -110,6 +140,7 @@ async def test_a_bulk_rerun_is_interrupted_and_repeated(incident: Incident) -> N
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=60)
         assert (process.returncode, out) == (130, "") and err.endswith("unanimity: interrupted\n")
+        assert "Traceback" not in err
 
     async with incident.without_worker():
         await asyncio.to_thread(interrupt)
@@ -170,6 +201,10 @@ async def test_a_command_takes_over_nothing_that_it_has_no_code_for(tmp_path: Pa
         ("retry-all --state failed", 2, "state must be one of parked"),
         ("rerun-all --since yesterday", 2, "--since must be a time"),
         ("rerun-all --label tenant", 2, "NAME=VALUE"),
+        ("cancel-all --label a=1 --label a=2", 2, "--label gives 'a' two values"),
+        ("rerun-all --since 2030-01-02 --until 2030-01-01", 2, "is later than until"),
+        ("queue override model --max-starts 3", 2, "both --max-starts and --per-seconds"),
+        ("queue override model --max-starts 3 --per-seconds 0.0001", 2, "--per-seconds of"),
         ("rerun a", 1, "there is no journal"),
     ],
 )

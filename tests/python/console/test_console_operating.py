@@ -77,7 +77,8 @@ async def test_a_queue_is_changed_with_a_name_and_a_reason(
         await tab.open("/workflows")
         assert f"paused by Ada: {MARKUP}" in await tab.press("Pause")
         assert "must be an integer" in await tab.press("Override", max_running="1.5")
-        assert "needs max_running" in await tab.press("Override")
+        assert "needs Max running, Max per key" in await tab.press("Override")
+        assert "both Max starts and Per seconds" in await tab.press("Override", max_starts="3")
         assert "max_running=2 by Ada" in await tab.press("Override", max_running="2")
         assert "paused by" not in await tab.press("Resume")
         assert "by Ada" not in await tab.press("Clear override")
@@ -117,7 +118,7 @@ async def test_a_bulk_action_applies_to_the_runs_that_were_counted(incident: Inc
         assert " all…" not in await tab.open("/workflows")
         assert "Cancel all" not in await tab.open("/workflows?state=failed")
         await tab.press("Rerun all", since="2100-01-01T00:00")
-        assert "0 runs matched" in await tab.finish() and "<button>" not in tab.page.body
+        assert "is later than until" in await tab.finish() and "<button>" not in tab.page.body
         await tab.open("/workflows?label=tenant%3Da%2520b")
         await tab.press("Rerun all")
         assert "2 would be rerun" in await tab.finish() and not await ids_in(service, "queued")
@@ -137,6 +138,16 @@ async def test_a_bulk_action_applies_to_the_runs_that_were_counted(incident: Inc
         await reach(service, "failed", *counted)
         assert "2 cancelled" in await tab.finish() and await ids_in(service, "queued") == {"later"}
         assert f"Adacancelled{MARKUP}" in await tab.open(f"/run?id={counted.pop()}")
+        await tab.open("/workflows?state=failed")
+        await tab.press("Rerun all", cancelled="on")
+        assert "2 runs matched: 2 would be rerun" in await tab.finish()
+
+
+async def test_the_overview_says_that_only_the_pause_of_a_queue_lasts(incident: Incident) -> None:
+    async with incident.worker() as service, tab_of(incident) as tab:
+        await incident.start(service, incident.ingest, "failed", "a", "b", "c")
+        text = await tab.open("/")
+        assert "Pause workflow ingest" in text and "pause its queue" in text
 
 
 async def test_a_bulk_action_shows_its_progress_and_can_be_stopped(

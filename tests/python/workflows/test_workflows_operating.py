@@ -205,6 +205,82 @@ async def test_an_interrupted_bulk_rerun_is_repeated_without_doing_anything_twic
         assert unknown.failed == 1 and "no step named" in str(unknown.errors)
 
 
+async def test_a_bulk_rerun_tells_failed_runs_from_those_that_were_ended_on_purpose():
+    queue = durable.Queue("orders", max_running=20)
+
+    @durable.workflow
+    async def child() -> None:
+        await durable.receive("go")
+
+    @durable.workflow(queue=queue)
+    async def order(kind: str) -> None:
+        if kind == "failed":
+            raise ValueError("cancelled: this is only a message")
+        try:
+            await (child.options(id="child")() if kind == "parent" else durable.receive("go"))
+        except asyncio.CancelledError:
+            if kind == "cleanup":
+                raise ValueError("the cleanup has failed") from None
+            raise
+
+    @durable.workflow(queue=queue, key="name", replace=True)
+    async def index(name: str) -> None:
+        await durable.receive("go")
+
+    async def reruns():
+        return {it for it in ended if (await service.get_workflow(it).describe()).rerun_as}
+
+    ended = {"failed", "cancelled", "cleanup", "aborted", "parent", "queued", "replaced"}
+    async with memory_service(workflows=[order, child, index]) as service:
+        await shows(await service.start_workflow(order, "failed", id="failed"), "failed")
+        for id in ("cancelled", "cleanup", "aborted"):
+            await shows(await service.start_workflow(order, id, id=id), "go")
+        await shows(await service.start_workflow(index, "a", id="replaced"), "go")
+        await service.start_workflow(index, "a")
+        await service.start_workflow(order, "parent", id="parent")
+
+        async def children():
+            return [it.id async for it in service.list_workflows(child)]
+
+        await until(children)
+        await service.get_queue("orders").pause()
+        await service.start_workflow(order, "queued", id="queued")
+        for id in ("cancelled", "cleanup", "queued", *await children()):
+            await service.get_workflow(id).cancel()
+        await service.abort_coordination("aborted", "a duplicate")
+        await asyncio.gather(
+            *(service.get_workflow(it).result(30) for it in ended), return_exceptions=True
+        )
+        assert str(await service.rerun_workflows(state="failed")) == (
+            "8 runs matched: 1 rerun, 7 skipped"
+        )
+        assert await reruns() == {"failed"}
+        both = await service.rerun_workflows(order, state=["failed", "cancelled"], dry_run=True)
+        assert str(both) == "6 runs matched: 5 would be rerun, 1 skipped"
+        await service.get_workflow("aborted").rerun()
+        cancelled = await service.rerun_workflows(order, state="cancelled")
+        assert str(cancelled) == "5 runs matched: 4 rerun, 1 skipped"
+        assert await reruns() == ended - {"replaced"}
+
+
+async def test_a_repeated_bulk_cancellation_skips_the_runs_that_are_cleaning_up():
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await durable.receive("go")
+        finally:
+            await durable.receive("cleaned")
+
+    async with memory_service(workflows=[order]) as service:
+        await shows(await service.start_workflow(order), "go")
+        assert str(await service.cancel_workflows(order)) == "1 run matched: 1 cancelled"
+        for dry_run in (True, False):
+            again = await service.cancel_workflows(order, dry_run=dry_run)
+            assert (again.changed, again.skipped) == (0, 1)
+        assert "no run of the workflow 'odrer'" in str(await service.cancel_workflows("odrer"))
+        assert str(await service.retry_workflows(order)) == "0 runs matched: 0 retried"
+
+
 async def test_a_bulk_retry_resumes_parked_runs():
     is_broken = True
 
