@@ -30,6 +30,9 @@ def _is_cancelled(history: RunHistory) -> bool:
 
 async def has_cancellation(internals: Internals, run_id: str) -> bool:
     """Whether an open run has been asked to end, even if it has not read the request yet."""
+    record = await internals.describe(run_id)
+    if record is not None and record.decision == "ABORT":
+        return True
     history = await _history(internals, run_id)
     return history.is_aborted or _is_cancelled(history)
 

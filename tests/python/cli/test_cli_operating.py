@@ -108,7 +108,9 @@ async def queue_runs(incident: Incident, *ids: str) -> None:
 async def test_cancelled_runs_leave_their_queue_while_no_worker_is_running(tmp_path: Path) -> None:
     incident = Incident(str(tmp_path / "journal.db"), None)
     await queue_runs(incident, "a", "b")
-    assert "2 cancelled\n" in await command(incident, "cancel-all", "--workflow=ingest")
+    await command(incident, "abort", "a", "--reason", "a duplicate")
+    result = await command(incident, "cancel-all", "--workflow=ingest", "--json")
+    assert (result["changed"], result["note"]) == (1, None)
     assert len(await command(incident, "list", "--runs", "--state=failed", "--json")) == 2
     assert "0 rerun, 2 skipped" in await command(incident, "rerun-all", "--workflow=ingest")
     assert "2 rerun" in await command(incident, "rerun-all", "--state=cancelled")
