@@ -189,7 +189,10 @@ pub(super) fn play(world: &mut World) {
             // The workers check the declared limits, so an override does not raise them.
             let lower = Change::Override(Limits { max_running: Some(1), ..Limits::default() });
             let changes = [Change::Pause, Change::Resume, lower, Change::ClearOverride];
-            control(world, network.pick(&[&jobs.runs, &jobs.steps]), network.pick(&changes));
+            let is_early = network.now() < Duration::from_secs(4);
+            for queue in [&jobs.runs, &jobs.steps] {
+                control(world, queue, if is_early { lower } else { network.pick(&changes) });
+            }
         }
         if every(3_000) {
             command(world, ScheduleCommand::Define(Arc::clone(&definition)));
