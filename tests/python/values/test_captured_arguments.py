@@ -79,7 +79,7 @@ EXEMPT = {
         LangChainStore\.(add_documents|delete|from_texts)|
         LangGraphCheckpointer\.(put|put_writes|prune|delete_for_runs)""",
     "its arguments only select what is read or removed": r"""
-        .*\.(nearest|history|list_workflows|compare|erase|related|a?query|a?get_\w+|a?list)|
+        .*\.(nearest|history|\w+_workflows|compare|erase|related|a?query|a?get_\w+|a?list)|
         (Falkor|Ladybug)Store\.fetch|ServiceReads\.read|.*similarity_search.*|
         .*\.(adelete\w*|aprune)""",
 }

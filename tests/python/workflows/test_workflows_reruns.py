@@ -615,19 +615,19 @@ async def test_a_changed_time_is_a_changed_argument():
 @pytest.mark.parametrize("is_transaction", [False, True])
 async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
     """With stable arguments the failed item is made up for. Otherwise the rerun may fail."""
-    paid, keys, is_down, users = [], set(), True, ["ann", "bob", "cy", "di"]
+    paid, keys, is_down, users = [], set(), True, [0, 1, 2, 3]
 
     @durable.step(max_retries=0, read_only=True)
-    async def fetch(user: str) -> None:
+    async def fetch(user: int) -> None:
         if is_down and user == bad:
             raise ValueError("it is broken")
 
-    async def pay_in(tx, user: str, extra) -> None:
-        tx.on("rows").put(user, 1)
+    async def pay_in(tx, user: int, extra) -> None:
+        tx.on("rows").put(str(user), 1)
         paid.append(user)
 
     @durable.step
-    async def pay_outside(user: str, extra) -> None:
+    async def pay_outside(user: int, extra) -> None:
         if durable.idempotency_key() not in keys:
             keys.add(durable.idempotency_key())
             paid.append(user)
@@ -638,7 +638,7 @@ async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
     async def batch(extra: str) -> None:
         done = []
 
-        async def one(user: str) -> bool:
+        async def one(user: int) -> bool:
             try:
                 await fetch(user)
             except ValueError:
@@ -658,7 +658,7 @@ async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
             raise RuntimeError("an item is broken")
 
     async with with_counter(batch) as service:
-        for extra, bad in product(["stable", "now", "id", "count", "fallback"], ["ann", "cy"]):
+        for extra, bad in product(["stable", "now", "id", "count", "fallback"], [0, 2]):
             is_down = True
             paid.clear()
             run = await failed(service, batch, extra, id=f"{extra} {bad}")

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::history::History;
 use super::branches::task_of;
-use super::loops::{Loop, scalars};
+use super::loops::{Loop, note_scalars};
 use super::plan::{Item, moments};
 use crate::model::history::Completion;
 use crate::model::rerun::Fate;
@@ -67,8 +67,8 @@ pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
     let is_handled = |it: &Item<'_>| !it.call.has_succeeded() && !it.is_fatal;
     let names: BTreeSet<_> =
         items.iter().filter(|it| is_handled(it)).map(|it| it.earlier.target.name.clone()).collect();
-    for item in items.iter_mut().filter(|_| !names.is_empty()) {
-        item.scalars = item.arguments(history).as_ref().map(scalars).unwrap_or_default();
+    if !names.is_empty() {
+        note_scalars(items, history);
     }
     let loops: BTreeMap<_, _> = names.iter().map(|it| (it.as_str(), Loop::of(it, items))).collect();
     let starts = moments(&*items, |it| it.made);

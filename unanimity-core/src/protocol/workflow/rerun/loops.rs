@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::super::history::History;
 use super::branches::task_of;
 use super::digest_of;
 use super::plan::Item;
@@ -36,6 +37,31 @@ fn parts(value: &Value) -> Vec<&Value> {
 pub(super) fn scalars(value: &Value) -> BTreeSet<Text> {
     let is_scalar = |it: &&Value| matches!(it, Value::Int(_) | Value::Text(_) | Value::Bytes(_));
     parts(value).into_iter().filter(is_scalar).map(digest_of).collect()
+}
+
+/// Gives each call the scalars of the arguments that are not the same in all calls with its name.
+pub(super) fn note_scalars(items: &mut [Item<'_>], history: &History) {
+    let fields = |item: &Item<'_>| match item.arguments(history) {
+        Some(Value::Map(fields)) => {
+            fields.iter().map(|(name, it)| (name.clone(), scalars(it))).collect()
+        }
+        other => vec![(Text::default(), other.as_ref().map(scalars).unwrap_or_default())],
+    };
+    let all: Vec<Vec<_>> = items.iter().map(fields).collect();
+    let (mut first, mut varying) = (BTreeMap::new(), BTreeSet::new());
+    for (item, fields) in items.iter().zip(&all) {
+        for (name, found) in fields {
+            let key = (&item.call.scheduled.target.name, name);
+            if *first.entry(key).or_insert(found) != found {
+                varying.insert(key);
+            }
+        }
+    }
+    for (item, fields) in items.iter_mut().zip(&all) {
+        let name = &item.call.scheduled.target.name;
+        let own = fields.iter().filter(|(field, _)| varying.contains(&(name, field)));
+        item.scalars = own.flat_map(|(_, it)| it.iter().cloned()).collect();
+    }
 }
 
 pub(super) fn has_time(value: &Value) -> bool {
@@ -111,7 +137,7 @@ impl Loop {
             let is_shared = |it: &Text| self.members.len() > 2 && self.users[it] == [failed, next];
             items[next].call.has_succeeded()
                 && items[next].made > items[failed].ended
-                && !items[failed].scalars.is_empty()
+                && !earlier.is_positional()
                 && (items[next].earlier.digest == earlier.digest
                     || items[failed].scalars.iter().any(is_shared))
         })

@@ -91,7 +91,8 @@ impl Workflow {
             found.map(|it| (*it, &heir.inheritance.calls[*it])).filter(is_unused).take(2).collect()
         };
         let is_same = |(_, it): &&(usize, &EarlierCall)| {
-            (is_scripted || !it.needs_script) && it.digest == digest
+            // Earlier releases recorded no fingerprints of closures.
+            (is_scripted || !it.needs_script) && (it.digest == digest || it.is_positional())
         };
         let here = unused(&heir.by_path, &new.path);
         let same = here

@@ -61,7 +61,7 @@ pub(super) struct Item<'a> {
     pub(super) is_fatal: bool,
     /// When the function received the event that has led to it.
     pub(super) cause: usize,
-    /// The scalars in its arguments, if the function has handled a failure.
+    /// The scalars in its varying arguments, if the function has handled a failure.
     pub(super) scalars: BTreeSet<Text>,
     /// The number of events that the function had received when it made the call.
     events: usize,
