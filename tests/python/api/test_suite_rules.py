@@ -74,7 +74,7 @@ _OTHER_NETWORK = re.compile(r"(?<![\d.])(?!127\.|0\.0\.0\.0)(?:\d{1,3}\.){3}\d{1
 _NEVER_CONNECTED = {
     *("test_config.py", "test_config_cli.py", "test_config_sources.py", "test_metrics_server.py"),
     *("test_containers_page.py", "test_operations_page.py", "test_service_pages.py"),
-    *("test_event_bus_rabbitmq.py",),
+    *("test_event_bus_rabbitmq.py", "test_masking_forms.py"),
 }
 
 
