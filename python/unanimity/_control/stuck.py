@@ -236,7 +236,7 @@ def _stalled(
         cause = f"runs wait for each other's slots in the queue {' and '.join(queues)}"
         runs = list(filter(None, (_run_row(reader, id) for id in ids)))
         ways = [way for it in known if it.name in queues for way in _ways_to_add_slots(it)]
-        step = ", or ".join(ways) or "raise the queue's limit"
+        step = ", and if that is not enough, ".join(ways) or "raise the queue's limit"
         if any(_is_behind_pivot(reader, run) for run in runs):
             step += "; do not cancel these runs, because a run past its pivot would keep its slot"
         else:
