@@ -170,7 +170,9 @@ async def _inheritance(
                 child = await internals.describe(child_id) or child
             children[child_id] = await _inheritance(workflows, child)
     error = (await outcome_of(internals.describe, run)).get("error")
-    quoted = "" if error is None else f"{run.error_message}\n{error.get('traceback')}"
+    # An error that was being handled when another was raised has not caused that one.
+    causes = str((error or {}).get("traceback")).rpartition("During handling of the above")[2]
+    quoted = "" if error is None else f"{run.error_message}\n{causes}"
     original = (run_id, started, run.metadata.get(RERUN_KEY))
     return plan_rerun(original, records, quoted, children, from_step)
 

@@ -434,12 +434,8 @@ async def test_a_further_call_of_a_step_in_effect_does_not_repeat_it(is_moved):
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
-        again = await run.rerun()
-        if is_moved:
-            with pytest.raises(durable.StepFailed, match="from_step='pay'"):
-                await again.result(30)
-        else:
-            assert await again.result(30) == "pay['price']#1"
+        with pytest.raises(durable.StepFailed, match="from_step" if is_moved else "added call"):
+            await (await run.rerun()).result(30)
 
 
 async def test_the_rerun_repeats_times_random_values_and_messages_but_not_expired_timeouts():
@@ -540,10 +536,15 @@ async def test_a_timeout_is_repeated_only_if_the_run_went_on_with_an_alternative
         except asyncio.TimeoutError:
             price = 1
             if not is_handled:
-                await count("rows", price)
+                await mark("failed")
                 raise
         await count("rows", price)
+        await mark("priced")
         await ship()
+
+    @durable.transaction
+    async def mark(tx, state: str) -> None:
+        tx.on("rows").put("state", state)
 
     async with with_counter(order) as service:
         run = await service.start_workflow(order)
@@ -552,7 +553,7 @@ async def test_a_timeout_is_repeated_only_if_the_run_went_on_with_an_alternative
         assert plan.to_run == (("ship",) if is_handled else ("quote",))
         world.fix()
         await (await run.rerun()).result(30)
-        assert await STORES["rows"].get("count") == (1 if is_handled else 11)
+        assert await STORES["rows"].get("count") == (1 if is_handled else 10)
 
 
 async def test_a_handled_error_stays_handled_if_a_later_call_raises_the_same():
@@ -636,12 +637,13 @@ async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
 
     @durable.workflow
     async def batch(extra: str) -> None:
-        done = []
+        done, errors = [], []
 
         async def one(user: int) -> bool:
             try:
                 await fetch(user)
-            except ValueError:
+            except ValueError as error:
+                errors.append(error)
                 if extra == "fallback":
                     await pay(user, "default")
                 return False
@@ -655,18 +657,52 @@ async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
         else:
             results = await durable.map(one, users, window=2 if shape == "window" else None)
         if not all(results):
-            raise RuntimeError("an item is broken")
+            raise errors[0] if bad else RuntimeError("an item is broken")
 
     async with with_counter(batch) as service:
-        for extra, bad in product(["stable", "now", "id", "count", "fallback"], [0, 2]):
+        for extra, bad in product(["stable", "now", "id", "count", "fallback"], [0, 1]):
             is_down = True
             paid.clear()
             run = await failed(service, batch, extra, id=f"{extra} {bad}")
             is_down = False
-            with suppress(durable.StepFailed, RuntimeError):
+            with suppress(durable.StepFailed, RuntimeError, ValueError):
                 await (await run.rerun()).result(30)
             assert max(Counter(paid).values()) == 1, (extra, bad)
             assert sorted(paid) == users or extra != "stable"
+
+
+@pytest.mark.parametrize("end", ["error in the block", "longer message", "lost response"])
+async def test_a_call_does_not_take_effect_beside_its_fallback(end):
+    is_down, paid = True, set()
+
+    @durable.step(max_retries=0)
+    async def card() -> None:
+        if is_down:
+            raise ValueError("broken")
+        paid.add("card")
+
+    @durable.step(max_retries=0)
+    async def wallet() -> None:
+        paid.add("wallet")
+        if is_down and end == "lost response":
+            raise ValueError("the connection is broken")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await card()
+        except ValueError:
+            await wallet()
+            if is_down and end == "error in the block":
+                raise LookupError("a broken key")  # noqa: B904
+        if is_down:
+            raise ValueError("broken, too")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        is_down = False
+        await (await run.rerun()).result(30)
+    assert paid == {"wallet"}
 
 
 async def test_a_fallback_with_the_same_step_is_kept():

@@ -27,11 +27,18 @@ impl Item<'_> {
 pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) {
     let starts = moments(&*items, |it| it.made);
     let latest: BTreeMap<_, _> = items.iter().filter_map(|it| Some((it.error()?, it))).collect();
+    let last_calls: BTreeMap<_, _> = items.iter().map(|it| (it.name(), it)).collect();
+    let place = |it: &Item<'_>| (it.name().to_owned(), task_of(&it.earlier.path).to_owned());
+    let last_in_task: BTreeMap<_, _> = items.iter().map(|it| (place(it), it)).collect();
+    let is_quoted = |error: &&str| run_error.lines().any(|line| line.ends_with(error));
     let is_fatal = |item: &Item<'_>| {
-        // The function has survived an error if a later call could raise it again.
-        item.error().filter(|it| run_error.contains(it)).is_some_and(|error| {
-            let last = latest[error];
-            !moments([item], |it| it.ended).precedes((&last.earlier.path, last.made), &starts)
+        // The function has survived an error if it went on to the same step, or the same error.
+        item.error().filter(is_quoted).is_some_and(|error| {
+            let ended = moments([item], |it| it.ended);
+            let follows = |it: &Item<'_>| ended.precedes((&it.earlier.path, it.made), &starts);
+            ![latest[error], last_calls[item.name()], last_in_task[&place(item)]]
+                .into_iter()
+                .any(follows)
         })
     };
     let fatal: Vec<_> = items.iter().map(is_fatal).collect();
@@ -74,11 +81,23 @@ pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
     let starts = moments(&*items, |it| it.made);
     let effects = items.iter().enumerate().filter(|(_, it)| it.is_in_effect());
     let effects: Vec<_> = effects.filter(|(_, it)| !it.earlier.is_cleanup).collect();
+    let mut counts = BTreeMap::<_, usize>::new();
+    for item in &*items {
+        *counts.entry(item.name()).or_default() += 1;
+    }
+    // An alternative may have had its effect although it has failed.
+    let doubts = items.iter().filter(|it| {
+        it.earlier.fate == Fate::Repeated
+            && !it.earlier.target.is_read_only
+            && counts[it.name()] == 1
+    });
+    let causes_of_doubts: BTreeSet<_> = doubts.map(|it| it.cause).collect();
     let has_alternative = |index: usize| {
         let item = &items[index];
         let (calls, ended) = (&loops[item.name()], moments([item], |it| it.ended));
         let later = &effects[effects.partition_point(|(_, it)| it.made <= item.ended)..];
         calls.has_retried(index, items)
+            || causes_of_doubts.contains(&item.ended)
             || later.iter().any(|&(position, other)| {
                 !calls.separates(item, (position, other))
                     && ended.precedes((&other.earlier.path, other.made), &starts)

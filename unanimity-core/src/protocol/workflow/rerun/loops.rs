@@ -64,6 +64,19 @@ pub(super) fn note_scalars(items: &mut [Item<'_>], history: &History) {
     }
 }
 
+/// The digest of the strings in a value, without ids. It tells "failed" from "done", but stays the
+/// same if only a time, an id or a number changes.
+pub(super) fn wording(value: &Value) -> Text {
+    let all = parts(value);
+    let is_typed = |part: &Value| {
+        all.iter()
+            .any(|it| matches!(it, Value::Typed(it) if std::ptr::eq(&raw const it.value, part)))
+    };
+    let texts =
+        all.iter().filter(|it| matches!(it, Value::Text(_)) && !has_uuid(it) && !is_typed(it));
+    digest_of(&Value::List(texts.map(|it| (*it).clone()).collect()))
+}
+
 pub(super) fn has_time(value: &Value) -> bool {
     parts(value).iter().any(|it| matches!(it, Value::Typed(it) if it.name() == "datetime"))
 }

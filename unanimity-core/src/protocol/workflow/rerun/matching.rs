@@ -10,7 +10,7 @@ use super::super::Workflow;
 use super::super::boundary::NewCall;
 use super::branches::task_of;
 use super::digest_of;
-use super::loops::scalars;
+use super::loops::{scalars, wording};
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
 use crate::model::rerun::{EarlierCall, Fate, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -74,16 +74,27 @@ fn conflict(earlier: &EarlierCall) -> String {
     )
 }
 
+/// Why a call is not made after another call has been mistaken for it.
+fn displacement(earlier: &EarlierCall) -> String {
+    let (name, run) = (&earlier.target.name, &earlier.key.run);
+    format!(
+        "{name}() was not called, because an added call of {name}() has taken the position that \
+         this call had in the run '{run}', and has got its idempotency key; check whether the added \
+         call has had its effect, and add such calls after the existing ones"
+    )
+}
+
 impl Workflow {
     /// How a new call relates to the original, and its outcome if it needs no attempt.
     pub(in super::super) fn inherit(&self, new: &NewCall) -> Option<(Origin, Option<Completion>)> {
         let (heir, target) = (self.heir()?, &new.policy.target);
         let (digest, is_scripted) = (digest_of(&new.arguments), self.follows_script());
-        // A new call with other arguments may have come first. The result is still this call's.
+        // A call with other arguments may have come first, and have taken the key.
         let is_unused = |(position, earlier): &(usize, &EarlierCall)| {
             let user = self.history.by_origin.get(position);
             let origin = user.and_then(|it| self.history.calls.get(it)?.scheduled.origin.as_ref());
-            let is_own = earlier.fate == Fate::Reused && earlier.digest == digest;
+            let has_key = matches!(earlier.fate, Fate::Reused | Fate::Repeated);
+            let is_own = has_key && earlier.digest == digest && !earlier.is_positional();
             earlier.target.kind == target.kind && origin.is_none_or(|it| it.is_changed && is_own)
         };
         let unused = |index: &'_ Index, key: &str| -> Vec<(usize, &EarlierCall)> {
@@ -104,7 +115,11 @@ impl Workflow {
             Some(same) => (false, same),
             None => {
                 let tasks = [task_of(&new.path), ""].into_iter();
-                let marks = (!heir.by_mark.is_empty()).then(|| scalars(&new.arguments));
+                let marks = (!heir.by_mark.is_empty()).then(|| {
+                    let mut marks = scalars(&new.arguments);
+                    marks.insert(wording(&new.arguments));
+                    marks
+                });
                 let mut near = (marks.iter().flatten().flat_map(|it| unused(&heir.by_mark, it)))
                     .chain(here.into_iter().filter(|(_, it)| it.marks.is_empty()))
                     .chain(tasks.flat_map(|it| unused(&heir.by_task, it)));
@@ -113,8 +128,10 @@ impl Workflow {
         };
         // In another position, it may be a further call, which must not get this key.
         let is_unclear = earlier.fate == Fate::Reused && earlier.path != new.path;
-        if is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
-            let stopped = Completion::Stopped { message: conflict(earlier), cause: None };
+        let is_taken = self.history.by_origin.contains_key(&index);
+        if is_taken || is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
+            let message = if is_taken { displacement(earlier) } else { conflict(earlier) };
+            let stopped = Completion::Stopped { message, cause: None };
             return Some((Origin { is_reused: true, ..Origin::default() }, Some(stopped)));
         }
         let completion = earlier.completion.clone().filter(|_| !is_changed);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::super::history::{Call, History};
 use super::branches::{Earliest, task_of};
-use super::loops::{has_time, has_uuid};
+use super::loops::{has_time, has_uuid, wording};
 use super::{digest_of, failures};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
@@ -141,7 +141,7 @@ pub fn plan(
     if let Some(name) = from_step {
         choose(name, &mut items, &mut unused)?;
     }
-    spread(&mut items, from_step);
+    spread(&mut items, &history, from_step);
     let mut plan = Inheritance {
         of: id.clone(),
         arguments: history.generation.as_ref().map(|it| it.arguments.clone()),
@@ -397,7 +397,7 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
 }
 
 /// Applies the consequences of the calls that run again to the others.
-fn spread(items: &mut [Item<'_>], from_step: Option<&str>) {
+fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let is_source =
         |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
     let stale = dependents(items, is_source);
@@ -412,7 +412,12 @@ fn spread(items: &mut [Item<'_>], from_step: Option<&str>) {
         }
         // The function may now take another path, with other calls in these positions.
         let is_reaction = item.earlier.is_cleanup || overruled.contains(&item.cause);
-        if (is_reaction || after_failure[index] && !has_effect) && item.earlier.child.is_none() {
+        if item.earlier.child.is_some() {
+            continue;
+        }
+        if is_reaction && has_effect {
+            item.earlier.marks.extend(item.arguments(history).as_ref().map(wording));
+        } else if (is_reaction || after_failure[index]) && !has_effect {
             item.earlier.if_changed = IfChanged::Ignore;
         }
     }
@@ -489,10 +494,8 @@ fn write_script(
     for item in items {
         let is_scripted = is_scripted(item);
         let is_new = |it: Value| has_time(&it) || !plan.keeps_seed && has_uuid(&it);
-        item.earlier.may_differ = !is_scripted
-            && item.is_in_effect()
-            && !item.earlier.is_cleanup
-            && item.arguments(history).is_some_and(is_new);
+        item.earlier.may_differ =
+            !is_scripted && item.is_in_effect() && item.arguments(history).is_some_and(is_new);
         item.earlier.needs_script |= is_scripted && item.earlier.is_positional();
         if item.is_draft() && item.earlier.fate == Fate::Reused && !is_scripted {
             return Err("it has a draft that is still in effect, after a call that would run \
