@@ -705,6 +705,91 @@ async def test_a_call_does_not_take_effect_beside_its_fallback(end):
     assert paid == {"wallet"}
 
 
+@pytest.mark.parametrize("users", [["ann", "cy"], ["ann", "bob", "cy"]])
+async def test_the_work_after_a_collected_error_does_not_commit_twice(users):
+    world, booked = World(("fetch", "cy")), []
+    fetch = world.step("fetch", read_only=True)
+
+    @durable.transaction
+    async def book(tx, user: str, note: str) -> None:
+        tx.on("rows").put(user, note)
+        booked.append(user)
+
+    @durable.workflow
+    async def batch() -> None:
+        found = await asyncio.gather(*map(fetch, users), return_exceptions=True)
+        good = [user for user, it in zip(users, found, strict=True) if isinstance(it, str)]
+        for user in good:
+            await book(user, f"{len(good)} of {len(users)}")
+        if isinstance(found[-1], Exception):
+            raise found[-1]
+
+    async with with_counter(batch) as service:
+        run = await failed(service, batch)
+        world.fix()
+        with suppress(durable.StepFailed):
+            await (await run.rerun()).result(30)
+    assert max(Counter(booked).values()) == 1
+
+
+async def test_a_loop_is_completed_after_an_outage_of_its_second_step():
+    world = World("mail")
+    charge, mail = world.step("charge"), world.step("mail")
+
+    @durable.workflow
+    async def batch() -> None:
+        for user in ("ann", "bob", "cy"):
+            await charge(user)
+            with suppress(ValueError):
+                await mail(user)
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await service.start_workflow(batch)
+        await run.result(30)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["mail"] * 3
+
+
+async def test_a_fallback_in_a_loop_that_may_have_had_an_effect_is_repeated():
+    world = World("card", ("wallet", "bob"))
+    card, wallet = world.step("card"), world.step("wallet")
+
+    @durable.workflow
+    async def batch() -> None:
+        for user in ("ann", "bob"):
+            try:
+                await card(user)
+            except ValueError:
+                await wallet(user)
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["wallet"]
+
+
+async def test_a_rejection_in_a_rerun_keeps_a_key_that_is_in_doubt():
+    keys, errors = set(), [ValueError("broken"), Permanent("broken")]
+
+    @durable.step(max_retries=0)
+    async def charge() -> None:
+        keys.add(durable.idempotency_key())
+        if errors:
+            raise errors.pop(0)
+
+    @durable.workflow
+    async def order() -> None:
+        await charge()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await (await failed(service, order)).rerun()
+        await shows(run, "failed")
+        await (await run.rerun()).result(30)
+    assert len(keys) == 1
+
+
 async def test_a_fallback_with_the_same_step_is_kept():
     world = World(("ask", "first"), "ship")
     ask, ship = world.step("ask", read_only=True), world.step("ship")

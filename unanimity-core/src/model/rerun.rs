@@ -65,7 +65,7 @@ pub struct EarlierCall {
     pub target: Arc<Target>,
     /// The digest of the arguments.
     pub digest: Text,
-    /// In a loop or a cleanup: the digests of the values by which it is recognized if others change.
+    /// In a loop or a cleanup: the digests of the values that identify it if others change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub marks: Vec<Text>,
     /// The idempotency key.

@@ -14,7 +14,7 @@ pub(super) fn task_of(path: &str) -> &str {
 }
 
 /// A task, and the tasks that have created it. The last one is empty, and stands for the run.
-fn lineage(task: &str) -> impl Iterator<Item = &str> {
+pub(super) fn lineage(task: &str) -> impl Iterator<Item = &str> {
     successors(Some(task), |task| {
         (!task.is_empty()).then(|| task.rsplit_once('.').map_or("", |(parent, _)| parent))
     })

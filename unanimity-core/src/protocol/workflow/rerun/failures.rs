@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::history::History;
-use super::branches::task_of;
+use super::branches::{lineage, task_of};
 use super::loops::{Loop, note_scalars};
 use super::plan::{Item, moments};
 use crate::model::history::Completion;
@@ -55,15 +55,20 @@ pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) {
 /// Marks the calls with which the function has reacted to the end of the run: those that it made
 /// directly after a fatal failure or a cancellation, and the calls that those have led to.
 pub(super) fn mark_cleanup(items: &mut [Item<'_>], cancelled: Option<usize>) {
-    let fatal = items.iter().filter(|it| it.is_fatal).map(|it| it.ended);
-    let mut causes: BTreeSet<_> = fatal.chain(cancelled).collect();
-    let mut tasks = BTreeSet::new();
+    let task = |it: &Item<'_>| task_of(&it.earlier.path).to_owned();
+    let fatal = items.iter().filter(|it| it.is_fatal);
+    let mut causes: BTreeMap<_, _> = fatal.map(|it| (it.ended, task(it))).collect();
+    let (mut cleaning, mut begun) = (BTreeSet::new(), BTreeSet::new());
     for item in items {
-        let task = task_of(&item.call.scheduled.path);
-        if causes.contains(&item.cause) || tasks.contains(task) {
+        let own = task(item);
+        // A parallel branch may just be resumed by the same event.
+        let is_new = begun.insert(own.clone());
+        let is_caused =
+            causes.get(&item.cause).is_some_and(|it| is_new || lineage(it).any(|it| it == own));
+        if is_caused || cancelled == Some(item.cause) || cleaning.contains(&own) {
             item.earlier.is_cleanup = true;
-            causes.insert(item.ended);
-            tasks.insert(task);
+            causes.insert(item.ended, own.clone());
+            cleaning.insert(own);
         }
     }
 }
@@ -81,33 +86,34 @@ pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
     let starts = moments(&*items, |it| it.made);
     let effects = items.iter().enumerate().filter(|(_, it)| it.is_in_effect());
     let effects: Vec<_> = effects.filter(|(_, it)| !it.earlier.is_cleanup).collect();
-    let mut counts = BTreeMap::<_, usize>::new();
-    for item in &*items {
-        *counts.entry(item.name()).or_default() += 1;
-    }
+    let first: BTreeMap<_, _> = items.iter().rev().map(|it| (it.name(), it.made)).collect();
     // An alternative may have had its effect although it has failed.
-    let doubts = items.iter().filter(|it| {
-        it.earlier.fate == Fate::Repeated
-            && !it.earlier.target.is_read_only
-            && counts[it.name()] == 1
-    });
-    let causes_of_doubts: BTreeSet<_> = doubts.map(|it| it.cause).collect();
-    let has_alternative = |index: usize| {
+    let doubts = items
+        .iter()
+        .filter(|it| it.earlier.fate == Fate::Repeated && !it.earlier.target.is_read_only);
+    let doubts: BTreeMap<_, _> = doubts.map(|it| (it.cause, it.name())).collect();
+    // Whether the failure is kept, and if so, whether it has an alternative that lasts.
+    let judged = |index: usize| {
         let item = &items[index];
         let (calls, ended) = (&loops[item.name()], moments([item], |it| it.ended));
         let later = &effects[effects.partition_point(|(_, it)| it.made <= item.ended)..];
-        calls.has_retried(index, items)
-            || causes_of_doubts.contains(&item.ended)
-            || later.iter().any(|&(position, other)| {
-                !calls.separates(item, (position, other))
-                    && ended.precedes((&other.earlier.path, other.made), &starts)
-            })
+        let mut alternatives = later.iter().filter(|&&(position, other)| {
+            !calls.separates(item, (position, other))
+                && ended.precedes((&other.earlier.path, other.made), &starts)
+        });
+        // A step that was first called earlier begins the next item of a loop.
+        let is_in_doubt = doubts.get(&item.ended).is_some_and(|it| first[it] > first[item.name()]);
+        match alternatives.next() {
+            Some((_, it)) => Some((index, it.earlier.is_lasting)),
+            None => (is_in_doubt || calls.has_retried(index, items)).then_some((index, false)),
+        }
     };
     let failed = (0..items.len()).filter(|it| is_handled(&items[*it]));
     let failed =
         failed.filter(|it| matches!(items[*it].earlier.fate, Fate::Repeated | Fate::Rejected));
-    for index in failed.filter(|it| has_alternative(*it)).collect::<Vec<_>>() {
-        items[index].earlier.fate = Fate::Reused;
+    for (index, is_lasting) in failed.filter_map(judged).collect::<Vec<_>>() {
+        let earlier = &mut items[index].earlier;
+        (earlier.fate, earlier.is_lasting) = (Fate::Reused, earlier.is_lasting || is_lasting);
     }
     for (index, marks) in loops.into_values().flat_map(|it| it.marked) {
         items[index].earlier.marks.extend(marks);

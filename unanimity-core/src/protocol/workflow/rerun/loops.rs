@@ -1,9 +1,9 @@
 //! Tells the items of a loop apart by the values in their calls.
 //!
 //! After `fetch(item)` has failed, a later `store(...)` is either an alternative for that item, or
-//! belongs to another. It belongs to another if it shares values with exactly one successful
-//! `fetch`, and a second `store` does so with a different one. Those values are its marks, by which
-//! a rerun recognizes it even if its other arguments change. A single such call could be a fallback.
+//! belongs to another. It belongs to an item if it shares values with exactly one `fetch`, and a
+//! second `store` does so with a different one. Those values are its marks, by which a rerun
+//! recognizes it even if its other arguments change. A single such call could be a fallback.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,17 +64,11 @@ pub(super) fn note_scalars(items: &mut [Item<'_>], history: &History) {
     }
 }
 
-/// The digest of the strings in a value, without ids. It tells "failed" from "done", but stays the
-/// same if only a time, an id or a number changes.
+/// The digest of the strings in a value that have no digits. It tells "failed" from "done", but
+/// stays the same if only a time, an id or a number changes.
 pub(super) fn wording(value: &Value) -> Text {
-    let all = parts(value);
-    let is_typed = |part: &Value| {
-        all.iter()
-            .any(|it| matches!(it, Value::Typed(it) if std::ptr::eq(&raw const it.value, part)))
-    };
-    let texts =
-        all.iter().filter(|it| matches!(it, Value::Text(_)) && !has_uuid(it) && !is_typed(it));
-    digest_of(&Value::List(texts.map(|it| (*it).clone()).collect()))
+    let is_word = |it: &&Value| it.as_text().is_some_and(|it| !it.contains(char::is_numeric));
+    digest_of(&Value::List(parts(value).into_iter().filter(is_word).cloned().collect()))
 }
 
 pub(super) fn has_time(value: &Value) -> bool {
@@ -97,7 +91,7 @@ pub(super) struct Loop {
     /// For each scalar: the calls that have it in their arguments.
     users: BTreeMap<Text, Vec<usize>>,
     members: Vec<usize>,
-    /// The calls that belong to a successful item, each with its marks.
+    /// The calls that belong to one item, each with its marks.
     pub(super) marked: BTreeMap<usize, Vec<Text>>,
 }
 
@@ -115,8 +109,7 @@ impl Loop {
                 users.entry(scalar.clone()).or_default().push(member);
             }
             for scalar in item.scalars.union(&result) {
-                let source = Some(member).filter(|_| item.call.has_succeeded());
-                sources.entry(scalar.clone()).and_modify(|it| *it = None).or_insert(source);
+                sources.entry(scalar.clone()).and_modify(|it| *it = None).or_insert(Some(member));
             }
         }
         let (mut marked, mut owners) = (BTreeMap::new(), BTreeMap::<_, BTreeSet<_>>::new());

@@ -79,8 +79,8 @@ fn displacement(earlier: &EarlierCall) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
     format!(
         "{name}() was not called, because an added call of {name}() has taken the position that \
-         this call had in the run '{run}', and has got its idempotency key; check whether the added \
-         call has had its effect, and add such calls after the existing ones"
+         this call had in the run '{run}', and has got its idempotency key; check whether the \
+         added call has had its effect, and add such calls after the existing ones"
     )
 }
 

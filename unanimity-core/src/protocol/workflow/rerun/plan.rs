@@ -277,11 +277,14 @@ fn earlier_call(
     let is_undone =
         call.undone_by.and_then(|it| history.calls.get(&it)).is_some_and(Call::has_succeeded);
     let inherited_key = call.scheduled.origin.as_ref().and_then(|it| it.key.clone());
+    // A rejection says nothing about the attempts that earlier runs have made with the key.
     let fate = match &completion {
         _ if is_undone => Fate::Compensated,
         Completion::Returned(_) => Fate::Reused,
         _ if child.is_none() && call.has_child => return Err(missing()),
-        Completion::Raised { had_no_effect: true, .. } if !call.attempts.is_in_doubt => {
+        Completion::Raised { had_no_effect: true, .. }
+            if !call.attempts.is_in_doubt && inherited_key.is_none() =>
+        {
             Fate::Rejected
         }
         _ => Fate::Repeated,
@@ -378,19 +381,19 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
     }
     for call in chosen {
         let is_step = call.target.kind == CallKind::Step && !call.target.is_pivot;
-        if call.is_lasting && !is_step && call.fate == Fate::Reused {
+        let has_succeeded = matches!(call.completion, Some(Completion::Returned(_)));
+        if call.is_lasting && !is_step && call.fate == Fate::Reused && has_succeeded {
             return Err(format!(
                 "{name}() is still in effect, and never takes effect a second time; choose a later \
                  step, or start a new run"
             ));
         }
-        let has_succeeded = matches!(call.completion, Some(Completion::Returned(_)));
         if call.fate == Fate::Reused && has_succeeded {
             call.is_lasting = false;
             call.invalidate();
             call.fate = Fate::Chosen;
         } else if call.fate == Fate::Reused {
-            call.fate = Fate::Repeated;
+            (call.fate, call.is_lasting) = (Fate::Repeated, false);
         }
     }
     Ok(())
@@ -405,17 +408,23 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
         dependents(items, |it| !it.call.has_succeeded() && it.earlier.fate != Fate::Reused);
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
     let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
+    let is_reaction = |it: &Item<'_>| it.earlier.is_cleanup || overruled.contains(&it.cause);
+    let mut reactions = BTreeMap::<Text, usize>::new();
+    for item in items.iter().filter(|it| is_reaction(it)) {
+        *reactions.entry(item.earlier.target.name.clone()).or_default() += 1;
+    }
     for (index, item) in items.iter_mut().enumerate() {
         let has_effect = item.is_in_effect();
         if stale[index] {
             item.earlier.invalidate();
         }
         // The function may now take another path, with other calls in these positions.
-        let is_reaction = item.earlier.is_cleanup || overruled.contains(&item.cause);
+        let is_reaction = is_reaction(item);
         if item.earlier.child.is_some() {
             continue;
         }
-        if is_reaction && has_effect {
+        // Several calls of one step are the work on several items rather than a cleanup.
+        if is_reaction && has_effect && reactions[item.name()] == 1 {
             item.earlier.marks.extend(item.arguments(history).as_ref().map(wording));
         } else if (is_reaction || after_failure[index]) && !has_effect {
             item.earlier.if_changed = IfChanged::Ignore;
