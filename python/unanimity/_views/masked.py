@@ -45,10 +45,11 @@ def masked(value: Any, secrets: Collection[str] = ()) -> Any:
         # Headers are often pairs of a name and a value.
         if len(value) == 2 and is_secret_field(value[0]) and isinstance(value[1], (str, bytes)):
             return type(value)((value[0], MASK))
-        return type(value)(
-            MASK if is_secret_option(before) else _masked_word(it, secrets)
-            for before, it in pairwise([None, *value])
-        )
+        # A loop needs one frame for each level, so the deepest allowed value fits into the stack.
+        items = []
+        for before, it in pairwise([None, *value]):
+            items.append(MASK if is_secret_option(before) else _option(it) or masked(it, secrets))
+        return type(value)(items)
     return value
 
 
@@ -61,13 +62,13 @@ def _masked_credential(name: object, value: Any, secrets: Collection[str]) -> An
     return MASK if _is_set(value) else value
 
 
-def _masked_word(item: Any, secrets: Collection[str]) -> Any:
-    """Mask an item of a list, which may be a word of a command line."""
+def _option(item: Any) -> str | None:
+    """Return the masked form of a command line's word such as `--password=x`, or else None."""
     if type(item) is str and item.startswith("--"):
         option, _, joined = item.partition("=")
         if joined and is_secret_option(option):
             return f"{option}={MASK}"
-    return masked(item, secrets)
+    return None
 
 
 def _is_set(value: Any) -> bool:
