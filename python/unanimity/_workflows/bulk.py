@@ -20,6 +20,7 @@ from .._base.formatting import count_of
 from .._base.times import utc_time
 from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest
+from .._runtime.cleanup import run_to_completion
 from .cancellations import has_cancellation, was_ended_on_purpose
 from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter
 from .reruns import find_link, finished_run, plan_of, rerun
@@ -230,18 +231,21 @@ async def _apply_to(runs: list[WorkflowSummary], act: _Action, before: BulkResul
                 errors[run.id] = str(error)
 
     workers = [asyncio.ensure_future(work()) for _ in runs[:_CONCURRENCY]]
-    try:
-        for worker in asyncio.as_completed(workers):
-            await worker
-    except asyncio.CancelledError:
+
+    async def finish() -> None:
         # The caller may close the service next, and a repeat would then wait for recovery.
         remaining.clear()
         await asyncio.wait(workers, timeout=_FINISH_SECONDS)
-        raise
-    finally:
         for worker in workers:
             worker.cancel()
         await asyncio.gather(*workers, return_exceptions=True)
+
+    try:
+        for worker in asyncio.as_completed(workers):
+            await worker
+    except BaseException:
+        await run_to_completion(finish())
+        raise
     return replace(
         before,
         changed=before.changed + sum(changed),
