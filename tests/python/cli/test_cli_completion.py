@@ -55,7 +55,7 @@ def test_bash_offers_every_option_of_a_verb(verb: Verb, scripts: dict[str, str])
 def test_bash_offers_choices_states_and_files(scripts: dict[str, str], tmp_path: Path) -> None:
     bash = scripts["bash"]
     assert offered(bash, "unanimity list --state comm") == ["committing", "committed"]
-    assert offered(bash, "unanimity rerun-all --state ") == ["failed", "completed"]
+    assert offered(bash, "unanimity rerun-all --state ") == ["failed", "cancelled", "completed"]
     assert offered(bash, "unanimity raft st") == ["status"]
     assert offered(bash, "unanimity resolve ID com") == ["commit"]
     folder = str(tmp_path)

@@ -221,8 +221,8 @@ def test_no_module_has_a_property_whose_lock_a_fork_can_leave_taken() -> None:
     package = Path(unanimity.__file__).parent
     pattern = re.compile(r"functools(\.| import .*)cached_property")
     found = [path.name for path in package.rglob("*.py") if pattern.search(path.read_text("utf-8"))]
-    # objects.py only recognizes such properties in the classes of users.
-    assert sorted(found) == ["forks.py", "objects.py"]
+    # The other two only recognize such properties in the classes of users.
+    assert sorted(found) == ["_pydantic_ai_deps.py", "forks.py", "objects.py"]
 
 
 PLACES = """

@@ -22,7 +22,13 @@ import pytest
 from deadlines import EXPIRING
 from ledger import Ledger, request
 from suite import ROOT, SUPPORT
-from unanimity import CoordinationService, JournalError, Outcome, TransactionState
+from unanimity import (
+    CoordinationService,
+    JournalError,
+    Outcome,
+    TransactionAborted,
+    TransactionState,
+)
 from unanimity.stores import FileStore, MemoryStore
 from waiting import until
 
@@ -154,6 +160,34 @@ def test_an_abort_before_the_decision_wins(make_service: Make, ledgers: Ledgers)
 
     asyncio.run(scenario())
     assert ledgers["right"].staged == ledgers["right"].values == {}
+
+
+def test_an_abort_withdraws_a_request_that_waits_for_its_locks() -> None:
+    rows = MemoryStore("rows")
+
+    async def put(service: CoordinationService, due: asyncio.Event) -> None:
+        await due.wait()
+        async with service.transaction("t1") as tx:
+            tx.on(rows).put("a", 1)
+
+    async def is_waiting(service: CoordinationService) -> bool:
+        return len(await service.locks("rows/a")) == 2
+
+    async def scenario() -> None:
+        async with CoordinationService({"rows": rows}, journal="memory:") as service:
+            # The task must not inherit the lock.
+            waiting = asyncio.ensure_future(put(service, due := asyncio.Event()))
+            async with service.lock("rows/a"):
+                due.set()
+                await until(lambda: is_waiting(service))
+                assert await service.abort_coordination("t1", "not now") is True
+                with pytest.raises(TransactionAborted):
+                    await waiting
+            assert await service.describe("t1") is None
+            await put(service, due)
+            assert await rows.get("a") == 1
+
+    asyncio.run(scenario())
 
 
 def test_an_abort_after_the_decision_changes_nothing(make_service: Make, ledgers: Ledgers) -> None:

@@ -55,6 +55,7 @@ _MAY_END = {
 # Modules where several tasks await one operation, which must outlive a cancelled waiter.
 _SHARED_WAITS = {
     "_coordination/service.py",
+    "_events/relay.py",
     "_runtime/one_at_a_time.py",
     "_stores/http_app.py",
 }
