@@ -790,6 +790,26 @@ async def test_a_rejection_in_a_rerun_keeps_a_key_that_is_in_doubt():
     assert len(keys) == 1
 
 
+async def test_the_notice_of_a_success_does_not_get_the_key_of_the_failure():
+    world = World("ship")
+    ship, notify = world.step("ship"), world.step("notify")
+
+    @durable.workflow
+    async def order() -> None:
+        state = "failed"
+        try:
+            await ship()
+            state = "done"
+        finally:
+            await notify(f"order 7 {state}")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert len(set(world.keys["notify"])) == 2
+
+
 async def test_a_fallback_with_the_same_step_is_kept():
     world = World(("ask", "first"), "ship")
     ask, ship = world.step("ask", read_only=True), world.step("ship")

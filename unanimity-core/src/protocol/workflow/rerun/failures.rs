@@ -102,7 +102,8 @@ pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
                 && ended.precedes((&other.earlier.path, other.made), &starts)
         });
         // A step that was first called earlier begins the next item of a loop.
-        let is_in_doubt = doubts.get(&item.ended).is_some_and(|it| first[it] > first[item.name()]);
+        let is_later = |it: &&str| first[it] > first[item.name()] || calls.is_single();
+        let is_in_doubt = doubts.get(&item.ended).is_some_and(is_later);
         match alternatives.next() {
             Some((_, it)) => Some((index, it.earlier.is_lasting)),
             None => (is_in_doubt || calls.has_retried(index, items)).then_some((index, false)),

@@ -64,11 +64,12 @@ pub(super) fn note_scalars(items: &mut [Item<'_>], history: &History) {
     }
 }
 
-/// The digest of the strings in a value that have no digits. It tells "failed" from "done", but
-/// stays the same if only a time, an id or a number changes.
+/// The digest of the words in a value that have no digits. It tells "failed" from "done", but stays
+/// the same if only a time, an id or a number changes.
 pub(super) fn wording(value: &Value) -> Text {
-    let is_word = |it: &&Value| it.as_text().is_some_and(|it| !it.contains(char::is_numeric));
-    digest_of(&Value::List(parts(value).into_iter().filter(is_word).cloned().collect()))
+    let words = parts(value).into_iter().filter_map(Value::as_text).flat_map(str::split_whitespace);
+    let words = words.filter(|it| !it.contains(char::is_numeric));
+    digest_of(&words.collect::<Vec<_>>().join(" ").as_str().into())
 }
 
 pub(super) fn has_time(value: &Value) -> bool {
@@ -124,6 +125,10 @@ impl Loop {
         }
         marked.retain(|index, _| owners[items[*index].name()].len() > 1);
         Self { users, members, marked }
+    }
+
+    pub(super) fn is_single(&self) -> bool {
+        self.members.len() == 1
     }
 
     /// Whether a call is for another item than the failed one.
