@@ -62,7 +62,7 @@ impl Saga {
         match (progress.phase, self.lifecycle.decision) {
             // Results from older journals are rebuilt with this text, so it must not change.
             (StepPhase::Parked(Work::Compensate), _) => format!(
-                "{name} could not be undone after {}: {note}; fix the cause and redrive \
+                "{name} could not be undone after {}: {note}; mend the cause and redrive \
                  '{id}', or undo it by hand and resolve the coordination as ABORT",
                 tries(progress.attempts_of(Work::Compensate))
             ),

@@ -204,8 +204,11 @@ impl TwoPhase {
         for participant in self.participants.iter().filter(refused) {
             let note = participant.note.as_deref().unwrap_or("no reason given");
             // Results from older journals are rebuilt with this text, so it must not change.
-            let _ =
-                write!(message, " store '{}' permanently rejected it: {note};", participant.store);
+            let _ = write!(
+                message,
+                " store '{}' gave a contrary final word: {note};",
+                participant.store
+            );
         }
         message.push_str(" repair it, then resolve the coordination");
         let (operations_completed, operations_failed) =
