@@ -5,6 +5,8 @@ from __future__ import annotations
 from .._base.users import user_name
 from .._history.operators import signed
 
+__all__ = ["signed_reason", "user_name"]
+
 
 def signed_reason(reason: str | None) -> str:
     """Return the reason with the user's name and the time appended."""
