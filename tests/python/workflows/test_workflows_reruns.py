@@ -790,7 +790,8 @@ async def test_a_rejection_in_a_rerun_keeps_a_key_that_is_in_doubt():
     assert len(keys) == 1
 
 
-async def test_the_notice_of_a_success_does_not_get_the_key_of_the_failure():
+@pytest.mark.parametrize("is_flag", [False, True])
+async def test_the_notice_of_a_success_does_not_get_the_key_of_the_failure(is_flag):
     world = World("ship")
     ship, notify = world.step("ship"), world.step("notify")
 
@@ -801,13 +802,56 @@ async def test_the_notice_of_a_success_does_not_get_the_key_of_the_failure():
             await ship()
             state = "done"
         finally:
-            await notify(f"order 7 {state}")
+            await notify(state == "done" if is_flag else f"order 7 {state}")
 
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
         await (await run.rerun()).result(30)
     assert len(set(world.keys["notify"])) == 2
+
+
+async def test_a_cleanup_is_not_repeated_for_another_error():
+    errors, world = ["broken", "refused"], World()
+    credit = world.step("credit")
+
+    @durable.step(max_retries=0)
+    async def ship() -> None:
+        if errors:
+            raise ValueError(errors.pop(0))
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await ship()
+        except ValueError as error:
+            await credit(str(error))
+            raise
+
+    async with memory_service(workflows=[order]) as service:
+        run = await (await failed(service, order)).rerun()
+        await shows(run, "failed")
+        await (await run.rerun()).result(30)
+    assert world.calls == ["credit"]
+
+
+async def test_a_loop_that_had_enough_items_gets_no_further_one():
+    world = World(("pay", "b"), "mail")
+    pay, mail = world.step("pay"), world.step("mail")
+
+    @durable.workflow
+    async def order() -> None:
+        paid = []
+        for item in "abcd":
+            with suppress(ValueError):
+                paid += [await pay(item)] if len(paid) < 2 else []
+        await mail()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["mail"]
 
 
 async def test_a_fallback_with_the_same_step_is_kept():

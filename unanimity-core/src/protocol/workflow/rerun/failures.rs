@@ -92,13 +92,16 @@ pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
         .iter()
         .filter(|it| it.earlier.fate == Fate::Repeated && !it.earlier.target.is_read_only);
     let doubts: BTreeMap<_, _> = doubts.map(|it| (it.cause, it.name())).collect();
+    let fatal: BTreeSet<_> = items.iter().filter(|it| it.is_fatal).map(Item::name).collect();
     // Whether the failure is kept, and if so, whether it has an alternative that lasts.
     let judged = |index: usize| {
         let item = &items[index];
         let (calls, ended) = (&loops[item.name()], moments([item], |it| it.ended));
         let later = &effects[effects.partition_point(|(_, it)| it.made <= item.ended)..];
+        // If another step has ended the run, the loop was content with the items that it had.
+        let is_accepted = fatal.iter().any(|it| *it != item.name());
         let mut alternatives = later.iter().filter(|&&(position, other)| {
-            !calls.separates(item, (position, other))
+            (is_accepted || !calls.separates(item, (position, other)))
                 && ended.precedes((&other.earlier.path, other.made), &starts)
         });
         // A step that was first called earlier begins the next item of a loop.

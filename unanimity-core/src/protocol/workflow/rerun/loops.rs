@@ -14,6 +14,8 @@ use super::plan::Item;
 use crate::model::history::Completion;
 use crate::model::value::{Text, Value};
 
+/// The mark of a cleanup, and of every call that a rerun makes after a failure of its own.
+pub(super) const AFTER_FAILURE: &str = "after a failure";
 /// The number of parts of one value that are examined.
 const PARTS_MAX: usize = 256;
 
@@ -67,7 +69,11 @@ pub(super) fn note_scalars(items: &mut [Item<'_>], history: &History) {
 /// The digest of the words in a value that have no digits. It tells "failed" from "done", but stays
 /// the same if only a time, an id or a number changes.
 pub(super) fn wording(value: &Value) -> Text {
-    let words = parts(value).into_iter().filter_map(Value::as_text).flat_map(str::split_whitespace);
+    let texts = parts(value).into_iter().filter_map(|part| match part {
+        Value::Bool(flag) => Some(if *flag { "true" } else { "false" }),
+        other => other.as_text(),
+    });
+    let words = texts.flat_map(str::split_whitespace);
     let words = words.filter(|it| !it.contains(char::is_numeric));
     digest_of(&words.collect::<Vec<_>>().join(" ").as_str().into())
 }

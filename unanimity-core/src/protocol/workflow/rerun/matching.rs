@@ -10,7 +10,7 @@ use super::super::Workflow;
 use super::super::boundary::NewCall;
 use super::branches::task_of;
 use super::digest_of;
-use super::loops::{scalars, wording};
+use super::loops::{AFTER_FAILURE, scalars, wording};
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
 use crate::model::rerun::{EarlierCall, Fate, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -118,6 +118,12 @@ impl Workflow {
                 let marks = (!heir.by_mark.is_empty()).then(|| {
                     let mut marks = scalars(&new.arguments);
                     marks.insert(wording(&new.arguments));
+                    let mut own = self.history.calls.values().filter(|it| !it.is_reused());
+                    if !unused(&heir.by_mark, AFTER_FAILURE).is_empty()
+                        && own.any(|it| it.delivered_as.is_some() && !it.has_succeeded())
+                    {
+                        marks.insert(AFTER_FAILURE.into());
+                    }
                     marks
                 });
                 let mut near = (marks.iter().flatten().flat_map(|it| unused(&heir.by_mark, it)))

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::super::history::{Call, History};
 use super::branches::{Earliest, task_of};
-use super::loops::{has_time, has_uuid, wording};
+use super::loops::{AFTER_FAILURE, has_time, has_uuid, wording};
 use super::{digest_of, failures};
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
@@ -426,6 +426,9 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
         // Several calls of one step are the work on several items rather than a cleanup.
         if is_reaction && has_effect && reactions[item.name()] == 1 {
             item.earlier.marks.extend(item.arguments(history).as_ref().map(wording));
+            item.earlier.marks.push(AFTER_FAILURE.into());
+            // With this key, a provider would drop a report of the success.
+            item.earlier.if_changed = IfChanged::Fail;
         } else if (is_reaction || after_failure[index]) && !has_effect {
             item.earlier.if_changed = IfChanged::Ignore;
         }
