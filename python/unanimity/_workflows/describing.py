@@ -132,6 +132,8 @@ def _description(
     run = summary_of(record._run, alive, roster)
     later, outcome = history.arguments(), record.steps[0].result if record.steps else None
     inherited = record.metadata.get(RERUN_KEY)
+    # A child that a fix has added inherits only the calls that it must not repeat.
+    is_rerun = inherited and (run.parent is None or inherited["calls"] or inherited["seed"])
     later = inherited["arguments"] if later is None and inherited else later
     arguments = record.operations[0].get("arguments") if later is None else later
     secrets = secrets_in_value(arguments)
@@ -169,7 +171,7 @@ def _description(
             for name in list(streams)[:_STREAMS_MAX]
         },
         process=processes.get(record.owner, record.owner) if is_here else None,
-        rerun_of=inherited and inherited["of"],
+        rerun_of=inherited["of"] if is_rerun else None,
     )
 
 

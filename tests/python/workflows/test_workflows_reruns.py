@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
-from itertools import product
+from itertools import combinations, permutations, product
 
 import pytest
 
@@ -278,7 +278,8 @@ async def test_parallel_branches_keep_their_results():
 @pytest.mark.parametrize("window", [None, 3])
 async def test_a_map_repeats_only_its_failed_items(window):
     world = World(("embed", 2), ("embed", 7))
-    embed = world.step("embed")
+    # With a window, a change for a later item could be an alternative to a failed one.
+    embed = world.step("embed", read_only=window is not None)
 
     @durable.workflow
     async def index() -> list:
@@ -615,7 +616,7 @@ async def test_a_changed_time_is_a_changed_argument():
 @pytest.mark.parametrize("shape", ["loop", "gather", "window"])
 @pytest.mark.parametrize("is_transaction", [False, True])
 async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
-    """With stable arguments the failed item is made up for. Otherwise the rerun may fail."""
+    """A failed item is completed if it has its own branch. Otherwise the rerun may fail."""
     paid, keys, is_down, users = [], set(), True, [0, 1, 2, 3]
 
     @durable.step(max_retries=0, read_only=True)
@@ -668,7 +669,7 @@ async def test_no_item_of_a_batch_takes_effect_twice(shape, is_transaction):
             with suppress(durable.StepFailed, RuntimeError, ValueError):
                 await (await run.rerun()).result(30)
             assert max(Counter(paid).values()) == 1, (extra, bad)
-            assert sorted(paid) == users or extra != "stable"
+            assert sorted(paid) == users or (extra, shape) != ("stable", "gather")
 
 
 @pytest.mark.parametrize("end", ["error in the block", "longer message", "lost response"])
@@ -732,14 +733,13 @@ async def test_the_work_after_a_collected_error_does_not_commit_twice(users):
     assert max(Counter(booked).values()) == 1
 
 
-async def test_a_loop_is_completed_after_an_outage_of_its_second_step():
+async def test_a_loop_is_completed_after_an_outage_of_its_only_step():
     world = World("mail")
-    charge, mail = world.step("charge"), world.step("mail")
+    mail = world.step("mail")
 
     @durable.workflow
     async def batch() -> None:
         for user in ("ann", "bob", "cy"):
-            await charge(user)
             with suppress(ValueError):
                 await mail(user)
 
@@ -748,7 +748,115 @@ async def test_a_loop_is_completed_after_an_outage_of_its_second_step():
         await run.result(30)
         world.fix()
         await (await run.rerun()).result(30)
-    assert world.since_fix == ["mail"] * 3
+    assert world.since_fix == ["mail"] * 3 and len(set(world.keys["mail"])) == 3
+
+
+@pytest.mark.parametrize("shape", ["first two", "fallback", "checked"])
+@pytest.mark.parametrize("has_times", [False, True])
+async def test_reruns_add_no_effect_that_one_run_could_not_have(shape, has_times):
+    """For every set of failing calls, whose effects happen before their responses are lost."""
+    items, effects, broken = "abc", {}, set()
+
+    @durable.step(max_retries=0)
+    async def pay(account: str, at: object) -> None:
+        if account in broken and shape != "checked":
+            raise Permanent(f"{account} is broken")
+        effects[durable.idempotency_key()] = effects.get(durable.idempotency_key(), account)
+        if account in broken:
+            raise ValueError(f"{account} is broken")
+
+    @durable.step(max_retries=0, read_only=True)
+    async def check(item: str) -> None:
+        if item.upper() in broken:
+            raise ValueError(f"the check of {item} is broken")
+
+    @durable.workflow
+    async def batch() -> None:
+        paid = 0
+        for item in items:
+            at = durable.now() if has_times else None
+            try:
+                await check(item)
+                await pay(item, at)
+                paid += 1
+            except (ValueError, Permanent):
+                if shape == "fallback":
+                    await pay(f"wallet of {item}", at)
+            if shape == "first two" and paid == 2:
+                break
+
+    async with memory_service(workflows=[batch]) as service:
+        for failing in [*combinations("abcABC", 1), *combinations("abcABC", 2)]:
+            effects.clear()
+            broken.update(failing)
+            run = await service.start_workflow(batch)
+            await run.result(30)
+            for fixed in failing:
+                broken.remove(fixed)
+                run = await run.rerun()
+                with suppress(durable.StepFailed):
+                    await run.result(30)
+            paid = [it[-1] for it in effects.values()]
+            assert len(set(paid)) == len(paid) <= (2 if shape == "first two" else 3), failing
+
+
+async def test_a_handled_error_stays_handled_if_a_rerun_does_not_reach_its_alternative():
+    world, bugs = World("card"), ["after", "before"]
+    card, invoice = world.step("card"), world.step("invoice")
+    look = world.step("look", read_only=True)
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await card()
+        except ValueError:
+            if bugs == ["before"]:
+                await look()
+                raise LookupError("a broken key") from None
+            await invoice()
+        if bugs:
+            raise LookupError("a broken key")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        del bugs[0]
+        run = await run.rerun()
+        await shows(run, "failed")
+        bugs.clear()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["look"]
+
+
+@pytest.mark.parametrize(("before", "after"), list(permutations(["parent", "child", "other"], 2)))
+async def test_a_transaction_that_moves_to_another_workflow_does_not_commit_again(before, after):
+    world = World("ship")
+    ship = world.step("ship")
+
+    @durable.workflow
+    async def child() -> None:
+        await count("rows")
+
+    @durable.workflow
+    async def other() -> None:
+        await count("rows")
+
+    @durable.workflow
+    async def order() -> None:
+        places = {"parent": lambda: count("rows"), "child": child, "other": other}
+        await places[before if world.broken else after]()
+        await ship()
+
+    async with with_counter(order, child, other) as service:
+        run = await failed(service, order)
+        world.fix()
+        for _ in range(2):
+            run = await run.rerun()
+            with pytest.raises(durable.StepFailed, match="moved to another workflow"):
+                await run.result(30)
+        after = before
+        await (await run.rerun()).result(30)
+        assert await STORES["rows"].get("count") == 1
 
 
 async def test_a_fallback_in_a_loop_that_may_have_had_an_effect_is_repeated():

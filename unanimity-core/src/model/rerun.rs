@@ -37,6 +37,11 @@ pub enum Fate {
 }
 
 impl Fate {
+    /// Whether the call has the original's idempotency key if it is made.
+    pub fn keeps_key(self) -> bool {
+        matches!(self, Self::Reused | Self::Repeated)
+    }
+
     /// Whether what the original did from this call on no longer holds.
     pub fn is_fresh_start(self) -> bool {
         matches!(self, Self::Compensated | Self::Chosen | Self::Dependent)
@@ -44,7 +49,7 @@ impl Fate {
 }
 
 /// What happens if the function makes a call with other arguments than the original did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IfChanged {
     /// It is an unrelated call.
@@ -65,9 +70,10 @@ pub struct EarlierCall {
     pub target: Arc<Target>,
     /// The digest of the arguments.
     pub digest: Text,
-    /// In a loop or a cleanup: the digests of the values that identify it if others change.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub marks: Vec<Text>,
+    /// For a cleanup: the digest of the words in its arguments. Until something fails in the rerun,
+    /// a call with other words is unrelated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wording: Option<Text>,
     /// The idempotency key.
     pub key: Key,
     /// What happens if the function makes the same call.
@@ -95,6 +101,17 @@ pub struct EarlierCall {
     /// For a child: what it inherits if it runs again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub child: Option<Box<Inheritance>>,
+}
+
+/// A call that is in effect in another run of the same family.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ForeignCall {
+    /// What was called.
+    pub name: Text,
+    /// The digest of the arguments.
+    pub digest: Text,
+    /// The run that has made it.
+    pub run: CoordinationId,
 }
 
 /// An event that the original's function received.
@@ -139,6 +156,9 @@ pub struct Inheritance {
     pub keeps_seed: bool,
     /// The calls, except for compensations.
     pub calls: Vec<EarlierCall>,
+    /// For a child: the calls that its parent has skipped. A fix may have moved them here.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub elsewhere: Vec<ForeignCall>,
     /// The messages that the function receives again.
     pub messages: Vec<Arc<Message>>,
     /// The topics of the other messages, which may be responses to calls that run again.

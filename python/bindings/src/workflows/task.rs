@@ -8,7 +8,9 @@ use unanimity::participants::workflows::DrivenRun;
 use unanimity::protocol::workflow::{self, Purpose, TaskAnswer};
 
 use super::activation::policy_of;
-use super::values::{completion_of, delay_of, lossy, message_of, recordable, traceback_of};
+use super::values::{
+    completion_of, delay_of, json_error, lossy, message_of, recordable, traceback_of,
+};
 use super::worker::ReplyOnce;
 use crate::convert::from_value;
 
@@ -100,7 +102,8 @@ impl Task {
 
     /// For a child in a rerun: what it inherits.
     fn inheritance(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
-        self.task.inheritance.as_ref().map(|it| from_value(py, it)).transpose()
+        let value = self.task.inheritance.as_ref().map(|it| it.to_value());
+        value.map(|it| from_value(py, &it.map_err(json_error)?)).transpose()
     }
 
     #[getter]

@@ -23,9 +23,12 @@ use crate::protocol::replica::Coordination;
 use crate::protocol::workflow::{Call, Original, Task, children_of, plan};
 
 /// The request of a run, with what it inherits.
-pub(super) fn inheriting(mut parts: RequestParts, inheritance: Option<Value>) -> RequestParts {
+pub(super) fn inheriting(
+    mut parts: RequestParts,
+    inheritance: Option<&Inheritance>,
+) -> RequestParts {
     if let Value::Map(metadata) = &mut parts.metadata {
-        metadata.extend(inheritance.map(|it| (RERUN_KEY.into(), it)));
+        metadata.extend(inheritance.map(|it| (RERUN_KEY.into(), it.to_value().unwrap())));
     }
     parts
 }
@@ -71,7 +74,7 @@ impl Workflows {
         let program = self.program(original);
         self.register(&id, || program);
         let parts = request(&id, (0, EPOCH + self.network.now()), None);
-        let parts = inheriting(parts, Some(inheritance.to_value().unwrap()));
+        let parts = inheriting(parts, Some(&inheritance));
         let engine = process.coordinator.clone();
         let start = move || engine.coordinate(parts, None, Reply::new(drop));
         process.host.inbox.add(self.network.now(), start);

@@ -238,7 +238,7 @@ impl Worker {
                     workflows.network.count("children");
                     let began = (0, EPOCH + workflows.network.now());
                     let parts = request(&task.id, began, Some(&run.request.id));
-                    let parts = super::reruns::inheriting(parts, task.inheritance.clone());
+                    let parts = super::reruns::inheriting(parts, task.inheritance.as_deref());
                     let started = move |_| match workflows.row(&task.id) {
                         Some(_) => TaskAnswer::Pending,
                         None => TaskAnswer::Interrupted,

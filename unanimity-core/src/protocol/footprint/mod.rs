@@ -200,6 +200,7 @@ impl<'a> Footprint<'a> {
             arguments,
             seed,
             calls,
+            elsewhere,
             messages,
             dropped_topics,
             published,
@@ -210,6 +211,7 @@ impl<'a> Footprint<'a> {
             stores: _,
         } = inheritance;
         let runs = taken_ids.iter().chain([of]).chain(seed.iter().map(|it| &it.run));
+        let runs = runs.chain(elsewhere.iter().map(|it| &it.run));
         self.ids.extend(runs.map(CoordinationId::as_str));
         self.values.extend(arguments.iter().map(|it| ("", Cow::Borrowed(it))));
         self.texts.extend(dropped_topics.iter().map(|topic| &**topic));
@@ -231,7 +233,7 @@ impl<'a> Footprint<'a> {
             child,
             path: _,
             digest: _,
-            marks: _,
+            wording: _,
             is_cleanup: _,
             may_differ: _,
             fate: _,

@@ -26,6 +26,7 @@ use crate::model::history::{CallNumber, Completion, Entry, Key, Target};
 use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::queue::{QueueSpec, RunOptions};
 use crate::model::request::CoordinationRequest;
+use crate::model::rerun::Inheritance;
 use crate::model::run::{Message, MessageBody, RunLog};
 use crate::model::time::Timestamp;
 use crate::model::traceback::Traceback;
@@ -277,7 +278,7 @@ pub struct Task {
     /// In a rerun: the idempotency key, if it is that of the original's call.
     pub key: Option<Key>,
     /// In a rerun: what a child inherits, for its request.
-    pub inheritance: Option<Value>,
+    pub inheritance: Option<Box<Inheritance>>,
 }
 
 /// What a compensation needs to know about its call, besides the arguments.

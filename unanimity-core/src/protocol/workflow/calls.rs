@@ -350,7 +350,7 @@ impl Workflow {
             }
         }
         let values = &self.history.values;
-        task.inheritance = self.inheritance_of(scheduled).ok()?;
+        task.inheritance = self.inheritance_of(scheduled);
         let stored = || values.get(&original.scheduled.arguments).map(Arc::new);
         task.arguments = open.arguments.clone().or_else(stored)?;
         if open.is_compensation {

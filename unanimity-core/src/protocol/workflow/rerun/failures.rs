@@ -4,9 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::history::History;
 use super::branches::{lineage, task_of};
-use super::loops::{Loop, note_scalars};
 use super::plan::{Item, moments};
 use crate::model::history::Completion;
 use crate::model::rerun::Fate;
@@ -73,53 +71,41 @@ pub(super) fn mark_cleanup(items: &mut [Item<'_>], cancelled: Option<usize>) {
     }
 }
 
-/// Reuses the failures that the function has handled by changing something else. If such a call
-/// succeeded now, both it and its alternative would be in effect.
-pub(super) fn keep_handled(items: &mut [Item<'_>], history: &History) {
-    let is_handled = |it: &Item<'_>| !it.call.has_succeeded() && !it.is_fatal;
-    let names: BTreeSet<_> =
-        items.iter().filter(|it| is_handled(it)).map(|it| it.earlier.target.name.clone()).collect();
-    if !names.is_empty() {
-        note_scalars(items, history);
-    }
-    let loops: BTreeMap<_, _> = names.iter().map(|it| (it.as_str(), Loop::of(it, items))).collect();
+/// Reuses each failure after which the function has changed something. That change may be an
+/// alternative to the failed call, and the history cannot tell. If the call succeeded now, both
+/// would be in effect.
+pub(super) fn keep_handled(items: &mut [Item<'_>]) {
     let starts = moments(&*items, |it| it.made);
-    let effects = items.iter().enumerate().filter(|(_, it)| it.is_in_effect());
-    let effects: Vec<_> = effects.filter(|(_, it)| !it.earlier.is_cleanup).collect();
-    let first: BTreeMap<_, _> = items.iter().rev().map(|it| (it.name(), it.made)).collect();
-    // An alternative may have had its effect although it has failed.
-    let doubts = items
-        .iter()
-        .filter(|it| it.earlier.fate == Fate::Repeated && !it.earlier.target.is_read_only);
-    let doubts: BTreeMap<_, _> = doubts.map(|it| (it.cause, it.name())).collect();
-    let fatal: BTreeSet<_> = items.iter().filter(|it| it.is_fatal).map(Item::name).collect();
-    // Whether the failure is kept, and if so, whether it has an alternative that lasts.
-    let judged = |index: usize| {
-        let item = &items[index];
-        let (calls, ended) = (&loops[item.name()], moments([item], |it| it.ended));
-        let later = &effects[effects.partition_point(|(_, it)| it.made <= item.ended)..];
-        // If another step has ended the run, the loop was content with the items that it had.
-        let is_accepted = fatal.iter().any(|it| *it != item.name());
-        let mut alternatives = later.iter().filter(|&&(position, other)| {
-            (is_accepted || !calls.separates(item, (position, other)))
-                && ended.precedes((&other.earlier.path, other.made), &starts)
-        });
-        // A step that was first called earlier begins the next item of a loop.
-        let is_later = |it: &&str| first[it] > first[item.name()] || calls.is_single();
-        let is_in_doubt = doubts.get(&item.ended).is_some_and(is_later);
-        match alternatives.next() {
-            Some((_, it)) => Some((index, it.earlier.is_lasting)),
-            None => (is_in_doubt || calls.has_retried(index, items)).then_some((index, false)),
-        }
+    let chosen = |is_chosen: fn(&Item<'_>) -> bool| -> Vec<&Item<'_>> {
+        items.iter().filter(|it| is_chosen(it)).collect()
     };
-    let failed = (0..items.len()).filter(|it| is_handled(&items[*it]));
-    let failed =
-        failed.filter(|it| matches!(items[*it].earlier.fate, Fate::Repeated | Fate::Rejected));
-    for (index, is_lasting) in failed.filter_map(judged).collect::<Vec<_>>() {
-        let earlier = &mut items[index].earlier;
-        (earlier.fate, earlier.is_lasting) = (Fate::Reused, earlier.is_lasting || is_lasting);
-    }
-    for (index, marks) in loops.into_values().flat_map(|it| it.marked) {
-        items[index].earlier.marks.extend(marks);
+    let lasting = chosen(|it| it.is_in_effect() && it.earlier.is_lasting);
+    let others = chosen(|it| it.call.has_succeeded() || it.is_in_doubt());
+    // Whether the failure is kept, and if so, whether it has an alternative that lasts.
+    let judged = |failed: &Item<'_>| {
+        let ended = moments([failed], |it| it.ended);
+        let is_alternative = |it: &&Item<'_>| {
+            let is_same_step = it.name() == failed.name();
+            let is_retry = is_same_step
+                && it.call.has_succeeded()
+                && it.earlier.digest == failed.earlier.digest;
+            // Calls of one step that have all failed are all made again.
+            (it.is_in_effect() || is_retry || it.is_in_doubt() && !is_same_step)
+                && (!it.earlier.is_cleanup || failed.earlier.is_cleanup)
+                && ended.precedes((&it.earlier.path, it.made), &starts)
+        };
+        let has_one = |all: &[&Item<'_>]| {
+            all[all.partition_point(|it| it.made <= failed.ended)..].iter().any(is_alternative)
+        };
+        has_one(&others).then(|| has_one(&lasting))
+    };
+    let is_handled =
+        |it: &Item<'_>| !it.is_fatal && matches!(it.earlier.fate, Fate::Repeated | Fate::Rejected);
+    let verdicts: Vec<_> =
+        items.iter().map(|it| is_handled(it).then(|| judged(it)).flatten()).collect();
+    for (item, is_lasting) in items.iter_mut().zip(verdicts) {
+        if let Some(is_lasting) = is_lasting {
+            item.earlier.keep_failure(is_lasting);
+        }
     }
 }

@@ -8,13 +8,12 @@ use std::collections::BTreeMap;
 
 use super::super::Workflow;
 use super::super::boundary::NewCall;
+use super::arguments::{digest_of, wording};
 use super::branches::task_of;
-use super::digest_of;
-use super::loops::{AFTER_FAILURE, scalars, wording};
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
-use crate::model::rerun::{EarlierCall, Fate, IfChanged, Inheritance};
+use crate::model::rerun::{EarlierCall, Fate, ForeignCall, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
-use crate::model::value::{Text, Value};
+use crate::model::value::Text;
 
 type Index = BTreeMap<(Text, Text), Vec<usize>>;
 
@@ -26,13 +25,20 @@ pub(in super::super) struct Heir {
     by_digest: Index,
     /// Only the calls that must be recognized even if their position and arguments change.
     by_task: Index,
-    by_mark: Index,
+    /// The calls that are in effect, each with its position, or with that of the child that made it.
+    effects: Vec<(usize, ForeignCall)>,
+    /// The positions in `effects`.
+    effects_by_digest: Index,
 }
+
+/// A call of the original, and its position.
+type Found<'a> = (usize, &'a EarlierCall);
 
 impl Heir {
     pub(super) fn new(inheritance: Inheritance) -> Self {
-        let [mut by_path, mut by_digest, mut by_task, mut by_mark] = [(); 4].map(|()| Index::new());
-        let mut counts = BTreeMap::<&Text, usize>::new();
+        let [mut by_path, mut by_digest, mut by_task, mut effects_by_digest] =
+            [(); 4].map(|()| Index::new());
+        let (mut counts, mut effects) = (BTreeMap::<&Text, usize>::new(), Vec::new());
         for call in &inheritance.calls {
             *counts.entry(&call.target.name).or_default() += 1;
         }
@@ -44,24 +50,42 @@ impl Heir {
             if !call.is_positional() {
                 add(&mut by_digest, &call.digest);
             }
-            for mark in &call.marks {
-                add(&mut by_mark, mark);
-            }
-            let is_only = counts[&call.target.name] == 1;
+            let is_only = counts[&call.target.name] == 1 || call.wording.is_some();
             let is_guarded = call.is_lasting || call.if_changed == IfChanged::Fail;
-            let is_found = call.if_changed == IfChanged::Ignore || !call.marks.is_empty();
-            if !is_found && (is_only || is_guarded) {
+            if call.if_changed != IfChanged::Ignore && (is_only || is_guarded) {
                 add(&mut by_task, if is_only { "" } else { task_of(&call.path) });
             }
+            for effect in effects_of(call) {
+                let key = (effect.name.clone(), effect.digest.clone());
+                effects_by_digest.entry(key).or_default().push(effects.len());
+                effects.push((position, effect));
+            }
         }
-        Self { inheritance, by_path, by_digest, by_task, by_mark }
+        Self { inheritance, by_path, by_digest, by_task, effects, effects_by_digest }
     }
+}
+
+/// What is in effect of a call, or of the calls that it has made as a child.
+fn effects_of(call: &EarlierCall) -> Vec<ForeignCall> {
+    if let Some(child) = &call.child {
+        return child.calls.iter().flat_map(effects_of).collect();
+    }
+    let has_returned = matches!(call.completion, Some(Completion::Returned(_)));
+    let effect =
+        (has_returned && call.may_change() && !call.is_positional()).then(|| ForeignCall {
+            name: call.target.name.clone(),
+            digest: call.digest.clone(),
+            run: call.key.run.clone(),
+        });
+    effect.into_iter().collect()
 }
 
 /// Why a call that may repeat an effect of the original is not made.
 fn conflict(earlier: &EarlierCall) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
-    let advice = if earlier.target.kind == CallKind::Step && !earlier.target.is_pivot {
+    let has_returned = matches!(earlier.completion, Some(Completion::Returned(_)));
+    let is_step = earlier.target.kind == CallKind::Step && !earlier.target.is_pivot;
+    let advice = if is_step || !has_returned {
         format!("to call it anyway, rerun with from_step='{name}'")
     } else {
         "if this is another call, give it another name; otherwise pass it the same arguments, for \
@@ -69,8 +93,8 @@ fn conflict(earlier: &EarlierCall) -> String {
             .to_owned()
     };
     format!(
-        "{name}() was not called, because the run '{run}' has called it with an effect that still \
-         holds, and this call has other arguments or another position; {advice}"
+        "{name}() was not called, because the run '{run}' has made a call of it that must not be \
+         repeated, and this call has other arguments or another position; {advice}"
     )
 }
 
@@ -84,69 +108,112 @@ fn displacement(earlier: &EarlierCall) -> String {
     )
 }
 
+/// Why a call that a fix has moved into a child, or out of one, is not made.
+fn relocation(ForeignCall { name, run, .. }: &ForeignCall) -> String {
+    format!(
+        "{name}() was not called, because the run '{run}' has made the same call, which is still \
+         in effect; a rerun cannot reuse a call that has moved to another workflow, so move it \
+         back, or finish the work without this call"
+    )
+}
+
 impl Workflow {
     /// How a new call relates to the original, and its outcome if it needs no attempt.
     pub(in super::super) fn inherit(&self, new: &NewCall) -> Option<(Origin, Option<Completion>)> {
-        let (heir, target) = (self.heir()?, &new.policy.target);
-        let (digest, is_scripted) = (digest_of(&new.arguments), self.follows_script());
-        // A call with other arguments may have come first, and have taken the key.
-        let is_unused = |(position, earlier): &(usize, &EarlierCall)| {
-            let user = self.history.by_origin.get(position);
-            let origin = user.and_then(|it| self.history.calls.get(it)?.scheduled.origin.as_ref());
-            let has_key = matches!(earlier.fate, Fate::Reused | Fate::Repeated);
-            let is_own = has_key && earlier.digest == digest && !earlier.is_positional();
-            earlier.target.kind == target.kind && origin.is_none_or(|it| it.is_changed && is_own)
+        let (heir, digest) = (self.heir()?, digest_of(&new.arguments));
+        let stop = |message| {
+            let stopped = Completion::Stopped { message, cause: None };
+            Some((Origin { is_reused: true, ..Origin::default() }, Some(stopped)))
         };
-        let unused = |index: &'_ Index, key: &str| -> Vec<(usize, &EarlierCall)> {
-            let found = index.get(&(target.name.clone(), key.into())).into_iter().flatten();
-            found.map(|it| (*it, &heir.inheritance.calls[*it])).filter(is_unused).take(2).collect()
-        };
-        let is_same = |(_, it): &&(usize, &EarlierCall)| {
-            // Earlier releases recorded no fingerprints of closures.
-            (is_scripted || !it.needs_script) && (it.digest == digest || it.is_positional())
-        };
-        let here = unused(&heir.by_path, &new.path);
-        let same = here
-            .iter()
-            .find(is_same)
-            .copied()
-            .or_else(|| unused(&heir.by_digest, &digest).first().copied());
-        let (is_changed, (index, earlier)) = match same {
-            Some(same) => (false, same),
-            None => {
-                let tasks = [task_of(&new.path), ""].into_iter();
-                let marks = (!heir.by_mark.is_empty()).then(|| {
-                    let mut marks = scalars(&new.arguments);
-                    marks.insert(wording(&new.arguments));
-                    let mut own = self.history.calls.values().filter(|it| !it.is_reused());
-                    if !unused(&heir.by_mark, AFTER_FAILURE).is_empty()
-                        && own.any(|it| it.delivered_as.is_some() && !it.has_succeeded())
-                    {
-                        marks.insert(AFTER_FAILURE.into());
-                    }
-                    marks
-                });
-                let mut near = (marks.iter().flatten().flat_map(|it| unused(&heir.by_mark, it)))
-                    .chain(here.into_iter().filter(|(_, it)| it.marks.is_empty()))
-                    .chain(tasks.flat_map(|it| unused(&heir.by_task, it)));
-                (true, near.find(|(_, it)| it.if_changed != IfChanged::Ignore)?)
-            }
-        };
+        let same = self.same_call(heir, new, &digest);
+        let is_changed = same.is_none();
+        if is_changed && let Some(moved) = self.moved_call(heir, new, &digest) {
+            return stop(relocation(moved));
+        }
+        let (index, earlier) = same.or_else(|| self.changed_call(heir, new, &digest))?;
+        if self.history.by_origin.contains_key(&index) {
+            return stop(displacement(earlier));
+        }
         // In another position, it may be a further call, which must not get this key.
         let is_unclear = earlier.fate == Fate::Reused && earlier.path != new.path;
-        let is_taken = self.history.by_origin.contains_key(&index);
-        if is_taken || is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
-            let message = if is_taken { displacement(earlier) } else { conflict(earlier) };
-            let stopped = Completion::Stopped { message, cause: None };
-            return Some((Origin { is_reused: true, ..Origin::default() }, Some(stopped)));
+        if is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
+            return stop(conflict(earlier));
         }
         let completion = earlier.completion.clone().filter(|_| !is_changed);
-        let key =
-            matches!(earlier.fate, Fate::Reused | Fate::Repeated).then(|| earlier.key.clone());
-        Some((
-            Origin { index: Some(index), key, is_reused: completion.is_some(), is_changed },
-            completion,
-        ))
+        let key = earlier.fate.keeps_key().then(|| earlier.key.clone());
+        let origin =
+            Origin { index: Some(index), key, is_reused: completion.is_some(), is_changed };
+        Some((origin, completion))
+    }
+
+    /// The calls under a key of an index that the new call could be, and that no other call is.
+    fn unused<'a>(
+        &'a self,
+        heir: &'a Heir,
+        (index, key): (&'a Index, &str),
+        (new, digest): (&'a NewCall, &'a Text),
+    ) -> impl Iterator<Item = Found<'a>> + use<'a> {
+        let target = &new.policy.target;
+        let found = index.get(&(target.name.clone(), key.into())).into_iter().flatten();
+        found.map(|it| (*it, &heir.inheritance.calls[*it])).filter(move |(position, earlier)| {
+            let user = self.history.by_origin.get(position);
+            let origin = user.and_then(|it| self.history.calls.get(it)?.scheduled.origin.as_ref());
+            // A call with other arguments may have come first, and have taken the key.
+            let is_own =
+                earlier.fate.keeps_key() && earlier.digest == *digest && !earlier.is_positional();
+            earlier.target.kind == target.kind && origin.is_none_or(|it| it.is_changed && is_own)
+        })
+    }
+
+    /// The call with the same arguments, preferably in the same position.
+    fn same_call<'a>(
+        &'a self,
+        heir: &'a Heir,
+        new: &'a NewCall,
+        digest: &'a Text,
+    ) -> Option<Found<'a>> {
+        let is_same = |(_, it): &Found<'_>| {
+            // Earlier releases recorded no fingerprints of closures.
+            (it.digest == *digest || it.is_positional())
+                && (!it.needs_script || self.follows_script())
+        };
+        let here = self.unused(heir, (&heir.by_path, &new.path), (new, digest)).find(is_same);
+        here.or_else(|| self.unused(heir, (&heir.by_digest, digest), (new, digest)).next())
+    }
+
+    /// The call that a new one may be, although its arguments are different.
+    fn changed_call<'a>(
+        &'a self,
+        heir: &'a Heir,
+        new: &'a NewCall,
+        digest: &'a Text,
+    ) -> Option<Found<'a>> {
+        let has_failure = || {
+            let mut own = self.history.calls.values().filter(|it| !it.is_reused());
+            own.any(|it| it.delivered_as.is_some() && !it.has_succeeded())
+        };
+        let is_related = |(_, it): &Found<'_>| {
+            let is_like = |words: &Text| *words == wording(&new.arguments) || has_failure();
+            it.if_changed != IfChanged::Ignore && it.wording.as_ref().is_none_or(is_like)
+        };
+        let (path, task) = (new.path.as_str(), task_of(&new.path));
+        let places = [(&heir.by_path, path), (&heir.by_task, task), (&heir.by_task, "")];
+        places.into_iter().flat_map(|it| self.unused(heir, it, (new, digest))).find(is_related)
+    }
+
+    /// The same call in a child that this run has skipped, or in its parent.
+    fn moved_call<'a>(
+        &self,
+        heir: &'a Heir,
+        new: &NewCall,
+        digest: &Text,
+    ) -> Option<&'a ForeignCall> {
+        let name = &new.policy.target.name;
+        let found = heir.effects_by_digest.get(&(name.clone(), digest.clone()));
+        let effects = found.into_iter().flatten().map(|it| &heir.effects[*it]);
+        let skipped = effects.filter(|it| !self.history.by_origin.contains_key(&it.0));
+        let mut all = skipped.map(|it| &it.1).chain(&heir.inheritance.elsewhere);
+        all.find(|it| it.name == *name && it.digest == *digest)
     }
 
     /// Completes a call that was just scheduled, and repeats what it has published.
@@ -163,12 +230,22 @@ impl Workflow {
         self.complete(at, call, outcome);
     }
 
-    /// What a child inherits, in the form for its request.
-    pub(in super::super) fn inheritance_of(
-        &self,
-        call: &Scheduled,
-    ) -> serde_json::Result<Option<Value>> {
-        let child = || self.heir()?.inheritance.of_child(call.origin.as_ref()?);
-        child().map(|it| it.to_value()).transpose()
+    /// What the child that a call starts inherits.
+    pub(in super::super) fn inheritance_of(&self, call: &Scheduled) -> Option<Box<Inheritance>> {
+        let heir = self.heir().filter(|_| call.target.kind == CallKind::Child)?;
+        let (all, origin) = (&heir.inheritance, call.origin.as_deref());
+        let position = origin.and_then(|it| it.index).unwrap_or(usize::MAX);
+        // Other children of the same workflow are for other items.
+        let skipped = heir.effects.iter().take_while(|it| it.0 < position).filter(|(it, _)| {
+            all.calls[*it].target.name != call.target.name
+                && !self.history.by_origin.contains_key(it)
+        });
+        let elsewhere: Vec<_> = skipped.map(|it| &it.1).chain(&all.elsewhere).cloned().collect();
+        let new = || (!elsewhere.is_empty()).then(|| Inheritance::empty(all.of.clone()));
+        let mut child = origin.and_then(|it| all.of_child(it)).or_else(new)?;
+        child.elsewhere.extend(elsewhere);
+        child.elsewhere.sort();
+        child.elsewhere.dedup();
+        Some(Box::new(child))
     }
 }

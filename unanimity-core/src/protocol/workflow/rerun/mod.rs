@@ -1,18 +1,17 @@
 //! Runs a finished run again, as a new run that reuses the results that still hold.
 //!
 //! `plan` derives an [`Inheritance`] from the original's history, with the dependencies from
-//! `branches` and the causes of its end from `failures` and `loops`. The function of the rerun is
-//! called like any other.
-//! `matching` recognizes the calls that the original has made, and completes them without an
-//! attempt. `script` delivers the first events in the original's order and with its times, so that
-//! the function repeats those calls.
+//! `branches` and the causes of its end from `failures`. The function of the rerun is called like
+//! any other. `matching` recognizes the calls that the original has made, and completes them
+//! without an attempt. `script` delivers the first events in the original's order and with its
+//! times, so that the function repeats those calls.
 //!
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
 
+mod arguments;
 mod branches;
 mod failures;
-mod loops;
 mod matching;
 mod plan;
 mod script;
@@ -20,23 +19,11 @@ mod script;
 pub(super) use matching::Heir;
 pub use plan::{Original, children_of, plan};
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use super::Workflow;
-use super::values::digest;
 use crate::model::history::Entry;
 use crate::model::rerun::Inheritance;
-use crate::model::value::{Text, Value};
-
-/// Identifies the arguments of a call.
-fn digest_of(arguments: &Value) -> Text {
-    let mut text = String::new();
-    for byte in &digest(arguments)[..16] {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text.into()
-}
 
 impl Workflow {
     /// Makes this run a rerun.

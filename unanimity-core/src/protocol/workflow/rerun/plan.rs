@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::super::history::{Call, History};
+use super::arguments::{digest_of, has_time, has_uuid, wording};
 use super::branches::{Earliest, task_of};
-use super::loops::{AFTER_FAILURE, has_time, has_uuid, wording};
-use super::{digest_of, failures};
+use super::failures;
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
@@ -61,8 +61,6 @@ pub(super) struct Item<'a> {
     pub(super) is_fatal: bool,
     /// When the function received the event that has led to it.
     pub(super) cause: usize,
-    /// The scalars in its varying arguments, if the function has handled a failure.
-    pub(super) scalars: BTreeSet<Text>,
     /// The number of events that the function had received when it made the call.
     events: usize,
 }
@@ -72,20 +70,18 @@ impl Item<'_> {
         &self.earlier.target.name
     }
 
-    pub(super) fn arguments(&self, history: &History) -> Option<Value> {
+    fn arguments(&self, history: &History) -> Option<Value> {
         history.values.get(&self.call.scheduled.arguments)
-    }
-
-    fn is_internal(&self) -> bool {
-        self.earlier.is_closure() && self.name().starts_with(INTERNAL)
     }
 
     /// Whether it has changed something that has not been undone.
     pub(super) fn is_in_effect(&self) -> bool {
-        self.call.has_succeeded()
-            && self.earlier.fate == Fate::Reused
-            && !self.earlier.target.is_read_only
-            && !self.is_internal()
+        self.call.has_succeeded() && self.earlier.fate == Fate::Reused && self.earlier.may_change()
+    }
+
+    /// Whether it may have changed something, although it has not completed.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.earlier.fate == Fate::Repeated && self.earlier.may_change()
     }
 
     fn is_draft(&self) -> bool {
@@ -136,34 +132,27 @@ pub fn plan(
     keep_applied_drafts(&mut items);
     failures::mark_fatal(&mut items, history.abort_reason.as_ref().map_or(original.error, |_| ""));
     failures::mark_cleanup(&mut items, cancelled_at(original.log, &history));
-    failures::keep_handled(&mut items, &history);
+    failures::keep_handled(&mut items);
     let mut unused = unused_calls(&history, inherited.as_ref());
     if let Some(name) = from_step {
         choose(name, &mut items, &mut unused)?;
     }
     spread(&mut items, &history, from_step);
     let mut plan = Inheritance {
-        of: id.clone(),
         arguments: history.generation.as_ref().map(|it| it.arguments.clone()),
         seed: Some(own_seed(original.request, &history)),
-        script: Vec::new(),
-        script_end: Timestamp::default(),
-        keeps_seed: false,
-        calls: Vec::new(),
-        messages: Vec::new(),
-        dropped_topics: Vec::new(),
         published: history
             .streams
             .carried()
             .map(|it| (it.stream.clone(), it.value.clone()))
             .collect(),
-        taken_ids: Vec::new(),
         stores: history.stores.clone(),
+        ..Inheritance::empty(id.clone())
     };
     let mut messages: Vec<_> = history.messages().map(|(message, _)| Arc::clone(message)).collect();
     if let Some(inherited) = inherited {
         (plan.arguments, plan.taken_ids) = (inherited.arguments, inherited.taken_ids);
-        plan.seed = inherited.seed.or(plan.seed);
+        (plan.seed, plan.elsewhere) = (inherited.seed.or(plan.seed), inherited.elsewhere);
         let missed = inherited.messages.into_iter().filter(|it| history.message(&it.id).is_none());
         messages.splice(..0, missed);
     }
@@ -246,18 +235,12 @@ fn items_of<'a>(
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
-        let (is_fatal, scalars) = (false, BTreeSet::new());
-        items.push(Item {
-            call,
-            earlier,
-            made,
-            ended,
-            timed_out,
-            is_fatal,
-            cause,
-            scalars,
-            events,
-        });
+        // Its alternative may be among the calls that this rerun has not reached.
+        let reused = origin.filter(|it| it.is_reused && !call.has_succeeded());
+        if let Some(kept) = reused.and_then(|it| inherited?.calls.get(it.index?)) {
+            earlier.keep_failure(kept.is_lasting);
+        }
+        items.push(Item { call, earlier, made, ended, timed_out, is_fatal: false, cause, events });
     }
     guard_repeated_steps(&mut items);
     Ok(items)
@@ -296,7 +279,7 @@ fn earlier_call(
     let if_changed = match fate {
         Fate::Reused if is_once => IfChanged::Fail,
         _ if is_opaque => IfChanged::Fail,
-        Fate::Reused if target.is_read_only => IfChanged::Ignore,
+        _ if target.is_read_only => IfChanged::Ignore,
         Fate::Reused | Fate::Repeated => IfChanged::Replace,
         _ if child.is_some() => IfChanged::Replace,
         _ => IfChanged::Ignore,
@@ -308,7 +291,7 @@ fn earlier_call(
     let generation = history.generation_number();
     Ok(EarlierCall {
         digest: digest_of(&arguments),
-        marks: Vec::new(),
+        wording: None,
         key: inherited_key.unwrap_or_else(|| Key {
             run: run.clone(),
             generation,
@@ -339,8 +322,10 @@ fn guard_repeated_steps(items: &mut [Item<'_>]) {
         let tasks = &counts[item.call.scheduled.target.name.as_str()];
         let is_repeated = tasks[task_of(&item.earlier.path)] > 1;
         // Tasks that share a list of items may divide it differently.
-        item.earlier.needs_script =
-            item.earlier.is_positional() && !item.is_internal() && is_repeated && tasks.len() > 1;
+        item.earlier.needs_script = item.earlier.is_positional()
+            && !item.earlier.is_internal()
+            && is_repeated
+            && tasks.len() > 1;
         let is_unclear =
             item.earlier.needs_script || (is_repeated && !item.earlier.is_positional());
         if is_unclear && item.is_in_effect() && item.earlier.target.kind == CallKind::Step {
@@ -394,6 +379,7 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
             call.fate = Fate::Chosen;
         } else if call.fate == Fate::Reused {
             (call.fate, call.is_lasting) = (Fate::Repeated, false);
+            call.if_changed = call.if_changed.min(IfChanged::Replace);
         }
     }
     Ok(())
@@ -409,35 +395,38 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
     let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
     let is_reaction = |it: &Item<'_>| it.earlier.is_cleanup || overruled.contains(&it.cause);
-    let mut reactions = BTreeMap::<Text, usize>::new();
-    for item in items.iter().filter(|it| is_reaction(it)) {
-        *reactions.entry(item.earlier.target.name.clone()).or_default() += 1;
+    // For each name: the number of its calls, and of the reactions among them.
+    let mut counts = BTreeMap::<Text, (usize, usize)>::new();
+    for item in items.iter() {
+        let count = counts.entry(item.earlier.target.name.clone()).or_default();
+        *count = (count.0 + 1, count.1 + usize::from(is_reaction(item)));
     }
     for (index, item) in items.iter_mut().enumerate() {
-        let has_effect = item.is_in_effect();
+        let (has_effect, is_in_doubt) = (item.is_in_effect(), item.is_in_doubt());
         if stale[index] {
             item.earlier.invalidate();
         }
-        // The function may now take another path, with other calls in these positions.
-        let is_reaction = is_reaction(item);
         if item.earlier.child.is_some() {
             continue;
         }
+        let (calls, reactions) = counts[item.name()];
         // Several calls of one step are the work on several items rather than a cleanup.
-        if is_reaction && has_effect && reactions[item.name()] == 1 {
-            item.earlier.marks.extend(item.arguments(history).as_ref().map(wording));
-            item.earlier.marks.push(AFTER_FAILURE.into());
-            // With this key, a provider would drop a report of the success.
+        if is_reaction(item) && reactions == 1 && (has_effect || is_in_doubt) {
+            item.earlier.wording = item.arguments(history).as_ref().map(wording);
+            if has_effect {
+                // With this key, a provider would drop a report of the success.
+                item.earlier.if_changed = IfChanged::Fail;
+            }
+        } else if is_in_doubt && after_failure[index] && calls > 1 && !stale[index] {
+            // The function may now take another path, with another item in this position.
             item.earlier.if_changed = IfChanged::Fail;
-        } else if (is_reaction || after_failure[index]) && !has_effect {
-            item.earlier.if_changed = IfChanged::Ignore;
         }
     }
     // A child that runs again must be awaited again. Its messages keep their ids.
     let has_child =
         items.iter().any(|it| it.earlier.target.id.is_some() && it.earlier.fate != Fate::Reused);
     for item in items {
-        if has_child && item.is_internal() {
+        if has_child && item.earlier.is_internal() {
             item.earlier.fate = Fate::Repeated;
         }
         if item.earlier.fate != Fate::Reused {
@@ -547,6 +536,23 @@ impl EarlierCall {
         self.is_closure() && self.digest == digest_of(&Value::Map(Vec::new()))
     }
 
+    fn is_internal(&self) -> bool {
+        self.is_closure() && self.target.name.starts_with(INTERNAL)
+    }
+
+    /// Whether it can change the application's data.
+    pub(super) fn may_change(&self) -> bool {
+        !self.target.is_read_only && !self.is_internal()
+    }
+
+    /// Reuses its failure, because the function may have done something else instead.
+    pub(super) fn keep_failure(&mut self, is_lasting: bool) {
+        (self.fate, self.is_lasting) = (Fate::Reused, self.is_lasting || is_lasting);
+        if self.may_change() {
+            self.if_changed = IfChanged::Fail;
+        }
+    }
+
     /// Notes that a call before this one no longer holds.
     fn invalidate(&mut self) {
         if self.is_lasting {
@@ -565,6 +571,25 @@ impl EarlierCall {
 }
 
 impl Inheritance {
+    /// An inheritance without results.
+    pub(super) fn empty(of: CoordinationId) -> Self {
+        Self {
+            of,
+            arguments: None,
+            seed: None,
+            script: Vec::new(),
+            script_end: Timestamp::default(),
+            keeps_seed: false,
+            calls: Vec::new(),
+            elsewhere: Vec::new(),
+            messages: Vec::new(),
+            dropped_topics: Vec::new(),
+            published: Vec::new(),
+            taken_ids: Vec::new(),
+            stores: Vec::new(),
+        }
+    }
+
     /// Keeps only what must not happen twice, for a child whose input no longer holds.
     fn invalidate(&mut self) {
         if self.arguments.is_some() {
