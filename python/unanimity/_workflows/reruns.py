@@ -41,7 +41,7 @@ __all__ = ["PlannedStep", "RerunPlan", "find_link", "finished_run", "plan_of", "
 
 _ATTEMPTS = 5
 _REASONS = {
-    "repeated": "it did not complete, and keeps its idempotency key",
+    "repeated": "it did not complete, and keeps its idempotency key if it has the same arguments",
     "rejected": "it was rejected",
     "compensated": "it was compensated",
     "chosen": "it is from_step",
@@ -198,10 +198,12 @@ async def _check_unused(workflows: Workflows, id: str) -> None:
 
 def _planned(call: dict[str, Any]) -> PlannedStep:
     target, is_reused = call["target"], call["fate"] == "reused"
-    if not is_reused:
+    if call["fate"] == "dependent" and not target.get("is_read_only") and "child" not in call:
+        reason = f"{_REASONS['dependent']}; it was not undone, and gets a new idempotency key"
+    elif not is_reused:
         reason = _REASONS[call["fate"]]
     elif "returned" not in call["completion"]:
-        reason = "the workflow has handled its error"
+        reason = "the workflow has handled its error, so it fails again"
     elif call.get("is_cleanup") and not target.get("is_read_only"):
         reason = "it has cleaned up after the error; if it undid a step, name that as from_step"
     elif call.get("may_differ"):

@@ -859,6 +859,110 @@ async def test_a_transaction_that_moves_to_another_workflow_does_not_commit_agai
         assert await STORES["rows"].get("count") == 1
 
 
+@pytest.mark.parametrize("fallback", ["step", "child"])
+async def test_a_handled_error_stays_handled_after_a_compensated_step(fallback):
+    world = World("card", "wallet" if fallback == "step" else "ship")
+    reserve, card = world.step("reserve", undone=True), world.step("card")
+    wallet, ship = world.step("wallet"), world.step("ship")
+
+    @durable.workflow
+    async def child() -> None:
+        await count("rows")
+
+    @durable.workflow
+    async def order() -> None:
+        reservation = await reserve()
+        try:
+            await (card() if fallback == "step" else card(reservation))
+        except Exception:
+            await (wallet() if fallback == "step" else child())
+        await ship()
+
+    async with with_counter(order, child) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert "card" not in world.since_fix
+
+
+async def test_a_call_in_doubt_keeps_its_random_id_after_a_compensated_step():
+    world = World("pay")
+    reserve, pay = world.step("reserve", undone=True), world.step("pay")
+
+    @durable.workflow
+    async def order() -> None:
+        id = durable.uuid4()
+        await reserve()
+        await pay(id)
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert len(set(world.keys["pay"])) == 1
+
+
+@pytest.mark.parametrize("fixed", ["ac", "acb"])
+async def test_no_item_gets_the_key_of_another_that_has_failed(fixed):
+    world = World(("pay", "b"))
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def batch() -> None:
+        for item in "abc" if world.broken else fixed:
+            await pay(item)
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert len(set(world.keys["pay"])) == 3
+
+
+async def test_a_call_runs_again_once_its_failed_cleanup_has_completed():
+    world = World("pay", "mail")
+    pay, mail = world.step("pay"), world.step("mail")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await pay()
+        except ValueError:
+            await mail()
+            raise
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        run = await run.rerun()
+        await shows(run, "failed")
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["mail", "pay"]
+
+
+@pytest.mark.parametrize("broken", ["pay", "ship"])
+@pytest.mark.parametrize("was_in_child", [False, True])
+async def test_a_step_that_moves_to_another_workflow_gets_no_new_key(was_in_child, broken):
+    world = World(broken)
+    pay, ship = world.step("pay"), world.step("ship")
+
+    @durable.workflow
+    async def child() -> None:
+        await pay()
+
+    @durable.workflow
+    async def order() -> None:
+        await (child() if was_in_child == bool(world.broken) else pay())
+        await ship()
+
+    async with memory_service(workflows=[order, child]) as service:
+        run = await failed(service, order)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="moved to another workflow"):
+            await (await run.rerun()).result(30)
+    assert not world.since_fix
+
+
 async def test_a_fallback_in_a_loop_that_may_have_had_an_effect_is_repeated():
     world = World("card", ("wallet", "bob"))
     card, wallet = world.step("card"), world.step("wallet")

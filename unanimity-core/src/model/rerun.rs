@@ -103,7 +103,7 @@ pub struct EarlierCall {
     pub child: Option<Box<Inheritance>>,
 }
 
-/// A call that is in effect in another run of the same family.
+/// A call that may be in effect in another run of the same family.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ForeignCall {
     /// What was called.
@@ -172,6 +172,11 @@ pub struct Inheritance {
 }
 
 impl EarlierCall {
+    /// Whether its outcome is a result.
+    pub fn has_returned(&self) -> bool {
+        matches!(self.completion, Some(Completion::Returned(_)))
+    }
+
     /// Whether it is a call of a function that is not a declared step.
     pub fn is_closure(&self) -> bool {
         self.target.kind == CallKind::Step && self.target.module.is_empty()

@@ -79,7 +79,7 @@ pub(super) fn keep_handled(items: &mut [Item<'_>]) {
     let chosen = |is_chosen: fn(&Item<'_>) -> bool| -> Vec<&Item<'_>> {
         items.iter().filter(|it| is_chosen(it)).collect()
     };
-    let lasting = chosen(|it| it.is_in_effect() && it.earlier.is_lasting);
+    let lasting = chosen(|it| it.earlier.lasts());
     let others = chosen(|it| it.call.has_succeeded() || it.is_in_doubt());
     // Whether the failure is kept, and if so, whether it has an alternative that lasts.
     let judged = |failed: &Item<'_>| {

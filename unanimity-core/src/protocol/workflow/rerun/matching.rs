@@ -25,7 +25,7 @@ pub(in super::super) struct Heir {
     by_digest: Index,
     /// Only the calls that must be recognized even if their position and arguments change.
     by_task: Index,
-    /// The calls that are in effect, each with its position, or with that of the child that made it.
+    /// The calls that may be in effect, each with its position or with that of its child.
     effects: Vec<(usize, ForeignCall)>,
     /// The positions in `effects`.
     effects_by_digest: Index,
@@ -55,7 +55,7 @@ impl Heir {
             if call.if_changed != IfChanged::Ignore && (is_only || is_guarded) {
                 add(&mut by_task, if is_only { "" } else { task_of(&call.path) });
             }
-            for effect in effects_of(call) {
+            for effect in effects_of(call, false) {
                 let key = (effect.name.clone(), effect.digest.clone());
                 effects_by_digest.entry(key).or_default().push(effects.len());
                 effects.push((position, effect));
@@ -65,28 +65,29 @@ impl Heir {
     }
 }
 
-/// What is in effect of a call, or of the calls that it has made as a child.
-fn effects_of(call: &EarlierCall) -> Vec<ForeignCall> {
+/// What may be in effect of a call, or of the calls that it has made as a child. `holds` says
+/// whether it is a call of a child whose result is reused.
+fn effects_of(call: &EarlierCall, holds: bool) -> Vec<ForeignCall> {
     if let Some(child) = &call.child {
-        return child.calls.iter().flat_map(effects_of).collect();
+        let holds = holds || call.fate == Fate::Reused;
+        return child.calls.iter().flat_map(|it| effects_of(it, holds)).collect();
     }
-    let has_returned = matches!(call.completion, Some(Completion::Returned(_)));
-    let effect =
-        (has_returned && call.may_change() && !call.is_positional()).then(|| ForeignCall {
-            name: call.target.name.clone(),
-            digest: call.digest.clone(),
-            run: call.key.run.clone(),
-        });
+    let is_effect =
+        call.has_returned() || call.fate == Fate::Repeated || holds && call.is_dependent_change();
+    let effect = (is_effect && call.may_change() && !call.is_positional()).then(|| ForeignCall {
+        name: call.target.name.clone(),
+        digest: call.digest.clone(),
+        run: call.key.run.clone(),
+    });
     effect.into_iter().collect()
 }
 
 /// Why a call that may repeat an effect of the original is not made.
 fn conflict(earlier: &EarlierCall) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
-    let has_returned = matches!(earlier.completion, Some(Completion::Returned(_)));
     let is_step = earlier.target.kind == CallKind::Step && !earlier.target.is_pivot;
-    let advice = if is_step || !has_returned {
-        format!("to call it anyway, rerun with from_step='{name}'")
+    let advice = if is_step || !earlier.has_returned() {
+        format!("to make all calls of it again, rerun with from_step='{name}'")
     } else {
         "if this is another call, give it another name; otherwise pass it the same arguments, for \
          example by creating times and ids inside it, or finish the work without this call"
@@ -111,7 +112,7 @@ fn displacement(earlier: &EarlierCall) -> String {
 /// Why a call that a fix has moved into a child, or out of one, is not made.
 fn relocation(ForeignCall { name, run, .. }: &ForeignCall) -> String {
     format!(
-        "{name}() was not called, because the run '{run}' has made the same call, which is still \
+        "{name}() was not called, because the run '{run}' has made the same call, which may be \
          in effect; a rerun cannot reuse a call that has moved to another workflow, so move it \
          back, or finish the work without this call"
     )

@@ -134,6 +134,11 @@ pub fn plan(
     failures::mark_cleanup(&mut items, cancelled_at(original.log, &history));
     failures::keep_handled(&mut items);
     let mut unused = unused_calls(&history, inherited.as_ref());
+    if unused.iter().any(|it| it.may_change() && it.fate.keeps_key()) {
+        // These may be the alternatives to the failures that this rerun has reused.
+        let kept = items.iter_mut().filter(|it| it.call.is_reused() && !it.call.has_succeeded());
+        kept.for_each(|it| it.earlier.keep_failure(unused.iter().any(EarlierCall::lasts)));
+    }
     if let Some(name) = from_step {
         choose(name, &mut items, &mut unused)?;
     }
@@ -235,11 +240,6 @@ fn items_of<'a>(
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
-        // Its alternative may be among the calls that this rerun has not reached.
-        let reused = origin.filter(|it| it.is_reused && !call.has_succeeded());
-        if let Some(kept) = reused.and_then(|it| inherited?.calls.get(it.index?)) {
-            earlier.keep_failure(kept.is_lasting);
-        }
         items.push(Item { call, earlier, made, ended, timed_out, is_fatal: false, cause, events });
     }
     guard_repeated_steps(&mut items);
@@ -312,7 +312,7 @@ fn earlier_call(
 }
 
 /// In a loop, a call with other arguments may be for another item, and must not get the key of a
-/// step that is in effect.
+/// step that is or may be in effect.
 fn guard_repeated_steps(items: &mut [Item<'_>]) {
     let mut counts = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
     for call in items.iter().map(|it| &it.call.scheduled) {
@@ -328,7 +328,8 @@ fn guard_repeated_steps(items: &mut [Item<'_>]) {
             && tasks.len() > 1;
         let is_unclear =
             item.earlier.needs_script || (is_repeated && !item.earlier.is_positional());
-        if is_unclear && item.is_in_effect() && item.earlier.target.kind == CallKind::Step {
+        let has_key = item.is_in_effect() || item.is_in_doubt();
+        if is_unclear && has_key && item.earlier.target.kind == CallKind::Step {
             item.earlier.if_changed = IfChanged::Fail;
         }
     }
@@ -366,7 +367,7 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
     }
     for call in chosen {
         let is_step = call.target.kind == CallKind::Step && !call.target.is_pivot;
-        let has_succeeded = matches!(call.completion, Some(Completion::Returned(_)));
+        let has_succeeded = call.has_returned();
         if call.is_lasting && !is_step && call.fate == Fate::Reused && has_succeeded {
             return Err(format!(
                 "{name}() is still in effect, and never takes effect a second time; choose a later \
@@ -390,36 +391,26 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let is_source =
         |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
     let stale = dependents(items, is_source);
-    let after_failure =
-        dependents(items, |it| !it.call.has_succeeded() && it.earlier.fate != Fate::Reused);
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
     let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
     let is_reaction = |it: &Item<'_>| it.earlier.is_cleanup || overruled.contains(&it.cause);
-    // For each name: the number of its calls, and of the reactions among them.
-    let mut counts = BTreeMap::<Text, (usize, usize)>::new();
-    for item in items.iter() {
-        let count = counts.entry(item.earlier.target.name.clone()).or_default();
-        *count = (count.0 + 1, count.1 + usize::from(is_reaction(item)));
+    let mut reactions = BTreeMap::<Text, usize>::new();
+    for item in items.iter().filter(|it| is_reaction(it)) {
+        *reactions.entry(item.earlier.target.name.clone()).or_default() += 1;
     }
     for (index, item) in items.iter_mut().enumerate() {
         let (has_effect, is_in_doubt) = (item.is_in_effect(), item.is_in_doubt());
         if stale[index] {
             item.earlier.invalidate();
         }
-        if item.earlier.child.is_some() {
-            continue;
-        }
-        let (calls, reactions) = counts[item.name()];
         // Several calls of one step are the work on several items rather than a cleanup.
-        if is_reaction(item) && reactions == 1 && (has_effect || is_in_doubt) {
+        let is_single = is_reaction(item) && reactions[item.name()] == 1;
+        if is_single && item.earlier.child.is_none() && (has_effect || is_in_doubt) {
             item.earlier.wording = item.arguments(history).as_ref().map(wording);
             if has_effect {
                 // With this key, a provider would drop a report of the success.
                 item.earlier.if_changed = IfChanged::Fail;
             }
-        } else if is_in_doubt && after_failure[index] && calls > 1 && !stale[index] {
-            // The function may now take another path, with another item in this position.
-            item.earlier.if_changed = IfChanged::Fail;
         }
     }
     // A child that runs again must be awaited again. Its messages keep their ids.
@@ -497,6 +488,11 @@ fn write_script(
         let is_new = |it: Value| has_time(&it) || !plan.keeps_seed && has_uuid(&it);
         item.earlier.may_differ =
             !is_scripted && item.is_in_effect() && item.arguments(history).is_some_and(is_new);
+        let is_in_loop = item.earlier.if_changed == IfChanged::Fail && item.earlier.child.is_none();
+        if is_scripted && is_in_loop && item.is_in_doubt() {
+            // Only a fix can change its arguments, which makes it a call for another item.
+            item.earlier.if_changed = IfChanged::Ignore;
+        }
         item.earlier.needs_script |= is_scripted && item.earlier.is_positional();
         if item.is_draft() && item.earlier.fate == Fate::Reused && !is_scripted {
             return Err("it has a draft that is still in effect, after a call that would run \
@@ -507,7 +503,7 @@ fn write_script(
     Ok(())
 }
 
-/// Whether a call that is in effect needs the original's random ids after the script, and the
+/// Whether a call that may be in effect needs the original's random ids after the script, and the
 /// function would draw them in the same order, and give none of them to a call with a new key.
 fn needs_same_ids(
     items: &[Item<'_>],
@@ -521,7 +517,7 @@ fn needs_same_ids(
         _ if !it.call.has_succeeded() && !it.is_fatal => true,
         fate => fate != Fate::Repeated && (it.earlier.is_closure() || has_id(it)),
     };
-    items.iter().any(|it| it.is_in_effect() && !is_scripted(it) && has_id(it))
+    items.iter().any(|it| (it.is_in_effect() || it.is_in_doubt()) && !is_scripted(it) && has_id(it))
         && !items.iter().any(is_obstacle)
 }
 
@@ -545,6 +541,16 @@ impl EarlierCall {
         !self.target.is_read_only && !self.is_internal()
     }
 
+    /// Whether it has completed with a change that was not undone, but would run again.
+    pub(super) fn is_dependent_change(&self) -> bool {
+        self.fate == Fate::Dependent && self.may_change()
+    }
+
+    /// Whether it, or a call of the child that it has started, is in effect whatever precedes it.
+    pub(super) fn lasts(&self) -> bool {
+        self.is_lasting || self.child.as_ref().is_some_and(|it| it.calls.iter().any(Self::lasts))
+    }
+
     /// Reuses its failure, because the function may have done something else instead.
     pub(super) fn keep_failure(&mut self, is_lasting: bool) {
         (self.fate, self.is_lasting) = (Fate::Reused, self.is_lasting || is_lasting);
@@ -558,11 +564,11 @@ impl EarlierCall {
         if self.is_lasting {
             return;
         }
-        if self.fate == Fate::Reused {
-            let has_succeeded = matches!(self.completion, Some(Completion::Returned(_)));
-            self.fate = if has_succeeded { Fate::Dependent } else { Fate::Repeated };
+        // The alternative to a failure has not been undone, so the same call must fail again.
+        if self.fate != Fate::Reused || self.has_returned() {
+            self.fate = if self.fate == Fate::Reused { Fate::Dependent } else { self.fate };
+            (self.completion, self.published) = (None, Vec::new());
         }
-        (self.completion, self.published) = (None, Vec::new());
         match &mut self.child {
             Some(child) => child.invalidate(),
             None => self.if_changed = IfChanged::Ignore,
@@ -601,7 +607,8 @@ impl Inheritance {
         self.taken_ids.extend(self.calls.iter().filter_map(|it| it.target.id.clone()));
         self.taken_ids.sort();
         self.taken_ids.dedup();
-        self.calls.retain(|it| it.is_lasting || it.child.is_some() || it.fate == Fate::Repeated);
+        self.calls
+            .retain(|it| it.fate.keeps_key() || it.child.is_some() || it.is_dependent_change());
     }
 
     /// What the child that a call of the rerun starts inherits.
