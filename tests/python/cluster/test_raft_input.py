@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raft_cluster import SECRET
-from server_places import UNASSIGNED_HOST, closed_address, free_port, free_ports, wildcard_address
+from server_places import closed_address, free_ports, wildcard_address
 from unanimity import ConfigError, InvalidRequest, RaftConsensusService, ServiceClosed
 
 NODES = [f"{it}={closed_address()}" for it in "abc"]
@@ -124,12 +124,6 @@ def test_a_taken_port_is_named_and_the_start_can_be_tried_again(tmp_path: Path) 
             "configure tls or a secret",
         ),
         (NODES[:1], {"listen": "0.0.0.0:0"}, "config.invalid", "the port must not be 0"),
-        (
-            NODES[:1],
-            {"secret": SECRET, "listen": f"{UNASSIGNED_HOST}:{free_port()}"},
-            "config.address",
-            "no such address",
-        ),
         (
             NODES[:1],
             {"tls": {"certificate": "/no/c", "key": "/no/k", "authority": "/no/a"}},

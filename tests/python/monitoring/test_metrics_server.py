@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
@@ -13,7 +14,6 @@ from collections.abc import Iterator
 import pytest
 
 from metric_readings import Reading
-from server_places import UNASSIGNED_HOST
 from unanimity import ConfigError, MetricsServer, PrometheusMetrics
 
 
@@ -130,8 +130,6 @@ def test_a_port_in_use_is_reported_and_is_free_after_close(metrics: PrometheusMe
         ("127.0.0.1", "9464", TypeError),
         ("127.0.0.1", True, TypeError),
         (None, 0, TypeError),
-        ("no host of that name", 0, ConfigError),
-        (UNASSIGNED_HOST, 0, ConfigError),
     ],
 )
 def test_an_unusable_address_is_rejected(
@@ -139,6 +137,26 @@ def test_an_unusable_address_is_rejected(
 ) -> None:
     with pytest.raises(error):
         metrics.serve(host, port)
+
+
+@pytest.mark.parametrize(
+    ("function", "error"),
+    [
+        ("getaddrinfo", socket.gaierror(socket.EAI_NONAME, "the host is unknown")),
+        ("create_server", OSError(errno.EADDRNOTAVAIL, "the address is not assigned")),
+    ],
+)
+def test_an_address_that_the_system_rejects_is_reported(
+    metrics: PrometheusMetrics, monkeypatch: pytest.MonkeyPatch, function: str, error: OSError
+) -> None:
+    # Provoking these errors would query a name server, or bind an address of another network.
+    def fail(*_: object, **__: object) -> None:
+        raise error
+
+    monkeypatch.setattr(socket, function, fail)
+    with pytest.raises(ConfigError) as caught:
+        metrics.serve("127.0.0.1", 0)
+    assert f"metrics cannot be served at 127.0.0.1:0: {error}" in str(caught.value)
 
 
 def test_a_forked_child_leaves_the_port_to_its_parent(

@@ -29,9 +29,6 @@ from suite import ROOT
 
 _FIRST, _LAST, _PER_PROCESS = 10_000, 32_000, 500
 
-UNASSIGNED_HOST = "192.0.2.1"
-"""An address that no machine has. Tests only try to listen on it, which opens no connection."""
-
 _IN_MEMORY = "UNANIMITY_TEST_SERVERS_IN"
 _MEMORY = Path("/dev/shm")
 _ROOM = 8 * 2**30

@@ -193,7 +193,7 @@ impl Drop for Network {
     }
 }
 
-fn cannot_listen(options: &TransportOptions, error: &io::Error) -> SetupError {
+pub(super) fn cannot_listen(options: &TransportOptions, error: &io::Error) -> SetupError {
     let (host, port) = options.listen_address();
     let reason = match error.kind() {
         io::ErrorKind::AddrInUse => {

@@ -1,5 +1,6 @@
 //! Tests known peers on loopback: calls, limits, broken connections and shutdown.
 
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use futures_util::future::join_all;
 use tokio::net::TcpListener;
 
 use super::handshake::accept;
+use super::network::cannot_listen;
 use super::test_kit::{PATIENCE, eventually, node, node_of, open, options, secret};
 use super::{Network, SetupError, Transport, TransportError};
 
@@ -176,16 +178,14 @@ async fn a_taken_port_is_named_with_what_to_do() {
         "{error}"
     );
     assert!(error.contains("node b"), "{error}");
-    let mut elsewhere = options("b", open());
-    elsewhere.security = secret(SECRET);
-    // No machine has this address, and listening opens no connection.
-    let (host, port) = ("192.0.2.1", crate::base::port::reserve());
-    elsewhere.listen = Some((host.to_owned(), port));
-    let error = Network::bind(elsewhere).await.err().unwrap().to_string();
-    assert!(
-        error.contains(&format!("{host}:{port}")) && error.contains("no such address"),
-        "{error}"
-    );
+}
+
+#[test]
+fn an_unassigned_address_is_named_with_what_to_do() {
+    // The error is constructed, so that nothing is bound.
+    let unassigned = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    let error = cannot_listen(&options("b", open()), &unassigned).to_string();
+    assert!(error.contains("127.0.0.1:0") && error.contains("no such address"), "{error}");
 }
 
 #[tokio::test]
