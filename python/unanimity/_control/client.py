@@ -188,13 +188,6 @@ class ServiceClient:
         journal: str = self._call("cluster")
         return journal
 
-    def missing(self) -> str | None:
-        """Return None: only a copy of a journal can have missing parts."""
-        return None
-
-    def close(self) -> None:
-        """Do nothing: each call has its own connection."""
-
     # ---- available only from a running service ----------------------------------------------
 
     def work(self, kind: str, report: Report | None = None, /, **arguments: Any) -> Any:
@@ -302,11 +295,6 @@ class ServiceClient:
         """Return the status of the cluster, or None if there is no cluster."""
         nodes: dict[str, Any] | None = self._call("nodes")
         return nodes
-
-    def process(self) -> dict[str, Any]:
-        """Return the ids of the journal, the instance and the process."""
-        process: dict[str, Any] = self._call("process")
-        return process
 
 
 def running_services(

@@ -252,13 +252,6 @@ class ServiceReader:
         """Return the id of the journal."""
         return self.coordinator().identity()[0]
 
-    def missing(self) -> str | None:
-        """Return None: only a copy of a journal can have missing parts."""
-        return None
-
-    def close(self) -> None:
-        """Do nothing: this reader does not own the service."""
-
     # ---- available only from a running service ----------------------------------------------
 
     def work(self, kind: str, report: Report | None = None, /, **arguments: Any) -> Any:
@@ -418,10 +411,6 @@ class ServiceReader:
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
         """Return the recent requests that were rejected or timed out waiting for a lock."""
         return Internals(self.service()).rejections()
-
-    def numbers(self) -> list[_engine._Sample]:
-        """Return the engine's metrics."""
-        return self.coordinator().numbers()
 
     def nodes(self) -> dict[str, Any] | None:
         """Return the status of the cluster, or None if there is no cluster."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from argparse import Namespace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .._base.formatting import plain
 from .._control.causes import Cause, causes_of, sample_of
@@ -23,9 +22,6 @@ from .journal import open_reader
 from .output import print_json, say
 from .services import services_by_owner
 from .store_states import print_states
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = [
     "AFTER_SECONDS",
