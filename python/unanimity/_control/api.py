@@ -20,15 +20,12 @@ if TYPE_CHECKING:
 
 PREFIX = "/api/"
 TYPE = "application/json; charset=utf-8"
-METHODS = frozenset(
+_READING = frozenset(
     (
-        *("status", "history", "describe", "dead_letters", "locks", "redrive", "redrive_steps"),
-        *("resolve", "preview", "cluster", "abort", "stores", "pause", "resume", "waits"),
-        *("nodes", "process", "release", "refusals"),
-        *("interventions", "count_ended", "events", "stream", "stream_version", "last_event"),
-        *("begin_work", "result_of_work", "cancel_work", "list_runs", "read_run"),
-        *("send", "resolve_call", "drafts", "draft", "draft_diff", "decide_draft", "revert_draft"),
-        "change_schedule",
+        *("status", "history", "describe", "dead_letters", "locks", "preview", "cluster"),
+        *("stores", "waits", "nodes", "process", "refusals", "interventions", "count_ended"),
+        *("events", "stream", "stream_version", "last_event", "list_runs", "read_run"),
+        *("drafts", "draft", "draft_diff"),
     )
 )
 _MUTATING = frozenset(
@@ -38,12 +35,13 @@ _MUTATING = frozenset(
         *("decide_draft", "revert_draft", "change_schedule"),
     )
 )
+METHODS = _READING | _MUTATING
 
 
 def is_reading(request: Request) -> bool:
     """Whether a request calls a read-only method."""
     method = request.path.removeprefix(PREFIX)
-    return request.path.startswith(PREFIX) and method in METHODS - _MUTATING
+    return request.path.startswith(PREFIX) and method in _READING
 
 
 def answer(reader: ServiceReader, request: Request) -> Response:

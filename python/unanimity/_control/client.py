@@ -7,9 +7,12 @@ an error that says so.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import wraps
 from http.client import HTTPConnection, HTTPException
+from inspect import signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from .. import _engine
 from .._exceptions import ServiceClosed, UnanimityError
@@ -17,9 +20,14 @@ from .._locks import LockInfo
 from .._types import Event, LockType
 from . import local_sockets
 from .api import PREFIX, raise_error
+from .service_reader import ServiceReader
+from .work import follow
 
 if TYPE_CHECKING:
     from .operating import Report
+
+_Parameters = ParamSpec("_Parameters")
+_Answer = TypeVar("_Answer")
 
 _CONNECT_SECONDS = 2.0
 _RESPONSE_SECONDS = 75.0
@@ -36,6 +44,21 @@ class _LocalConnection(HTTPConnection):
     def connect(self) -> None:
         self.sock = local_sockets.connect(self._path, _CONNECT_SECONDS)
         self.sock.settimeout(self.timeout)
+
+
+def _remote(
+    method: Callable[Concatenate[ServiceReader, _Parameters], _Answer],
+) -> Callable[Concatenate[ServiceClient, _Parameters], _Answer]:
+    """Derive a method that calls this one in the service, with all of its arguments by name."""
+
+    @wraps(method)
+    def call(self: ServiceClient, /, *arguments: Any, **keywords: Any) -> Any:
+        given = signature(method).bind(self, *arguments, **keywords)
+        given.apply_defaults()
+        del given.arguments["self"]
+        return self._call(method.__name__, **given.arguments)
+
+    return call
 
 
 class ServiceClient:
@@ -74,46 +97,21 @@ class ServiceClient:
 
     # ---- the JournalReader interface --------------------------------------------------------
 
-    def status(self) -> dict[str, Any]:
-        """Count coordinations by state, and list the processes."""
-        status: dict[str, Any] = self._call("status")
-        return status
-
-    def history(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
-        """List coordinations, newest first."""
-        rows: list[dict[str, Any]] = self._call("history", filter=filter)
-        return rows
-
-    def describe(self, id: str) -> dict[str, Any] | None:
-        """Return the details of one coordination."""
-        row: dict[str, Any] | None = self._call("describe", id=id)
-        return row
-
-    def list_runs(self, filter: dict[str, Any]) -> list[dict[str, Any]]:
-        """List workflow runs, newest first."""
-        rows: list[dict[str, Any]] = self._call("list_runs", filter=filter)
-        return rows
-
-    def read_run(self, id: str) -> str | None:
-        """Return the records of a workflow run."""
-        records: str | None = self._call("read_run", id=id)
-        return records
-
-    def send(self, run_id: str, topic: str, value: Any, id: str) -> bool:
-        """Send a message to a workflow run. Returns False if the run has finished."""
-        return bool(self._call("send", run_id=run_id, topic=topic, value=value, id=id))
-
-    def change_schedule(self, id: str, command: str, reason: str, by: str) -> str | None:
-        """Pause or resume a schedule, or run it now and return the id of the run."""
-        run: str | None = self._call(
-            "change_schedule", id=id, command=command, reason=reason, by=by
-        )
-        return run
-
-    def resolve_call(self, run_id: str, call: int, outcome: str, reason: str) -> bool:
-        """End a step of a workflow run. Returns False if the run has finished."""
-        arguments = {"run_id": run_id, "call": call, "outcome": outcome, "reason": reason}
-        return bool(self._call("resolve_call", **arguments))
+    status = _remote(ServiceReader.status)
+    history = _remote(ServiceReader.history)
+    describe = _remote(ServiceReader.describe)
+    list_runs = _remote(ServiceReader.list_runs)
+    read_run = _remote(ServiceReader.read_run)
+    send = _remote(ServiceReader.send)
+    change_schedule = _remote(ServiceReader.change_schedule)
+    resolve_call = _remote(ServiceReader.resolve_call)
+    redrive = _remote(ServiceReader.redrive)
+    resolve = _remote(ServiceReader.resolve)
+    preview = _remote(ServiceReader.preview)
+    count_ended = _remote(ServiceReader.count_ended)
+    stream_version = _remote(ServiceReader.stream_version)
+    last_event = _remote(ServiceReader.last_event)
+    cluster = _remote(ServiceReader.cluster)
 
     def dead_letters(
         self, most: int | None = None, coordination_id: str | None = None
@@ -129,35 +127,11 @@ class ServiceClient:
         rows = self._call("locks")
         return [LockInfo(**{**row, "lock_type": LockType(row["lock_type"])}) for row in rows]
 
-    def redrive(
-        self, operation_id: str, coordination_id: str | None, reason: str | None = None
-    ) -> bool:
-        """Retry a parked step."""
-        redriven: bool = self._call(
-            "redrive", operation_id=operation_id, coordination_id=coordination_id, reason=reason
-        )
-        return redriven
-
     def redrive_steps(self, steps: list[tuple[str, str]], reason: str | None) -> int:
         """Retry several of the service's parked steps, and return how many were parked."""
         count: int = self._call(
             "redrive_steps", steps=[list(step) for step in steps], reason=reason
         )
-        return count
-
-    def resolve(self, id: str, outcome: str, reason: str) -> dict[str, Any]:
-        """Record an operator's decision, and return the updated coordination."""
-        row: dict[str, Any] = self._call("resolve", id=id, outcome=outcome, reason=reason)
-        return row
-
-    def preview(self, id: str, outcome: str) -> list[str]:
-        """Return what `resolve` would record, without recording it."""
-        effects: list[str] = self._call("preview", id=id, outcome=outcome)
-        return effects
-
-    def count_ended(self, age: float, all: bool) -> int:
-        """Count coordinations finished over `age` seconds ago; those with steps only if `all`."""
-        count: int = self._call("count_ended", age=age, all=all)
         return count
 
     def events(self, after: int, limit: int) -> list[Event]:
@@ -169,32 +143,25 @@ class ServiceClient:
         rows = self._call("stream", stream=stream, from_version=from_version, limit=limit)
         return [Event(**row) for row in rows]
 
-    def stream_version(self, stream: str) -> int:
-        """Return the version of a stream's last event; 0 if the stream does not exist."""
-        version: int = self._call("stream_version", stream=stream)
-        return version
-
-    def last_event(self) -> int:
-        """Return the position of the last event; 0 if there is none."""
-        position: int = self._call("last_event")
-        return position
-
     def instance(self) -> str:
         """Return an empty id, because this process has not opened the journal."""
         return ""
 
-    def cluster(self) -> str:
-        """Return the id of the journal."""
-        journal: str = self._call("cluster")
-        return journal
-
     # ---- available only from a running service ----------------------------------------------
+
+    abort = _remote(ServiceReader.abort)
+    pause = _remote(ServiceReader.pause)
+    release = _remote(ServiceReader.release)
+    drafts = _remote(ServiceReader.drafts)
+    draft = _remote(ServiceReader.draft)
+    draft_diff = _remote(ServiceReader.draft_diff)
+    decide_draft = _remote(ServiceReader.decide_draft)
+    revert_draft = _remote(ServiceReader.revert_draft)
+    waits = _remote(ServiceReader.waits)
+    nodes = _remote(ServiceReader.nodes)
 
     def work(self, kind: str, report: Report | None = None, /, **arguments: Any) -> Any:
         """Run a long operation in the service and wait for its result."""
-        # Most commands do not need to import the operations.
-        from .work import follow
-
         key = self._call("begin_work", kind=kind, arguments=arguments)
         return follow(
             lambda: self._call("result_of_work", key=key),
@@ -210,19 +177,10 @@ class ServiceClient:
             return None
         return row
 
-    def abort(self, id: str, reason: str) -> bool:
-        """Abort an undecided coordination. Returns whether it is aborted."""
-        aborted: bool = self._call("abort", id=id, reason=reason)
-        return aborted
-
     def stores(self) -> list[dict[str, Any]]:
         """List the service's stores, each with its kind and any pause or outage."""
         stores: list[dict[str, Any]] = self._call("stores", _QUICK_RESPONSE_SECONDS)
         return stores
-
-    def pause(self, store: str, reason: str, by: str | None = None) -> None:
-        """Pause a store until it is resumed or the process exits."""
-        self._call("pause", store=store, reason=reason, by=by)
 
     def resume(self, store: str, by: str | None = None, reason: str | None = None) -> bool:
         """Resume a paused store. Returns False if it was not paused."""
@@ -236,42 +194,6 @@ class ServiceClient:
             # An older service accepts neither a name nor a reason.
             resumed = self._call("resume", store=store)
         return resumed
-
-    def release(self, holder: str, reason: str) -> int:
-        """Release all locks of a holder, and return how many there were."""
-        count: int = self._call("release", holder=holder, reason=reason)
-        return count
-
-    def drafts(self, state: str | None, limit: int) -> list[dict[str, Any]] | None:
-        """List the newest drafts without their content; None if no store can keep drafts."""
-        rows: list[dict[str, Any]] | None = self._call("drafts", state=state, limit=limit)
-        return rows
-
-    def draft(self, id: str) -> dict[str, Any] | None:
-        """Return a draft without its content, or None if there is none."""
-        row: dict[str, Any] | None = self._call("draft", id=id)
-        return row
-
-    def draft_diff(self, id: str, start: int, limit: int) -> dict[str, Any]:
-        """Return one page of a draft's diff, and the digest of its content."""
-        diff: dict[str, Any] = self._call("draft_diff", id=id, start=start, limit=limit)
-        return diff
-
-    def decide_draft(self, id: str, decision: str, by: str, reason: str, digest: str) -> str | None:
-        """Approve or reject a draft. Returns its new state, or None if it was already decided."""
-        state: str | None = self._call(
-            "decide_draft", id=id, decision=decision, by=by, reason=reason, digest=digest
-        )
-        return state
-
-    def revert_draft(self, id: str, by: str, reason: str) -> str:
-        """Propose the inverse of an applied draft, and return the new draft's id."""
-        return str(self._call("revert_draft", id=id, by=by, reason=reason))
-
-    def waits(self) -> dict[str, Any]:
-        """Return the wait-for graph, and the locks that each waiter wants."""
-        waits: dict[str, Any] = self._call("waits")
-        return waits
 
     def refusals(self) -> dict[str, list[dict[str, Any]]]:
         """Return the requests that the service rejected recently; none for an older service."""
@@ -290,11 +212,6 @@ class ServiceClient:
         except UnanimityError:
             return []
         return found
-
-    def nodes(self) -> dict[str, Any] | None:
-        """Return the status of the cluster, or None if there is no cluster."""
-        nodes: dict[str, Any] | None = self._call("nodes")
-        return nodes
 
 
 def running_services(

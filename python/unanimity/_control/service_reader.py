@@ -23,13 +23,13 @@ from .._base.log import logger
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
 from .._workflows.step_records import describe_or_step
-from .operating import OPERATIONS, Report, wording_of
 from .work import Work, follow
 
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
     from .._locks import LockInfo
     from .._types import Event
+    from .operating import Report
 
 _Answer = TypeVar("_Answer")
 
@@ -261,6 +261,9 @@ class ServiceReader:
 
     def begin_work(self, kind: str, arguments: dict[str, Any]) -> str:
         """Start an operation that may outlast a request. Returns the key for its result."""
+        # Most commands do not need to import the operations.
+        from .operating import OPERATIONS, wording_of
+
         if kind not in OPERATIONS:
             _log(kind.replace("_", " "), None)
         elif not arguments.get("dry_run"):

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, ServiceClosed
-from .operating import OPERATIONS, Report, operate
 
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
+    from .operating import Report
 
 # The result of an operation, and its latest progress, if any.
 _Begun = tuple[concurrent.futures.Future[Any], deque[dict[str, Any]]]
@@ -103,6 +103,8 @@ class Work:
         loop: asyncio.AbstractEventLoop,
     ) -> str:
         """Start an operation on the service's event loop. Returns the key for its result."""
+        from .operating import OPERATIONS, operate
+
         if kind not in _KINDS and kind not in OPERATIONS:
             raise InvalidRequest(
                 f"this service does not support {kind!r}; upgrade unanimity in the service's "
