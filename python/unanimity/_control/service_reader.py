@@ -23,7 +23,7 @@ from .._base.log import logger
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, ServiceClosed, UnanimityError
 from .._workflows.step_records import describe_or_step
-from .work import Work, follow
+from .work import Work, follow, submit
 
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
@@ -83,12 +83,7 @@ class ServiceReader:
         async def run() -> _Answer:
             return await call(service)
 
-        coroutine = run()
-        try:
-            result = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        except RuntimeError as error:
-            coroutine.close()
-            raise ServiceClosed("the event loop of the service is closed") from error
+        result = submit(run(), self._loop)
         try:
             return result.result(_TIMEOUT_SECONDS)
         except concurrent.futures.CancelledError as error:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from secrets import token_hex
 from threading import Lock
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._coordination.internals import Internals
 from .._exceptions import InvalidRequest, ServiceClosed
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from .._audit.service import AuditedService
     from .operating import Report
 
+_Answer = TypeVar("_Answer")
 # The result of an operation, and its latest progress, if any.
 _Begun = tuple[concurrent.futures.Future[Any], deque[dict[str, Any]]]
 
@@ -31,40 +32,24 @@ _KEPT_MAX = 100
 _PROGRESS_SECONDS = 0.25
 
 
-async def _compare(service: AuditedService, **arguments: Any) -> dict[str, Any]:
-    """Return the fields of the comparison."""
-    return asdict(await service.compare(**arguments))
-
-
-async def _erase(service: AuditedService, **arguments: Any) -> dict[str, Any]:
-    """Return the fields of the receipt."""
-    return asdict(await service.erase(**arguments))
-
-
-async def _recover(service: AuditedService) -> dict[str, list[str]]:
-    """Return the fields of the report."""
-    return vars(await service.recover())
-
-
-async def _remove_old(service: AuditedService, age: float) -> None:
-    """Remove coordinations that finished over `age` seconds ago from the stores and the journal."""
-    await Internals(service).remove_finished(age)
-
-
-async def _send(
-    service: AuditedService, run_id: str, topic: str, value: Any, id: str | None
-) -> bool:
-    """Send a message, and return whether the run can still receive it."""
-    return await service.send(run_id, topic, value, id=id)
-
-
 _KINDS: Mapping[str, Callable[..., Awaitable[Any]]] = {
-    "compare": _compare,
-    "erase": _erase,
-    "recover": _recover,
-    "remove_old": _remove_old,
-    "send": _send,
+    "compare": lambda service, **options: service.compare(**options),
+    "erase": lambda service, **options: service.erase(**options),
+    "recover": lambda service: service.recover(),
+    "remove_old": lambda service, age: Internals(service).remove_finished(age),
+    "send": lambda service, run_id, topic, value, id: service.send(run_id, topic, value, id=id),
 }
+
+
+def submit(
+    coroutine: Coroutine[Any, Any, _Answer], loop: asyncio.AbstractEventLoop
+) -> concurrent.futures.Future[_Answer]:
+    """Start a coroutine on a service's event loop, from another thread."""
+    try:
+        return asyncio.run_coroutine_threadsafe(coroutine, loop)
+    except RuntimeError as error:
+        coroutine.close()
+        raise ServiceClosed("the event loop of the service is closed") from error
 
 
 def follow(
@@ -115,14 +100,11 @@ class Work:
         async def run() -> Any:
             if kind in OPERATIONS:
                 return await operate(service, kind, arguments, progress.append)
-            return await _KINDS[kind](service, **arguments)
+            result = await _KINDS[kind](service, **arguments)
+            # A comparison, a receipt or a report is sent as its fields.
+            return asdict(result) if hasattr(result, "__dataclass_fields__") else result
 
-        coroutine = run()
-        try:
-            begun = asyncio.run_coroutine_threadsafe(coroutine, loop)
-        except RuntimeError as error:
-            coroutine.close()
-            raise ServiceClosed("the event loop of the service is closed") from error
+        begun = submit(run(), loop)
         key = token_hex(8)
         with self._lock:
             self._started[key] = begun, progress
