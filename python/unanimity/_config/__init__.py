@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -174,7 +175,7 @@ class CoordinationConfig(ConfigSection, Viewed):
 
         Secrets are masked unless `masked=False`.
         """
-        return {ROOT: _copy(self._shown) if masked else _plain(self)}
+        return {ROOT: deepcopy(self._shown) if masked else _plain(self)}
 
     @staticmethod
     def json_schema() -> dict[str, Any]:
@@ -244,15 +245,9 @@ def _put(tree: dict[str, Any], key: str, value: Any) -> None:
 
 def _plain(section: ConfigSection) -> dict[str, Any]:
     return {
-        name: _plain(value) if isinstance(value, ConfigSection) else _copy(value)
+        name: _plain(value) if isinstance(value, ConfigSection) else deepcopy(value)
         for name, value in section._values.items()
     }
-
-
-def _copy(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {name: _copy(inner) for name, inner in value.items()}
-    return list(value) if isinstance(value, list) else value
 
 
 def as_config(config: object) -> CoordinationConfig:

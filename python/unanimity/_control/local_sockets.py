@@ -118,7 +118,8 @@ def _short_path(folder: Path, descriptor: int) -> Iterator[Path]:
 
 
 def _listen(path: Path) -> socket.socket:
-    _check_length(path)
+    if _is_too_long(path):
+        raise OSError(errno.ENAMETOOLONG, "the path is too long for a socket", str(path))
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(str(path))
@@ -129,11 +130,6 @@ def _listen(path: Path) -> socket.socket:
         listener.close()
         raise
     return listener
-
-
-def _check_length(path: Path) -> None:
-    if _is_too_long(path):
-        raise OSError(errno.ENAMETOOLONG, "the path is too long for a socket", str(path))
 
 
 def _is_too_long(path: Path) -> bool:

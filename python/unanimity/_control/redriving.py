@@ -25,18 +25,11 @@ if TYPE_CHECKING:
 _BATCH = 500
 
 
-@dataclass(frozen=True)
-class Choice:
-    """A filter for parked steps. A step must match every field that is set."""
-
-    store: str | None = None
-    message: str | None = None
-    coordination_id: str | None = None
-
-    def letters(self, reader: Reader) -> list[DeadLetter]:
-        """Read the matching steps, oldest coordination first."""
-        found = map(DeadLetter.from_engine, reader.dead_letters())
-        return chosen_letters(found, self.store, self.message, self.coordination_id)
+def parked_steps(
+    reader: Reader, store: str | None = None, message: str | None = None, id: str | None = None
+) -> list[DeadLetter]:
+    """Read the steps that match every filter that is given, oldest coordination first."""
+    return chosen_letters(map(DeadLetter.from_engine, reader.dead_letters()), store, message, id)
 
 
 @dataclass

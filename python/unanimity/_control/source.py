@@ -23,7 +23,7 @@ from .._workflows.listing import reject_dispatcher, summary_of
 from .._workflows.schedules import change
 from .._workflows.values import plain
 from .operating import InOwnService, Operator, no_service
-from .redriving import Choice, plan_of
+from .redriving import parked_steps, plan_of
 
 if TYPE_CHECKING:
     from .._engine import JournalReader
@@ -96,7 +96,7 @@ class Source:
 
     def redrive_all(self, store: str, reason: str, cause: str | None = None) -> int:
         """Retry a store's parked steps, optionally only those with `cause`. Returns the count."""
-        letters = Choice(store).letters(self.reader)
+        letters = parked_steps(self.reader, store)
         if cause is not None:
             letters = [letter for letter in letters if cause_of(letter) == cause]
         plan = plan_of(self.reader, self.services(), letters)

@@ -11,7 +11,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.formatting import count_of
 from .._base.module_names import keep_module_name
@@ -59,14 +59,6 @@ class Overview(Viewed):
         return f"Overview({count_of(len(self.active), 'coordination')} in progress; {states})"
 
 
-class _Screen(Protocol):
-    def show(self, view: Viewed) -> None:
-        """Replace the previous output with this view."""
-
-    def end(self) -> None:
-        """Finish the output."""
-
-
 class _Notebook:
     """A notebook output that is updated in place."""
 
@@ -106,7 +98,7 @@ class _Lines:
             print("\n" + self._last, flush=True)
 
 
-def _screen() -> _Screen:
+def _screen() -> _Notebook | _Lines:
     # In a notebook, IPython is always already imported.
     shell = sys.modules.get("IPython")
     running = None if shell is None else shell.get_ipython()

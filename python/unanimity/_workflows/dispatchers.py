@@ -166,11 +166,9 @@ class QueueList(list[QueueSummary], Viewed):
         *("max running", "max per process", "max per key", "max starts", "changes"),
     )
 
-    def _table(self) -> Table:
-        return Table("", self._COLUMNS, [it._row() for it in self], "no queues")
-
     def _view(self) -> View:
-        return View("", self, (self._table(),))
+        table = Table("", self._COLUMNS, [it._row() for it in self], "no queues")
+        return View("", self, (table,))
 
 
 class ScheduleList(list[ScheduleSummary], Viewed):

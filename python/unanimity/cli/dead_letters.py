@@ -14,7 +14,7 @@ from .._base.formatting import count_of, moment, plain
 from .._base.shell import command
 from .._base.workflow_names import call_in
 from .._control.client import ServiceClient
-from .._control.redriving import Choice, Plan, plan_of
+from .._control.redriving import Plan, parked_steps, plan_of
 from .._exceptions import InvalidRequest
 from .._history.steps import DeadLetter, is_projection
 from .._views.text import text_table
@@ -57,9 +57,9 @@ def _row(letter: DeadLetter) -> tuple[object, ...]:
 
 def redrive_verb(arguments: Namespace) -> int:
     """Retry a parked step."""
-    operation, choice = arguments.operation, Choice(coordination_id=arguments.coordination)
+    operation = arguments.operation
     with open_reader(arguments.journal) as reader:
-        parked = choice.letters(reader)
+        parked = parked_steps(reader, id=arguments.coordination)
         if call_in(operation) and all(it.operation_id != operation for it in parked):
             # `show` prints this id for a step of a workflow.
             operation = arguments.operation = f"{operation}:0"
@@ -76,9 +76,8 @@ def redrive_verb(arguments: Namespace) -> int:
 
 def redrive_all_verb(arguments: Namespace) -> int:
     """Retry all parked steps that match the arguments."""
-    choice = Choice(arguments.store, arguments.message, arguments.coordination)
     with open_reader(arguments.journal) as reader:
-        letters = choice.letters(reader)
+        letters = parked_steps(reader, arguments.store, arguments.message, arguments.coordination)
         if not letters:
             raise _not_parked("matches these options")
         plan = plan_of(reader, services_by_owner(reader, arguments.journal), letters)
