@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -161,6 +162,20 @@ def find_open_work(
     return OpenWork(records, owners, ordered, one_per_store(states), is_complete)
 
 
+def _entry(
+    id: str,
+    state: str,
+    since: datetime,
+    kind: str,
+    why: str,
+    step: str,
+    cause: str | None = None,
+    store: str | None = None,
+) -> Stuck:
+    """Create an entry whose next step also applies to all others with its cause."""
+    return Stuck(kind, id, None, state, since, why, step, cause or why, store, step)
+
+
 def _unserved(
     reader: Reader, roster: Roster, most: int, only: CoordinationRecord | None
 ) -> Iterator[Stuck]:
@@ -180,7 +195,7 @@ def _unserved(
         )
         for row in filter(needs_process, islice(rows, most)):
             since = utc_time(row["started_at"])
-            yield Stuck("waiting", row["id"], None, row["state"], since, why, step, why, None, step)
+            yield _entry(row["id"], row["state"], since, "waiting", why, step)
 
 
 def _dispatchers(reader: Reader, kind: str) -> list[dict[str, Any]]:
@@ -200,18 +215,7 @@ def _paused_queues(queues: Iterable[QueueSummary], after_seconds: float) -> Iter
         if queue.is_paused and queue.waiting and (pause := queue._current[0]).at <= limit:
             why = f"{queue.waiting:,} waiting in the queue '{queue.name}', which was {pause}"
             step = f"run `{command('queue resume', queue.name)}`"
-            yield Stuck(
-                "waiting",
-                queue_id(queue.name),
-                None,
-                "paused",
-                pause.at,
-                why,
-                step,
-                why,
-                None,
-                step,
-            )
+            yield _entry(queue_id(queue.name), "paused", pause.at, "waiting", why, step)
 
 
 def _run_row(reader: Reader, id: str) -> dict[str, Any]:
@@ -244,9 +248,7 @@ def _stalled(
         step += "; give children and steps a queue or a key that their callers do not use"
         for run in runs:
             since, why = utc_time(run["started_at"]), f"{len(ids)} {cause}"
-            yield Stuck(
-                "waiting", run["id"], None, run["state"], since, why, step, cause, None, step
-            )
+            yield _entry(run["id"], run["state"], since, "waiting", why, step, cause)
 
 
 def _ways_to_add_slots(queue: QueueSummary) -> Iterator[str]:
@@ -296,9 +298,7 @@ def _overdue_schedules(
                 "check that the workers respond, and run `unanimity check-workflows` to see "
                 f"whether its arguments still fit {found.workflow}()"
             )
-        yield Stuck(
-            "waiting", row["id"], None, "overdue", found.next_time, why, step, why, None, step
-        )
+        yield _entry(row["id"], "overdue", found.next_time, "waiting", why, step)
 
 
 def _blocked_schedules(
@@ -319,9 +319,7 @@ def _blocked_schedules(
                 f"the schedule '{found.id}' starts nothing while its run {found.last_run} is stuck"
             )
             step = "resume, cancel or abort that run"
-            yield Stuck(
-                "waiting", row["id"], None, "blocked", run.since, why, step, why, None, step
-            )
+            yield _entry(row["id"], "blocked", run.since, "waiting", why, step)
 
 
 def _as_backup_entry(stuck: Stuck) -> Stuck:
@@ -404,23 +402,7 @@ def _classify(
     after_seconds: float,
 ) -> Stuck | None:
     """Determine why a coordination is stuck. Returns None if it is making progress."""
-
-    def stuck(
-        kind: str, why: str, step: str, cause: str | None = None, store: str | None = None
-    ) -> Stuck:
-        return Stuck(
-            kind=kind,
-            coordination_id=record.coordination_id,
-            operation_id=None,
-            state=record.state.value,
-            since=record.updated_at,
-            why=why,
-            next_step=step,
-            cause=cause or why,
-            store=store,
-            next_for_all=step,
-        )
-
+    stuck = partial(_entry, record.coordination_id, record.state.value, record.updated_at)
     driver, is_silent = driven
     stores = ", ".join(record.participating_stores)
     if record.state is TransactionState.FAILED:
