@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from .._base.contexts import contextmanager
 from .._base.journal_address import is_postgres_journal
 from .._base.log import logger
-from .._base.weak import live_members
+from .._base.weak import reset_in_child
 from .._coordination.internals import Internals
 from .._exceptions import ConfigError
 from .._runtime.native_threads import is_replaced
@@ -126,16 +126,7 @@ def _remove_socket(listener: socket.socket, path: Path, pid: int) -> None:
         local_sockets.remove(path)
 
 
-_open: weakref.WeakSet[LocalSocket] = weakref.WeakSet()
-
-
-def _close_in_child() -> None:
-    for local in live_members(_open):
-        local.close_copy()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_close_in_child)
+_open = reset_in_child(LocalSocket.close_copy)
 
 
 class Endpoint:

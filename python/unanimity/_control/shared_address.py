@@ -12,7 +12,7 @@ import weakref
 from hashlib import sha256
 
 from .. import _engine
-from .._base.weak import live_members
+from .._base.weak import reset_in_child
 from .local_sockets import folder_for_database
 
 __all__ = ["AddressLock"]
@@ -53,13 +53,4 @@ class AddressLock:
             self._close()
 
 
-_instances: weakref.WeakSet[AddressLock] = weakref.WeakSet()
-
-
-def _release_in_child() -> None:
-    for lock in live_members(_instances):
-        lock.release()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_release_in_child)
+_instances = reset_in_child(AddressLock.release)

@@ -10,9 +10,7 @@ are ignored; the number of label sets per metric is bounded.
 from __future__ import annotations
 
 import math
-import os
 import threading
-import weakref
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
@@ -20,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from .. import _engine
 from .._base.log import logger
 from .._base.module_names import keep_module_name
-from .._base.weak import live_members
+from .._base.weak import reset_in_child
 from .metric_families import (
     Buckets,
     Family,
@@ -312,17 +310,12 @@ class PrometheusMetrics(IMetricsCollector):
             return f"PrometheusMetrics({len(self._families)} names, {len(self._watched)} services)"
 
 
-# A lock that another thread holds during a fork would stay locked in the child.
-_all: weakref.WeakSet[PrometheusMetrics] = weakref.WeakSet()
+def _reset_lock(metrics: PrometheusMetrics) -> None:
+    # A lock that another thread holds during a fork would stay locked in the child.
+    metrics._lock = threading.Lock()
 
 
-def _reset_locks_after_fork() -> None:
-    for metrics in live_members(_all):
-        metrics._lock = threading.Lock()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_locks_after_fork)
+_all = reset_in_child(_reset_lock)
 
 
 def reads_engine(collector: object) -> bool:
