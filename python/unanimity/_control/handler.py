@@ -11,6 +11,7 @@ import asyncio
 import weakref
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
 from .._base.journal_address import is_postgres_journal, shown_journal
@@ -41,53 +42,42 @@ _THREADS = 4
 _LOOP_SECONDS = 5.0
 
 
+@dataclass(eq=False)
 class Handler:
     """The request handler of one service or node."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        *,
-        problems: Callable[[], list[str]],
-        restart_reason: Callable[[], str | None],
-        metrics: Callable[[], str],
-        reader: ServiceReader | None,
-        pages: Pages,
-    ) -> None:
-        """Create a handler. `reader` is None for a node, which has no journal.
-
-        `problems` returns the reasons why it is not ready (empty if it is ready). `restart_reason`
-        returns why the process must be restarted, or None.
-        """
-        self._loop = loop
-        self._problems = problems
-        self._restart_reason = restart_reason
-        self._metrics = metrics
-        self._reader = reader
-        self._pages = pages
-        self._threads = Threads(_THREADS, "unanimity-console")
+    loop: asyncio.AbstractEventLoop
+    problems: Callable[[], list[str]]
+    """Returns the reasons why it is not ready (empty if it is ready)."""
+    restart_reason: Callable[[], str | None]
+    """Returns why the process must be restarted, or None."""
+    metrics: Callable[[], str]
+    reader: ServiceReader | None
+    """None for a node, which has no journal."""
+    pages: Pages
+    _threads: Threads = field(default_factory=lambda: Threads(_THREADS, "unanimity-console"))
 
     def __call__(self, request: Request) -> Response | Pending:
         """Respond to a request, either immediately or through a `Pending`."""
         if request.path == "/live":
             return self._liveness()
         if request.path == "/ready":
-            problems = self._problems()
+            problems = self.problems()
             return (
                 Response(503, "\n".join([*problems, ""])) if problems else Response(200, "ready\n")
             )
         if request.path == "/metrics":
-            return metrics_response(request, self._metrics)
+            return metrics_response(request, self.metrics)
         if request.path.startswith(api.PREFIX):
-            reader = self._reader
+            reader = self.reader
             if reader is None:
                 return Response(
                     404,
                     "this is a cluster node, which does not run coordinations; send this "
                     "request to a service\n",
                 )
-            return self._in_thread(lambda: api.answer(reader, request))
-        return self._in_thread(lambda: self._pages(request))
+            return respond_in_thread(self._threads, lambda: api.answer(reader, request))
+        return respond_in_thread(self._threads, lambda: self.pages(request))
 
     def close(self) -> None:
         """Stop the thread pool, abandoning any requests that are still running."""
@@ -95,7 +85,7 @@ class Handler:
 
     def _liveness(self) -> Response | Pending:
         """Respond to the liveness probe once the event loop has run a callback."""
-        reason = self._restart_reason()
+        reason = self.restart_reason()
         if reason is not None:
             return Response(503, f"restart the process: {reason}\n")
         pending = Pending(
@@ -104,13 +94,10 @@ class Handler:
             late=Response(503, f"the event loop has been blocked for {_LOOP_SECONDS:g} s\n"),
         )
         try:
-            self._loop.call_soon_threadsafe(pending.complete, None)
+            self.loop.call_soon_threadsafe(pending.complete, None)
         except RuntimeError:
             return Response(503, "the event loop is closed\n")
         return pending
-
-    def _in_thread(self, answer: Callable[[], Response]) -> Pending:
-        return respond_in_thread(self._threads, answer)
 
 
 def respond_in_thread(threads: Threads, answer: Callable[[], Response]) -> Pending:

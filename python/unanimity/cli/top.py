@@ -49,26 +49,20 @@ class Screen:
     stores: list[str] = field(default_factory=list)
 
 
+@dataclass
 class _Monitor:
     """Reads the data for each screen and computes the rate since the previous one."""
 
-    def __init__(
-        self,
-        reader: Reader,
-        services: Callable[[], Mapping[str, Service]],
-        after: float,
-        limit: int,
-    ) -> None:
-        self._reader = reader
-        self._services = services
-        self._after = after
-        self._limit = limit
-        self._before: tuple[float, int] | None = None
+    reader: Reader
+    services: Callable[[], Mapping[str, Service]]
+    after: float
+    limit: int
+    _before: tuple[float, int] | None = None
 
     def screen(self) -> Screen:
-        status = self._reader.status()
+        status = self.reader.status()
         alive, processes = status["instances_alive"], status["processes"]
-        work = find_open_work(self._reader, self._after, alive, processes, self._services, ALL)
+        work = find_open_work(self.reader, self.after, alive, processes, self.services, ALL)
         states = {name: count for name, count in status["states"].items() if count}
         return Screen(
             journal=status["location"],
@@ -78,7 +72,7 @@ class _Monitor:
             stuck=len(work.stuck),
             per_second=round(self._rate(states), 1),
             states=states,
-            rows=_rows(work)[: self._limit],
+            rows=_rows(work)[: self.limit],
             stores=[state.what for state in work.stores],
         )
 
@@ -93,7 +87,7 @@ class _Monitor:
     def _recent_rate(self) -> float:
         now = datetime.now(timezone.utc)
         chosen = history_filter(None, None, None, now - _RECENT, _RECENT_MAX, outline=True)
-        recent = self._reader.history(chosen)
+        recent = self.reader.history(chosen)
         if len(recent) < _RECENT_MAX:
             return len(recent) / _RECENT.total_seconds()
         oldest = CoordinationRecord.from_engine(recent[-1]).created_at
