@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from .._base.formatting import count_of
 from .._history.records import CoordinationRecord, history_filter
 from .actions import actions, pause
-from .frame import section
+from .frame import case, section
 from .markup import Markup, sentence, tag, time_ago, url_of
 from .words import in_words
 
@@ -79,20 +79,14 @@ class StoreFailures:
             them = url_of("/workflows", workflow=run["workflow"], state="failed")
         count = f"{'at least ' if self.is_truncated else ''}{count_of(self.count, 'failure')}"
         buttons = [pause(self.store)] if self.is_alarming and is_running and self.store else []
-        return tag(
-            "div",
-            tag(
-                "div",
-                tag("h3", tag("a", self.store or "no store", href=them)),
-                tag("span", self._share(), class_=f"pill {'bad' if self.is_alarming else 'quiet'}"),
-                time_ago(self.last.completed_at),
-                class_="title",
-            ),
+        share = tag("span", self._share(), class_=f"pill {'bad' if self.is_alarming else 'quiet'}")
+        return case(
+            f"fails {self.store}",
+            tag("a", self.store or "no store", href=them),
+            (share, time_ago(self.last.completed_at)),
             tag("p", sentence(in_words(self.message))),
             tag("p", count, ", the first ", time_ago(self.first.created_at), class_="note"),
             actions(buttons),
-            class_="case",
-            data_id=f"fails {self.store}",
         )
 
 

@@ -129,6 +129,12 @@ def section(title: str, *content: object, note: object = None) -> Markup:
     return tag("section", head, content)
 
 
+def case(key: str, title: object, labels: object, *content: object, kind: str = "case") -> Markup:
+    """Create an item of a section, with `labels` next to its title. A refresh finds it by `key`."""
+    head = tag("div", tag("h3", title), labels, class_="title")
+    return tag("div", head, content, class_=kind, data_id=key)
+
+
 def pager(
     path: str,
     query: Mapping[str, object],

@@ -16,7 +16,7 @@ from .._base.formatting import count_of
 from .._exceptions import UnanimityError
 from .._history.records import CoordinationRecord
 from .actions import actions, for_record, release
-from .frame import section
+from .frame import case, section
 from .markup import Markup, age, tag, url_of
 
 if TYPE_CHECKING:
@@ -53,24 +53,14 @@ class BlockingHolder:
         is_open = record is not None and record.completed_at is None
         link = url_of("/coordination", id=self.holder) if row else url_of("/waits", of=self.holder)
         buttons = for_record(record) if is_open and record else [release(self.holder)]
-        return tag(
-            "div",
-            tag(
-                "div",
-                tag("h3", tag("a", self.holder, href=link)),
-                tag("span", f"{len(self.waiting)} waiting", class_="pill bad")
-                if self.waiting
-                else None,
-                tag("span", f"{self.timed_out} timed out", class_="pill bad")
-                if self.timed_out
-                else None,
-                class_="title",
-            ),
+        counts = (len(self.waiting), "waiting"), (self.timed_out, "timed out")
+        return case(
+            f"holds {self.holder}",
+            tag("a", self.holder, href=link),
+            [tag("span", f"{count} {what}", class_="pill bad") for count, what in counts if count],
             tag("p", f"Holding {', '.join(self.resources) or 'a lock'} for ", age(self.held_since)),
             tag("p", "Waiting: ", listed(self.waiting), class_="note") if self.waiting else None,
             actions(buttons),
-            class_="case",
-            data_id=f"holds {self.holder}",
         )
 
     @property

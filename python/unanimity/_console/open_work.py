@@ -27,7 +27,7 @@ from .actions import (
     resume,
     retry_run,
 )
-from .frame import section
+from .frame import case, section
 from .markup import Markup, link_to_run, sentence, tag, time_ago, url_of
 from .refused import REFUSED
 from .words import in_words
@@ -133,20 +133,13 @@ class OpenWorkView:
         """Render a cause that several coordinations share."""
         them = url_of("/stuck", kind=cause.kind, cause=cause.cause)
         buttons = self.buttons_for_all(cause)
-        return tag(
-            "div",
-            tag(
-                "div",
-                tag("h3", tag("a", self.title_of(cause), href=them)),
-                tag("span", kind, class_=f"pill {_TONES.get(kind, 'open')}"),
-                time_ago(cause.since),
-                class_="title",
-            ),
+        return case(
+            f"{cause.kind} {cause.cause}",
+            tag("a", self.title_of(cause), href=them),
+            (_pill_of(kind), time_ago(cause.since)),
             tag("p", sentence(in_words(cause.why))),
             None if buttons else tag("p", sentence(f"Next: {cause.next_step}."), class_="note"),
             actions(buttons),
-            class_="case",
-            data_id=f"{cause.kind} {cause.cause}",
         )
 
     def buttons_for_all(self, cause: Cause) -> list[Markup]:
@@ -176,21 +169,15 @@ class OpenWorkView:
         count = refused.for_paused(state.store) if state.is_paused else 0
         to_refused = url_of("/coordinations", state=REFUSED, store=state.store)
         by = f" by {state.by}" if state.by else ""
-        return tag(
-            "div",
-            tag(
-                "div",
-                tag("h3", state.store),
-                tag("span", f"{state_of(state).removeprefix('is ')}{by}", class_="pill open"),
-                time_ago(state.since),
-                class_="title",
-            ),
+        pill = tag("span", f"{state_of(state).removeprefix('is ')}{by}", class_="pill open")
+        return case(
+            state.store,
+            state.store,
+            (pill, time_ago(state.since)),
             tag("p", sentence(state.why)),
             tag("p", tag("a", f"{waiting} waiting for this store", href=link)) if waiting else None,
             tag("p", tag("a", f"{count} refused", href=to_refused)) if count else None,
             actions([resume(state.store)] if state.is_paused else []),
-            class_="case",
-            data_id=state.store,
         )
 
     def case(self, one: Stuck) -> Markup:
@@ -209,20 +196,13 @@ class OpenWorkView:
             buttons = [retry_run(one.coordination_id)]
             buttons += [] if record._run["is_stuck"] else [cancel_run(one.coordination_id)]
         link = link_to(one.coordination_id) if run_id is None else ("Run ", link_to_run(run_id))
-        return tag(
-            "div",
-            tag(
-                "div",
-                tag("h3", link),
-                tag("span", kind, class_=f"pill {_TONES.get(kind, 'open')}"),
-                time_ago(one.since),
-                class_="title",
-            ),
+        return case(
+            f"{one.coordination_id} {one.operation_id}",
+            link,
+            (_pill_of(kind), time_ago(one.since)),
             tag("p", sentence(in_words(one.why))),
             advice,
             actions(buttons),
-            class_="case",
-            data_id=f"{one.coordination_id} {one.operation_id}",
         )
 
 
@@ -257,7 +237,9 @@ def state_of(store: StoreState) -> str:
     return "is paused" if store.is_paused else "is not responding"
 
 
-_TONES = {"parked": "bad", "operator": "bad", "in doubt": "bad"}
+def _pill_of(kind: str) -> Markup:
+    tone = "bad" if kind in ("parked", "operator", "in doubt") else "open"
+    return tag("span", kind, class_=f"pill {tone}")
 
 
 def _next_step(one: Stuck, has_buttons: bool) -> Markup | None:

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from .._base.times import utc_time
-from .frame import section
+from .frame import case, section
 from .markup import Markup, sentence, tag, time_ago, url_of
 from .words import in_words
 
@@ -78,17 +78,11 @@ class RejectionCause:
         what = "timed out" if self.is_lock_timeout else "refused"
         store = _subject_of(self) if self.last.code == _PAUSED else ""
         them = url_of("/coordinations", state=REFUSED, q=self.last.resource, store=store)
-        return tag(
-            "div",
-            tag(
-                "div",
-                tag("h3", tag("a", f"{self.count} {what}", href=them)),
-                time_ago(self.last.at),
-                class_="title",
-            ),
+        return case(
+            f"refused {self.last.cause}",
+            tag("a", f"{self.count} {what}", href=them),
+            time_ago(self.last.at),
             tag("p", sentence(in_words(self.last.message))),
-            class_="case",
-            data_id=f"refused {self.last.cause}",
         )
 
 

@@ -28,7 +28,7 @@ from .actions import (
     retry_run,
     send_message,
 )
-from .frame import Frame, notice, page, section
+from .frame import Frame, case, notice, page, section
 from .markup import (
     Markup,
     drawing,
@@ -228,10 +228,9 @@ def _parked(run: WorkflowDescription) -> Markup | None:
     cases = []
     for step in parked[:_PARKED_MAX]:
         id = step.coordination_id
-        title = tag("div", tag("h3", step.name), tag("span", id, class_="note"), class_="title")
         buttons = actions([redrive(id, f"{id}:0", step.name), *resolve_step(id)])
         error = tag("p", shown(step.error)) if step.error not in (None, run.message) else None
-        cases.append(tag("div", title, error, buttons, class_="case", data_id=id))
+        cases.append(case(id, step.name, tag("span", id, class_="note"), error, buttons))
     note = _note(f"the first {_PARKED_MAX} of {len(parked)}", len(parked) > _PARKED_MAX)
     return section("Parked steps", cases, note=note) if cases else None
 
@@ -297,16 +296,8 @@ def _streams(run: WorkflowDescription) -> Markup | None:
         note = _note(
             f"the last {len(rows)} of {run.streams[name]:,}", run.streams[name] > len(rows)
         )
-        title = tag("div", tag("h3", name), note, class_="title")
-        parts.append(
-            tag(
-                "div",
-                title,
-                table(("position", "value"), rows, ""),
-                class_="case stream",
-                data_id=name,
-            )
-        )
+        content = table(("position", "value"), rows, "")
+        parts.append(case(name, name, note, content, kind="case stream"))
     return section("Streams", parts) if parts else None
 
 
