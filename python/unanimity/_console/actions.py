@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from .._base.formatting import plain
 from .._base.workflow_names import workflows_in
-from .._control.operating import check_override
+from .._control.operating import LIMITS, check_override
 from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
 from .._types import CoordinationType, TransactionState
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 WITHOUT_REASON = ("plan-rerun", "count-runs", "stop-job")
 """The actions that change no data, and therefore ask for neither a reason nor a name."""
-_LIMITS = {"max_running": int, "max_per_key": int, "max_starts": int, "per_seconds": float}
 _STEPS = (CoordinationType.SAGA_ORCHESTRATION, CoordinationType.EVENTUAL_CONSISTENCY)
 
 
@@ -168,7 +167,7 @@ def for_queue(queue: QueueSummary) -> list[Markup]:
     name = queue.name
     pause = f"{name} starts nothing until you resume it. Work that has started continues."
     override = "Replaces the limits that you fill in, even after a deployment, until you clear it."
-    inputs = [_field(_label_of(it), it, inputmode="decimal", size="8") for it in _LIMITS]
+    inputs = [_field(_label_of(it), it, inputmode="decimal", size="8") for it in LIMITS]
     buttons = [
         action("Resume", f"{name} starts work again.", "resume-queue", "first", queue=name)
         if queue.is_paused
@@ -188,7 +187,7 @@ def _label_of(limit: str) -> str:
 def limits_in(fields: Mapping[str, str]) -> dict[str, float]:
     """Return the limits that were entered in the form of an override."""
     limits = {}
-    for name, kind in _LIMITS.items():
+    for name, kind in LIMITS.items():
         if text := fields.get(name, "").strip():
             try:
                 limits[name] = kind(text)

@@ -53,25 +53,11 @@ _PAGES_OF_OPEN_WORK = ("/", "/stuck")
 _COUNT_SECONDS = 10.0
 _CONFIRMATIONS_MAX = 100
 _CHANGED_MAX = 100
-# For these actions, the service records the operator's name separately from the reason.
-_SIGNED_BY_SERVICE = (
-    "/act/pause",
-    "/act/resume",
-    "/act/pause-schedule",
-    "/act/resume-schedule",
-    "/act/run-schedule",
-    "/act/pause-queue",
-    "/act/resume-queue",
-    "/act/override-queue",
-    "/act/clear-override",
-    "/act/approve-draft",
-    "/act/reject-draft",
-    "/act/revert-draft",
-)
 # Another process can erase a draft at any time.
 _UNCACHED_PAGES = ("/drafts", "/draft")
 
 Query = Mapping[str, str]
+_Action = Callable[["Source", Mapping[str, str], str], tuple[str, str]]
 
 
 class PageContext:
@@ -131,6 +117,7 @@ class Console:
         self._jobs = jobs.Jobs()
         self._actions = {
             **_ACTIONS,
+            **_SIGNED_BY_SERVICE,
             "/act/plan-rerun": self._jobs.plan_rerun,
             "/act/count-runs": self._jobs.count_runs,
             "/act/confirm-job": self._jobs.confirm,
@@ -320,7 +307,7 @@ def _release(source: Source, values: Mapping[str, str], reason: str) -> tuple[st
     return "/waits", f"{count_of(count, 'lock')} released"
 
 
-_ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]] = {
+_ACTIONS: dict[str, _Action] = {
     "/act/redrive": _redrive,
     "/act/redrive-all": _redrive_all,
     "/act/resolve": _resolve,
@@ -328,6 +315,10 @@ _ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]]
     "/act/cancel-run": _cancel_run,
     "/act/retry-run": _retry_run,
     "/act/send": _send,
+    "/act/release": _release,
+}
+# For these actions, the service records the operator's name separately from the reason.
+_SIGNED_BY_SERVICE: dict[str, _Action] = {
     "/act/pause-schedule": partial(_schedule, "pause"),
     "/act/resume-schedule": partial(_schedule, "resume"),
     "/act/run-schedule": partial(_schedule, "run"),
@@ -337,9 +328,8 @@ _ACTIONS: dict[str, Callable[[Source, Mapping[str, str], str], tuple[str, str]]]
     "/act/clear-override": partial(_queue, "clear_override"),
     "/act/pause": _pause,
     "/act/resume": _resume,
-    "/act/release": _release,
-    "/act/approve-draft": draft_actions.approve,
-    "/act/reject-draft": draft_actions.reject,
+    "/act/approve-draft": partial(draft_actions.decide, "approved"),
+    "/act/reject-draft": partial(draft_actions.decide, "rejected"),
     "/act/revert-draft": draft_actions.revert,
 }
 _PAGES: dict[str, Callable[[PageContext, Frame], Response]] = {

@@ -54,25 +54,16 @@ def _in_service(source: Source, id: str, act: Callable[[Service], _Answer]) -> _
     raise failure
 
 
-def _decide(
-    source: Source, values: Mapping[str, str], decision: str, reason: str
+def decide(
+    decision: str, source: Source, values: Mapping[str, str], reason: str
 ) -> tuple[str, str]:
+    """Reject a draft, or approve the content that has the form's digest."""
     id, by, digest = values["id"], values["by"], values["digest"]
     state = _in_service(source, id, lambda it: it.decide_draft(id, decision, by, reason, digest))
     if state is None:
         return url_of("/draft", id=id, late=1), ""
     # The page of an outdated draft explains why it was not applied.
     return url_of("/draft", id=id), _CONFIRMATIONS.get(state, "")
-
-
-def approve(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
-    """Approve the content that has the form's digest."""
-    return _decide(source, values, "approved", reason)
-
-
-def reject(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:
-    """Reject a draft."""
-    return _decide(source, values, "rejected", reason)
 
 
 def revert(source: Source, values: Mapping[str, str], reason: str) -> tuple[str, str]:

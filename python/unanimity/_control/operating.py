@@ -33,8 +33,8 @@ InOwnService = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
 """Starts a service without stores and workflows, calls a function with it, and closes it."""
 
 _QUEUE_ACTIONS = ("pause", "resume", "override", "clear_override")
-LIMITS = ("max_running", "max_per_key", "max_starts", "per_seconds")
-"""The limits of a queue that can be overridden."""
+LIMITS = {"max_running": int, "max_per_key": int, "max_starts": int, "per_seconds": float}
+"""The limits of a queue that can be overridden, and their types."""
 
 
 def check_override(name: str, limits: Mapping[str, Any], spell: Callable[[str], str]) -> None:
