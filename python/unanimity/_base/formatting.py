@@ -150,3 +150,8 @@ def _suffix_within(text: str, columns_max: int) -> str:
 def count_of(number: int, what: str, many: str | None = None) -> str:
     """Format a number with its noun: "1 store", "2 stores"."""
     return f"{number} {what}" if number == 1 else f"{number} {many or what + 's'}"
+
+
+def enum_value(given: object) -> str:
+    """Return the value of an enum member. Users' code may provide the string instead."""
+    return str(getattr(given, "value", given))

@@ -9,6 +9,7 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -92,6 +93,15 @@ class PageContext:
         # A service that has just started may be missing from the cached status.
         known = frozenset((*self.status["instances_alive"], *self.source.services()))
         return known - {self.reader.instance()}
+
+    @cached_property
+    def store_names(self) -> set[str]:
+        """The stores of the running services, to suggest in forms. Skips a silent service."""
+        names: set[str] = set()
+        for service in self.source.services().values():
+            with suppress(UnanimityError):
+                names.update(row["store"] for row in service.stores())
+        return names
 
     @cached_property
     def open_work(self) -> OpenWorkView:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
@@ -16,11 +15,12 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import count_of
 from .._base.times import utc_time_or_none
 from .._base.workflow_names import RUN_KEY
-from .._exceptions import InvalidRequest, UnanimityError
+from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord, history_filter
 from .._runtime.http_server import Response
 from .._types import CoordinationType, TransactionState
 from .._views.data import as_json
+from .._views.html import boxes_in
 from .._views.masked import masked
 from .._views.model import Code, Diff, Facts, Section, Table
 from .actions import actions, for_record, redrive
@@ -122,7 +122,7 @@ def listing(context: PageContext, frame: Frame) -> Response:
         return one(context, frame, text)
     if (of_call := page_of_call(context, frame, text)) is not None:
         return of_call
-    stores = sorted(_known_stores(context))
+    stores = sorted(context.store_names)
     form = tag("section", _form(query, stores))
     try:
         found, next_page, searched = _search(context, search)
@@ -162,15 +162,6 @@ def listing(context: PageContext, frame: Frame) -> Response:
             files if found else None,
         ),
     )
-
-
-def _known_stores(context: PageContext) -> set[str]:
-    """Return the names of the stores of all running services."""
-    names: set[str] = set()
-    for service in context.source.services().values():
-        with suppress(UnanimityError):
-            names.update(str(row["store"]) for row in service.stores())
-    return names
 
 
 def _form(query: dict[str, str], stores: Sequence[str]) -> Markup:
@@ -413,7 +404,7 @@ def _part(part: Section) -> Markup | None:
     from .._views.svg import svg_of_picture
 
     assert not isinstance(part, Diff), "the view of a coordination has no diff"
-    if _boxes(part) > _BOXES_MAX:
+    if boxes_in(part) > _BOXES_MAX:
         return tag("section", tag("p", "The diagram is too large to display.", class_="note"))
     what = "timeline of each store and diagram of the steps; the tables below have the same data"
     return tag("section", drawing(svg_of_picture(part), what))
@@ -422,9 +413,3 @@ def _part(part: Section) -> Markup | None:
 def _display_cell(cell: object) -> object:
     """Rephrase an engine message in a table cell for the console."""
     return in_words(cell) if type(cell) is str else cell
-
-
-def _boxes(part: Any) -> int:
-    if hasattr(part, "lanes"):
-        return sum(len(lane.spans) for lane in part.lanes)
-    return len(getattr(part, "operations", getattr(part, "waits", ())))

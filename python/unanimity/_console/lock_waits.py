@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
+from .._base.formatting import count_of, enum_value
 from .._exceptions import UnanimityError
 from .._history.records import CoordinationRecord
 from .actions import actions, for_record, release
@@ -109,7 +109,7 @@ def blocking_holders(
     wanted = {one.resource_id for one in locks if one.state == "waiting"}
     held: dict[str, list[LockInfo]] = {}
     for one in locks:
-        if one.state != "waiting" and name_of(one.lock_type) not in INTENTS:
+        if one.state != "waiting" and enum_value(one.lock_type) not in INTENTS:
             held.setdefault(one.requester_id, []).append(one)
     result = []
     for holder in {**queues, **held}:
@@ -123,11 +123,6 @@ def blocking_holders(
             resources = sorted(names or timed_out)
             result.append(BlockingHolder(holder, resources, since, waiting, count))
     return sorted(result, key=lambda one: (-len(one.waiting), -one.timed_out, one.holder))
-
-
-def name_of(lock_type: object) -> str:
-    """Return the name of a lock type. A custom lock manager may provide it as a string."""
-    return str(getattr(lock_type, "value", lock_type))
 
 
 def _root_holder(

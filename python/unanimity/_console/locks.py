@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from .._base.formatting import count_of
+from .._base.formatting import count_of, enum_value
 from .._exceptions import UnanimityError
 from .._locks.views import WaitGraph
 from .._runtime.http_server import Response
 from .actions import actions, release
 from .frame import Frame, notice, page, section
-from .lock_waits import INTENTS, name_of
+from .lock_waits import INTENTS
 from .markup import Markup, age, drawing, join, pill, table, tag, url_of
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def waits(context: PageContext, frame: Frame) -> Response:
     chosen = [one for one in _all_locks(context) if not holder or one.requester_id == holder]
     # Hide intent locks: the engine takes them for a store's keys, which are already listed.
     chosen = [
-        one for one in chosen if one.state == "waiting" or name_of(one.lock_type) not in INTENTS
+        one for one in chosen if one.state == "waiting" or enum_value(one.lock_type) not in INTENTS
     ]
     chosen.sort(key=lambda one: (one.resource_id, one.position))
     rows = [_row(context, one, bool(services)) for one in chosen[:_ROWS]]
@@ -66,7 +66,7 @@ def _row(context: PageContext, lock: LockInfo, is_running: bool) -> tuple[object
     who, is_held = lock.requester_id, lock.state != "waiting"
     is_open = who in context.open_work.records
     to = url_of("/coordination", id=who) if is_open else url_of("/waits", of=who)
-    shared = " (shared)" if "shared" in name_of(lock.lock_type) else ""
+    shared = " (shared)" if "shared" in enum_value(lock.lock_type) else ""
     button = actions([release(who, lock.resource_id)]) if is_held and is_running else None
     return (
         lock.resource_id,

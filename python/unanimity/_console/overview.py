@@ -20,7 +20,7 @@ from .actions import actions
 from .failures import StoreFailures, failures_section, recent_failures
 from .frame import Frame, page, pager, section
 from .lock_waits import blocking_holders, describe_blocking, lock_section
-from .markup import Markup, link_to_run, pill, shown, table, tag, time_ago, url_of
+from .markup import Markup, link_to_run, pill, table, tag, time_ago, url_of
 from .open_work import link_to, resumed_stores, state_of
 from .refused import REFUSED
 from .words import in_words
@@ -233,8 +233,7 @@ def speed(context: PageContext, frame: Frame) -> Response:
     latency = Latency(_without_runs(sample))
     (found,) = latency._view().sections
     assert isinstance(found, Table)
-    rows = [[shown(cell) for cell in row] for row in found.rows]
-    lengths = table(found.columns, rows, "No coordinations have finished yet.")
+    lengths = table(found.columns, found.rows, "No coordinations have finished yet.")
     about = f"The last {count_of(latency.coordinations, 'coordination')} that finished."
     if latency.coordinations < len(sample):
         about += " Workflow runs are not included."

@@ -69,8 +69,8 @@ def _step(run: WorkflowDescription, step: WorkflowStep, *, has_tracebacks: bool)
     )
 
 
-def _cut(text: str) -> str:
-    return text if len(text) <= _PREVIEW_CHARACTERS else f"{begin_of(text, _PREVIEW_CHARACTERS)}…"
+def _cut(text: str, most: int = _PREVIEW_CHARACTERS) -> str:
+    return text if len(text) <= most else f"{begin_of(text, most)}…"
 
 
 def _preview(step: WorkflowStep) -> str:
@@ -82,11 +82,7 @@ def _preview(step: WorkflowStep) -> str:
         given = "" if arguments is None else as_json(arguments)
     if step.result is None:
         return _cut(given)
-    given = (
-        given
-        if len(given) <= _PREVIEW_CHARACTERS // 3
-        else f"{begin_of(given, _PREVIEW_CHARACTERS // 3)}…"
-    )
+    given = _cut(given, _PREVIEW_CHARACTERS // 3)
     return _cut(f"{given} → {as_json(shortened(step.result))}".lstrip())
 
 

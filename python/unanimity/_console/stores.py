@@ -10,7 +10,7 @@ from .._runtime.http_server import Response
 from .._views.model import Facts, Table
 from .actions import actions, pause, resume
 from .frame import Frame, notice, page, section
-from .markup import Markup, facts, pill, shown, table, tag
+from .markup import Markup, facts, pill, table, tag
 
 if TYPE_CHECKING:
     from .._control.source import Service
@@ -96,8 +96,6 @@ def cluster(status: dict[str, Any]) -> list[Markup]:
         if isinstance(part, Facts):
             parts.append(section("This node", facts(part.rows)))
         elif isinstance(part, Table):
-            rows = [[shown(cell) for cell in row] for row in part.rows]
-            parts.append(
-                section("Members", table(part.columns, rows, "The cluster has no members."))
-            )
+            members = table(part.columns, part.rows, "The cluster has no members.")
+            parts.append(section("Members", members))
     return parts

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from .._base.formatting import duration
 from .._base.workflow_names import DISPATCHERS, is_dispatcher, workflows_in
-from .._exceptions import InvalidRequest, UnanimityError
+from .._exceptions import InvalidRequest
 from .._runtime.http_server import Response
 from .._workflows.bulk import STATES
 from .._workflows.listing import OPEN_STATES, RUN_STATES, WorkflowSummary, run_filter, summary_of
@@ -159,7 +158,8 @@ def _form(
         tag("option", state, value=state, selected=query["state"] == state)
         for state in (_OPEN, *RUN_STATES)
     ]
-    names = sorted({*_registered_workflows(context), *(run.workflow for run in runs)})
+    registered = set(workflows_in(context.store_names)).difference(DISPATCHERS)
+    names = sorted({*registered, *(run.workflow for run in runs)})
     form = tag(
         "form",
         tag("label", "Run ID", field("id", type="search"), class_="wide"),
@@ -174,12 +174,3 @@ def _form(
         role="search",
     )
     return tag("section", form)
-
-
-def _registered_workflows(context: PageContext) -> list[str]:
-    names = []
-    for service in context.source.services().values():
-        # The names are only suggestions, so a service that does not respond can be skipped.
-        with suppress(UnanimityError):
-            names += workflows_in([row["store"] for row in service.stores()])
-    return [name for name in names if name not in DISPATCHERS]

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from .. import _engine, _exceptions
-from .._base.formatting import is_blank
+from .._base.formatting import enum_value, is_blank
 from .._exceptions import InvalidRequest, UnanimityError
 from .._runtime.http_server import Request, Response
 
@@ -61,16 +61,12 @@ def answer(reader: ServiceReader, request: Request) -> Response:
             )
         result = getattr(reader, method)(**arguments)
         if method == "locks":
-            result = [{**asdict(one), "lock_type": _name_of(one.lock_type)} for one in result]
+            result = [{**asdict(one), "lock_type": enum_value(one.lock_type)} for one in result]
         elif method in ("events", "stream"):
             result = [vars(event) for event in result]
         return Response(200, _engine.values_to_json({"answer": result}, "the response"), TYPE)
     except (UnanimityError, TypeError, ValueError) as error:
         return Response(409, _engine.values_to_json(_error_fields(error), "the error"), TYPE)
-
-
-def _name_of(lock_type: Any) -> str:
-    return str(getattr(lock_type, "value", lock_type))
 
 
 def _error_fields(error: Exception) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from opentelemetry.util.types import Attributes
 
+from .._base.formatting import enum_value
 from .._base.workflow_names import WORKFLOW_KEY
 from .._runtime.steps import CALL_SPAN
 from .._types import CoordinationRequest, CoordinationResult
@@ -76,7 +77,7 @@ def attributes_of(request: CoordinationRequest, kind: str) -> Attributes:
     return {
         "unanimity.coordination.id": request.coordination_id,
         "unanimity.coordination.type": kind,
-        "unanimity.consistency_level": value_of(request.consistency_level),
+        "unanimity.consistency_level": enum_value(request.consistency_level),
     }
 
 
@@ -92,10 +93,6 @@ def workflow_name_in(request: CoordinationRequest) -> str | None:
         return None
     first = request.operations[0] if request.operations else {}
     return workflow_name_of(first.get("work"), first.get("type"))
-
-
-def value_of(given: object) -> str:
-    return str(getattr(given, "value", given))
 
 
 def make_current(span: Span) -> Context:

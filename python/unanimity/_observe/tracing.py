@@ -26,6 +26,7 @@ from opentelemetry.trace import Link, Span, SpanKind, set_span_in_context
 
 from .. import _engine
 from .._base.contexts import contextmanager
+from .._base.formatting import enum_value
 from .._base.log import logger
 from .._exceptions import ServiceClosed
 from .._types import CoordinationRequest, CoordinationResult, Outcome
@@ -46,7 +47,6 @@ from .spans import (
     name_of,
     parent_context_of,
     set_ending,
-    value_of,
     workflow_name_in,
     workflow_name_of,
 )
@@ -211,7 +211,7 @@ class Tracing:
             return carrier_of(within), None
         if not parent.is_valid and not self.native.samples(coordination_id):
             return {}, None
-        kind, name = value_of(request.coordination_type), workflow_name_in(request)
+        kind, name = enum_value(request.coordination_type), workflow_name_in(request)
         span = self._tracer.start_span(
             name or f"coordinate {kind}", within, attributes=attributes_of(request, kind)
         )

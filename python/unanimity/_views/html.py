@@ -94,7 +94,7 @@ def _section(section: Section) -> str:
         return f"<details{' open' * section.is_open}>{title}<pre>{text}</pre></details>"
     if isinstance(section, Diff):
         return f"<style>{DIFF_STYLE}</style>{diff_html(section.entries())}"
-    boxes = _boxes(section)
+    boxes = boxes_in(section)
     if boxes > _PICTURE_BOXES_MAX:
         return f"<div>a diagram of {boxes} boxes was omitted; use to_svg() to draw it</div>"
     from .svg import svg_of_picture
@@ -102,7 +102,7 @@ def _section(section: Section) -> str:
     return image(svg_of_picture(section), _ALT_TEXTS[type(section)])
 
 
-def _boxes(section: Lanes | Waits | Steps) -> int:
+def boxes_in(section: Lanes | Waits | Steps) -> int:
     """Count the boxes in a picture."""
     if isinstance(section, Lanes):
         return sum(len(lane.spans) for lane in section.lanes)
