@@ -22,7 +22,7 @@ from .._base.workflow_names import without_dispatchers
 from .._exceptions import ConfigError
 from .._runtime.system import sync_file, sync_folder
 from .journal import open_journal
-from .output import pairs, print_json, say, size
+from .output import pairs, report, size
 from .services import CLUSTER, is_in_cluster
 
 BUS = "-bus"
@@ -65,11 +65,9 @@ def backup_verb(arguments: Namespace) -> int:
     sync_folder(target.parent)
     bytes_written = target.stat().st_size
     facts = {"backup": str(target), "of": source, "coordinations": summary.coordinations}
-    if arguments.json:
-        print_json({**facts, "open": summary.open, "bytes": bytes_written})
-    else:
-        say(pairs({**facts, "open": len(summary.open), "size": size(bytes_written)}))
-        say("the backup is complete and has been verified")
+    table = pairs({**facts, "open": len(summary.open), "size": size(bytes_written)})
+    data = {**facts, "open": summary.open, "bytes": bytes_written}
+    report(arguments, data, table, "the backup is complete and has been verified")
     return 0
 
 

@@ -19,7 +19,7 @@ from .._base.paths import is_dir
 from .._exceptions import ConfigError, TransactionError
 from .._service import CoordinationService
 from ..stores import FileStore, MemoryStore, SqliteStore
-from .output import pairs, print_json, say
+from .output import pairs, report
 
 _NAMES = ("left", "right")
 _TABLE = "CREATE TABLE items (key TEXT PRIMARY KEY, value INTEGER)"
@@ -39,10 +39,7 @@ def bench_verb(arguments: Namespace) -> int:
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     facts = {"folder": str(parent), "stores": f"2 of {arguments.stores}", **results}
-    if arguments.json:
-        print_json(facts)
-    else:
-        say(pairs({name.replace("_", " "): value for name, value in facts.items()}))
+    report(arguments, facts, pairs({name.replace("_", " "): it for name, it in facts.items()}))
     return 1 if results["not_committed"] else 0
 
 

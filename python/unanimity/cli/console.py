@@ -25,7 +25,7 @@ from .._runtime.http_server import HttpServer
 from .._runtime.system import wait_interruptibly
 from .._runtime.threads import Threads
 from .journal import open_reader
-from .output import print_json, say
+from .output import report
 from .services import is_in_cluster, services_of
 from .workflows import in_own_service
 
@@ -62,20 +62,15 @@ def console_verb(arguments: Namespace) -> int:
             name="unanimity-console-http",
         )
         try:
-            _print_url(f"{address}/enter?token={token}", as_json=arguments.json)
+            url = f"{address}/enter?token={token}"
+            text = f"the console is running at\n\n    {url}\n\npress Ctrl-C to stop it"
+            report(arguments, {"url": url}, text)
+            sys.stdout.flush()
             _wait_for_end()
         finally:
             server.close()
             threads.shutdown(cancel_futures=True)
     return 0
-
-
-def _print_url(url: str, *, as_json: bool) -> None:
-    if as_json:
-        print_json({"url": url})
-    else:
-        say(f"the console is running at\n\n    {url}\n\npress Ctrl-C to stop it")
-    sys.stdout.flush()
 
 
 def _wait_for_end() -> None:

@@ -19,7 +19,7 @@ from .._exceptions import InvalidRequest
 from .._history.steps import DeadLetter, is_projection
 from .._views.text import text_table
 from .journal import open_reader
-from .output import print_json, say, warn
+from .output import print_json, report, say, warn
 from .services import driver_of, services_by_owner
 from .signature import signed_reason
 
@@ -96,17 +96,14 @@ def _redrive_one(reader: Reader, letters: list[DeadLetter], arguments: Namespace
     driver = driver_of(reader, arguments.journal, coordination) if is_one else reader
     if not driver.redrive(operation, arguments.coordination, signed_reason(arguments.reason)):
         raise InvalidRequest(f"the step {operation} is no longer parked")
-    if arguments.json:
-        print_json({"operation_id": operation, "redriven": True})
-    elif isinstance(driver, ServiceClient):
-        say(f"{plain(operation)} is being retried by the service that runs it")
+    if isinstance(driver, ServiceClient):
+        outcome = "is being retried by the service that runs it"
     elif is_projection(letters[0]):
-        say(
-            f"{plain(operation)} will resume in the service that runs it, or in the next one to "
-            "start"
-        )
+        outcome = "will resume in the service that runs it, or in the next one to start"
     else:
-        say(f"{plain(operation)} will be retried by the next service that opens the journal")
+        outcome = "will be retried by the next service that opens the journal"
+    data = {"operation_id": operation, "redriven": True}
+    report(arguments, data, f"{plain(operation)} {outcome}")
     return 0
 
 

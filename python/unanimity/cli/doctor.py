@@ -27,7 +27,7 @@ from .._history.records import ALL, CoordinationRecord, history_filter
 from .._views.text import text_table
 from .findings import Finding, bad, note, ok, warning, worst_first
 from .journal import existing_journal, open_journal
-from .output import print_json, say, size
+from .output import report, size
 from .services import CLUSTER, is_in_cluster, reader_in_cluster, services_by_owner
 
 if TYPE_CHECKING:
@@ -48,10 +48,8 @@ def doctor_verb(arguments: Namespace) -> int:
     else:
         find = _findings
     findings = worst_first(list(find(arguments)))
-    if arguments.json:
-        print_json(findings)
-    else:
-        say(text_table(_HEADERS, [finding.row() for finding in findings], characters_max=None))
+    rows = [finding.row() for finding in findings]
+    report(arguments, findings, text_table(_HEADERS, rows, characters_max=None))
     return 1 if any(finding.severity == "bad" for finding in findings) else 0
 
 

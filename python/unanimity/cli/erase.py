@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from .compare import by_name, call_service
 from .journal import existing_journal
-from .output import print_json, say
+from .output import report
 from .recover import check_paths, stores_of
 from .services import all_in_cluster, is_in_cluster, service_with
 
@@ -29,10 +29,7 @@ def erase_verb(arguments: Namespace) -> int:
         erasure = call_service(
             journal, stores, arguments.settings, lambda service: service.erase(**options)
         )
-    if arguments.json:
-        print_json(erasure.to_dict())
-    else:
-        say(erasure.to_text())
+    report(arguments, erasure.to_dict(), erasure.to_text())
     return 0 if erasure.is_complete else 1
 
 

@@ -18,7 +18,7 @@ from .._exceptions import InvalidRequest
 from .._history.records import CoordinationRecord
 from .._workflows.history_files import HEADER, RecordedRun, line_of
 from .journal import open_reader
-from .output import UsageError, print_json, say, warn
+from .output import UsageError, report, warn
 from .workflows import chosen_runs
 
 if TYPE_CHECKING:
@@ -49,10 +49,8 @@ def export_histories(arguments: Namespace) -> int:
             draft.replace(target)
     except OSError as error:
         raise InvalidRequest(f"cannot write {target}: {error.strerror or error}") from None
-    if arguments.json:
-        print_json({"file": str(target), "runs": ids})
-    else:
-        say(f"wrote the histories of {count_of(len(ids), 'run')} to {plain(target)}")
+    text = f"wrote the histories of {count_of(len(ids), 'run')} to {plain(target)}"
+    report(arguments, {"file": str(target), "runs": ids}, text)
     return 0
 
 

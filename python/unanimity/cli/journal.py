@@ -28,7 +28,7 @@ from .._history.records import ALL, CoordinationRecord, History, history_filter
 from .._views.shortened import shortened
 from .._workflows.listing import reject_dispatcher, summary_of
 from .._workflows.step_records import describe_or_step
-from .output import pairs, print_json, print_json_list, say, warn
+from .output import pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
 from .services import driver_of, is_in_cluster, reader_in_cluster, services_by_owner
 from .signature import signed_reason
@@ -369,8 +369,5 @@ def version_verb(arguments: Namespace) -> int:
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",
     }
-    if arguments.json:
-        print_json(facts)
-    else:
-        say(pairs(facts))
+    report(arguments, facts, pairs(facts))
     return 0

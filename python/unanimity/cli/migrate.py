@@ -16,7 +16,7 @@ from .._exceptions import UnanimityError
 from .._views.text import text_table
 from .databases import databases_of
 from .journal import open_journal
-from .output import pairs, print_json, say, warn
+from .output import pairs, print_json, report, say, warn
 from .services import is_in_cluster, reader_in_cluster
 
 _HEADERS = ("part", "database", "table", "state")
@@ -53,10 +53,7 @@ def _print_sql(arguments: Namespace) -> int:
 
     parts = ["journal", "bus"] if arguments.tables == "journal" else ["store"]
     sql = postgres_ddl(parts)
-    if arguments.json:
-        print_json({"sql": sql})
-    else:
-        say(sql.rstrip("\n"))
+    report(arguments, {"sql": sql}, sql.rstrip("\n"))
     return 0
 
 

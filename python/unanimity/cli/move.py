@@ -18,7 +18,7 @@ from .._base.workflow_names import without_dispatchers
 from .._engine import JournalMove
 from .._exceptions import ConfigError, JournalError
 from .journal import existing_journal, open_reader
-from .output import UsageError, pairs, print_json, say, warn
+from .output import UsageError, pairs, print_json, report, say, warn
 from .progress import Progress
 from .raft import client_of, default_arguments
 from .services import CLUSTER, is_in_cluster
@@ -122,11 +122,7 @@ def _bus_argument(old: str) -> str:
 
 
 def _print(arguments: Namespace, facts: dict[str, str], words: str) -> None:
-    if arguments.json:
-        print_json(facts)
-    else:
-        say(pairs(facts))
-        say(words)
+    report(arguments, facts, pairs(facts), words)
 
 
 def _copy(move: JournalMove, old: str) -> None:

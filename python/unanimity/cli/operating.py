@@ -16,7 +16,7 @@ from .._control.operating import LIMITS, Operator, check_override
 from .._exceptions import InvalidRequest
 from .._workflows.bulk import BulkResult, Selection
 from .journal import parse_time
-from .output import UsageError, print_json, say, warn
+from .output import UsageError, print_json, report, say, warn
 from .progress import Progress
 from .services import is_in_cluster, reader_in_cluster, services_of
 from .signature import signed_reason
@@ -45,10 +45,7 @@ def queue_verb(arguments: Namespace) -> int:
             raise UsageError(str(error)) from None
     action, reason = arguments.what.replace("-", "_"), arguments.reason or ""
     queue = _operator(arguments).change_queue(arguments.name, action, reason, user_name(), limits)
-    if arguments.json:
-        print_json(queue)
-    else:
-        say(queue.to_text())
+    report(arguments, queue, queue.to_text())
     return 0
 
 
@@ -57,16 +54,11 @@ def rerun_verb(arguments: Namespace) -> int:
     operator, chosen = _operator(arguments), (arguments.run, arguments.id, arguments.from_step)
     if arguments.dry_run:
         plan = operator.plan_rerun(*chosen)
-        if arguments.json:
-            print_json(plan)
-        else:
-            say(f"nothing was changed; without --dry-run:\n{plan.to_text()}")
+        report(arguments, plan, f"nothing was changed; without --dry-run:\n{plan.to_text()}")
         return 0
     id = operator.rerun(*chosen, signed_reason(None))
-    if arguments.json:
-        print_json({"run_id": arguments.run, "id": id})
-    else:
-        say(f"the rerun of {plain(arguments.run)} is {plain(id)}")
+    text = f"the rerun of {plain(arguments.run)} is {plain(id)}"
+    report(arguments, {"run_id": arguments.run, "id": id}, text)
     return 0
 
 

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import sys
+from argparse import Namespace
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from io import TextIOWrapper
@@ -47,6 +48,15 @@ class UsageError(Exception):
 def print_json(value: object) -> None:
     """Print one JSON document."""
     print(_printable(as_json(value, indent=2)))
+
+
+def report(arguments: Namespace, data: object, *texts: str) -> None:
+    """Print a command's result: the data with --json, and otherwise the texts."""
+    if arguments.json:
+        print_json(data)
+    else:
+        for text in texts:
+            say(text)
 
 
 def print_json_list(values: Iterable[object]) -> None:

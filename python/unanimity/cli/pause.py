@@ -14,7 +14,7 @@ from .._base.users import user_name
 from .._control.client import ServiceClient
 from .._exceptions import InvalidRequest
 from .journal import open_reader
-from .output import print_json, say
+from .output import report
 from .services import services_of
 
 
@@ -60,8 +60,6 @@ def _services_with_store(arguments: Namespace) -> list[ServiceClient]:
 
 
 def _print_outcome(arguments: Namespace, what: str, services: list[ServiceClient]) -> int:
-    if arguments.json:
-        print_json({"store": arguments.store, what: True, "services": len(services)})
-    else:
-        say(f"{plain(arguments.store)} is {what} in {count_of(len(services), 'service')}")
+    text = f"{plain(arguments.store)} is {what} in {count_of(len(services), 'service')}"
+    report(arguments, {"store": arguments.store, what: True, "services": len(services)}, text)
     return 0

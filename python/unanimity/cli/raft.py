@@ -22,7 +22,7 @@ from .._consensus.raft import checked_secret
 from .._consensus.views import ClusterStatus
 from .._exceptions import ConfigError
 from .cluster import status_of_all
-from .output import UsageError, print_json, say
+from .output import UsageError, print_json, report, say
 
 # A node that takes longer to respond is considered unhealthy.
 _STATUS_SECONDS_MAX = 10.0
@@ -54,11 +54,7 @@ def raft_verb(arguments: Namespace) -> int:
     if what == "status":
         return _status(asyncio.run(_read_status(arguments)), arguments.json)
     asyncio.run(_change(client_of(arguments), what, subject))
-    done = _DONE[what].format(plain(subject))
-    if arguments.json:
-        print_json({"done": what, "node": subject})
-    else:
-        say(done)
+    report(arguments, {"done": what, "node": subject}, _DONE[what].format(plain(subject)))
     return 0
 
 

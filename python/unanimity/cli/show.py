@@ -25,7 +25,7 @@ from .._workflows.describing import read_run
 from .._workflows.dispatchers import queues_in, schedules_in
 from .._workflows.step_records import describe_or_step
 from .journal import open_reader, print_record, short_record, unknown_id
-from .output import pairs, print_json, say
+from .output import pairs, print_json, report, say
 from .services import services_by_owner
 from .store_states import print_states
 
@@ -77,10 +77,7 @@ def _print_dispatcher(reader: Reader, row: dict[str, Any], arguments: Namespace)
     found = queues_in([row]) if row["workflow"] == QUEUE_WORKFLOW else schedules_in(reader, [row])
     if not found:
         raise unknown_id(arguments)
-    if arguments.json:
-        print_json(found[0])
-    else:
-        say(found[0].to_text())
+    report(arguments, found[0], found[0].to_text())
     return 0
 
 

@@ -21,7 +21,7 @@ from .._workflows.dispatchers import find_queues, find_schedules
 from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_filter, runs_table
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
-from .output import UsageError, print_json, say, warn
+from .output import UsageError, print_json, report, say, warn
 from .services import is_in_cluster, reader_in_cluster, services_of
 
 if TYPE_CHECKING:
@@ -79,10 +79,7 @@ def list_dispatchers(arguments: Namespace) -> int:
     if len(found) > arguments.limit:
         warn(f"showing {arguments.limit} of {len(found)} {kind}; raise --limit to see more")
         del found[arguments.limit :]
-    if arguments.json:
-        print_json(found)
-    else:
-        say(found.to_text())
+    report(arguments, found, found.to_text())
     return 0
 
 
@@ -117,10 +114,8 @@ def send_verb(arguments: Namespace) -> int:
             arguments.journal,
             lambda it: it.send(arguments.id, arguments.topic, value, id=arguments.message_id),
         )
-    if arguments.json:
-        print_json({"sent": is_sent})
-    else:
-        say("sent" if is_sent else f"the run {arguments.id} has finished; nothing was sent")
+    text = "sent" if is_sent else f"the run {arguments.id} has finished; nothing was sent"
+    report(arguments, {"sent": is_sent}, text)
     return 0 if is_sent else 1
 
 
