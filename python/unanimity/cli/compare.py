@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
 
 from .journal import existing_journal
 from .output import UsageError, print_json, say
 from .recover import check_paths, stores_of
-from .services import all_in_cluster, is_in_cluster, service_with
+from .services import all_in_cluster, call_service, is_in_cluster, service_with
 
 if TYPE_CHECKING:
     from .._audit.report import Comparison
-    from .._config import CoordinationConfig
-    from .._service import CoordinationService
 
-_Answer = TypeVar("_Answer")
+__all__ = ["by_name", "call_service", "compare_verb"]
 
 
 def compare_verb(arguments: Namespace) -> int:
@@ -63,22 +60,6 @@ def by_name(texts: Iterable[str], what: str, example: str) -> dict[str, str]:
                 f"{name + equals + value!r}"
             )
     return {name: value for name, _, value in pairs}
-
-
-def call_service(
-    journal: str,
-    stores: dict[str, Any],
-    config: CoordinationConfig | None,
-    call: Callable[[CoordinationService], Awaitable[_Answer]],
-) -> _Answer:
-    """Start a temporary service with the journal and the stores, and run `call` on it."""
-    from .._service import CoordinationService
-
-    async def run() -> _Answer:
-        async with CoordinationService(stores, journal=journal, config=config) as service:
-            return await call(service)
-
-    return asyncio.run(run())
 
 
 def _compare_in_cluster(arguments: Namespace, options: dict[str, Any]) -> Comparison:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .compare import by_name, call_service
+from .compare import by_name
 from .journal import existing_journal
 from .output import report
 from .recover import check_paths, stores_of
-from .services import all_in_cluster, is_in_cluster, service_with
+from .services import all_in_cluster, call_service, is_in_cluster, service_with
 
 if TYPE_CHECKING:
     from .._audit.erasure import Erasure

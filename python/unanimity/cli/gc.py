@@ -10,7 +10,6 @@ proceed between batches; an interrupted run leaves the journal consistent.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import time
 from argparse import Namespace
@@ -31,10 +30,9 @@ from .journal import existing_journal, open_journal
 from .output import UsageError, pairs, print_json, say, size
 from .progress import Progress
 from .recover import check_paths, stores_of
-from .services import all_in_cluster, is_in_cluster
+from .services import all_in_cluster, call_service, is_in_cluster
 
 if TYPE_CHECKING:
-    from .._config import CoordinationConfig
     from .._control.source import Reader
     from .._engine import JournalReader
 
@@ -123,7 +121,9 @@ def _remove_from_journal(arguments: Namespace, age: float) -> _Removal:
         if arguments.dry_run and kept:
             kept = _count_kept(reader, age, [stores.keys()])
     if (stores or kept) and not arguments.dry_run:
-        asyncio.run(_clear_stores(journal, stores, arguments.settings, age))
+        call_service(
+            journal, stores, arguments.settings, lambda it: Internals(it).remove_finished(age)
+        )
     with open_journal(journal) as reader:
         given_back = 0
         if not arguments.dry_run:
@@ -195,15 +195,6 @@ def _age(arguments: Namespace) -> float:
             "the configuration keeps finished coordinations forever; specify --older-than AGE"
         )
     return days * _DAY
-
-
-async def _clear_stores(
-    journal: str, stores: dict[str, Any], config: CoordinationConfig | None, age: float
-) -> None:
-    from .._service import CoordinationService
-
-    async with CoordinationService(stores, journal=journal, config=config) as service:
-        await Internals(service).remove_finished(age)
 
 
 def _remove(reader: JournalReader, age: float, batch: int, began: float) -> None:

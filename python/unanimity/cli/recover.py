@@ -7,7 +7,6 @@ its stores are given.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Callable, Collection
@@ -17,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from .._base.formatting import count_of, plain
 from .._base.paths import exists
 from .._base.shell import command
-from .._config import CoordinationConfig
 from .._control.stuck import future_of, open_coordinations
 from .._engine import without_secrets
 from .._exceptions import ConfigError
@@ -26,11 +24,12 @@ from .._history.records import ALL, CoordinationRecord, RecoveryReport
 from .._types import TransactionState
 from .journal import existing_journal, open_reader
 from .output import pairs, print_json, say
-from .services import all_in_cluster, is_in_cluster
+from .services import all_in_cluster, call_service, is_in_cluster
 from .values import address as address_from
 
 if TYPE_CHECKING:
     from .._control.client import ServiceClient
+    from .._service import CoordinationService
 
 _SHOWN_MAX = 20
 
@@ -56,7 +55,7 @@ def recover_verb(arguments: Namespace) -> int:
     if services:
         report = _recover_in_cluster(services)
     else:
-        report, reasons = asyncio.run(_recover(journal, stores, arguments.settings))
+        report, reasons = call_service(journal, stores, arguments.settings, _recover)
     still_open = _orphaned_coordinations(journal)
     left = find_missing_stores(still_open, stores)
     # Coordinations that are still open although all their stores were given.
@@ -139,19 +138,14 @@ def check_paths(stores: dict[str, Any], used: Collection[str]) -> None:
             )
 
 
-async def _recover(
-    journal: str, stores: dict[str, Any], config: CoordinationConfig | None
-) -> tuple[RecoveryReport, dict[str, str]]:
+async def _recover(service: CoordinationService) -> tuple[RecoveryReport, dict[str, str]]:
     """Run recovery. Returns the report and the errors of the coordinations that remain open."""
-    from .._service import CoordinationService
-
-    async with CoordinationService(stores, journal=journal, config=config) as service:
-        report = await service.recover()
-        reasons = {}
-        for coordination_id in await service.list_active_coordinations():
-            status = await service.get_coordination_status(coordination_id)
-            reasons[coordination_id] = (status and status.error_message) or ""
-        return report, reasons
+    report = await service.recover()
+    reasons = {}
+    for coordination_id in await service.list_active_coordinations():
+        status = await service.get_coordination_status(coordination_id)
+        reasons[coordination_id] = (status and status.error_message) or ""
+    return report, reasons
 
 
 def _recover_in_cluster(services: list[ServiceClient]) -> RecoveryReport:

@@ -7,11 +7,12 @@ journal directly.
 
 from __future__ import annotations
 
+import asyncio
 from argparse import Namespace
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base import workflow_names
 from .._base.journal_address import is_postgres_journal
@@ -22,8 +23,12 @@ from .._workflows.step_records import describe_or_step
 from .output import UsageError
 
 if TYPE_CHECKING:
+    from .._config import CoordinationConfig
     from .._control.source import Reader, Service
     from .._history.records import CoordinationRecord
+    from .._service import CoordinationService
+
+_Answer = TypeVar("_Answer")
 
 # Stands in for the path when the journal is in a cluster.
 CLUSTER = "cluster:"
@@ -34,6 +39,7 @@ node_folder: ContextVar[str | None] = ContextVar("node_folder", default=None)
 __all__ = [
     "activity_of",
     "all_in_cluster",
+    "call_service",
     "driver_of",
     "is_in_cluster",
     "reader_in_cluster",
@@ -78,6 +84,25 @@ def all_in_cluster(journal: str, arguments: Namespace) -> list[ServiceClient]:
         )
     reader = reader_in_cluster(journal)
     return services_of(reader, journal)
+
+
+def call_service(
+    journal: str,
+    stores: dict[str, Any],
+    config: CoordinationConfig | dict[str, Any] | None,
+    call: Callable[[CoordinationService], Awaitable[_Answer]],
+    **options: Any,
+) -> _Answer:
+    """Start a temporary service with the journal and the stores, and run `call` on it."""
+    from .._service import CoordinationService
+
+    async def run() -> _Answer:
+        async with CoordinationService(
+            stores, journal=journal, config=config, **options
+        ) as service:
+            return await call(service)
+
+    return asyncio.run(run())
 
 
 def service_with(stores: Collection[str], services: list[ServiceClient]) -> ServiceClient:

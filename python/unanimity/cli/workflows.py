@@ -22,7 +22,7 @@ from .._workflows.listing import RUN_STATES, find_runs, reject_dispatcher, run_f
 from .journal import existing_journal, filter_of, open_reader
 from .loading import load_service
 from .output import UsageError, print_json, report, say, warn
-from .services import is_in_cluster, reader_in_cluster, services_of
+from .services import call_service, is_in_cluster, reader_in_cluster, services_of
 
 if TYPE_CHECKING:
     from .._config import CoordinationConfig
@@ -130,12 +130,7 @@ def in_own_service(
     config: dict[str, Any] = {"retention": {"finished_days": None}, "control": {"enabled": False}}
     if settings is not None:
         config["journal_values_max_bytes"] = settings.journal_values_max_bytes
-
-    async def run() -> _Answer:
-        async with CoordinationService({}, journal=journal, config=config, workflows=[]) as service:
-            return await call(service)
-
-    return asyncio.run(run())
+    return call_service(journal, {}, config, call, workflows=[])
 
 
 def _send_in_cluster(arguments: Namespace, value: Any) -> bool:
