@@ -21,16 +21,11 @@ from .parser import build_parser
 
 __all__ = ["main"]
 
-# The module that implements each command, in a function named `<command>_verb`.
+# A command is the function `<command>_verb`, in the module of its name unless it is listed here.
 _COMMAND_MODULES = {
-    "demo": "demo",
     "status": "journal",
     "list": "journal",
     "show": "journal",
-    "stuck": "stuck",
-    "top": "top",
-    "console": "console",
-    "doctor": "doctor",
     "resolve": "journal",
     "abort": "journal",
     "send": "workflows",
@@ -40,30 +35,11 @@ _COMMAND_MODULES = {
     "cancel-all": "operating",
     "retry-all": "operating",
     "rerun-all": "operating",
-    "pause": "pause",
     "resume": "pause",
-    "migrate": "migrate",
-    "backup": "backup",
-    "restore": "restore",
-    "move": "move",
-    "gc": "gc",
-    "export": "export",
-    "locks": "locks",
     "deadlocks": "locks",
     "dead-letters": "dead_letters",
     "redrive": "dead_letters",
     "redrive-all": "dead_letters",
-    "events": "events",
-    "recover": "recover",
-    "compare": "compare",
-    "erase": "erase",
-    "adopt": "adopt",
-    "config": "config",
-    "worker": "worker",
-    "raft": "raft",
-    "node": "node",
-    "bench": "bench",
-    "completion": "completion",
     "version": "journal",
 }
 # The environment variables that the library also uses to locate a journal.
@@ -87,7 +63,7 @@ def _run(argv: Sequence[str] | None) -> int:
         prepare_terminal()
         journal_options.set(tuple(_journal_options_of(arguments)))
         _find_journal(arguments)
-        module = import_module(f"{__name__}.{_COMMAND_MODULES[arguments.verb]}")
+        module = import_module(f"{__name__}.{_COMMAND_MODULES.get(arguments.verb, arguments.verb)}")
         verb: Callable[[argparse.Namespace], int] = getattr(
             module, f"{arguments.verb.replace('-', '_')}_verb"
         )

@@ -14,8 +14,8 @@ from .._base.journal_address import is_postgres_journal
 from .queries import query
 from .recover import addresses_of
 
-# For each component, a table that exists once the component has been used.
-_MARKER_TABLES = {
+# The table that exists once a component has been used. All but a store's hold a schema version.
+MARKER_TABLES = {
     "journal": "unanimity_journal_schema",
     "locks": "unanimity_schema",
     "bus": "unanimity_bus_schema",
@@ -29,7 +29,7 @@ class Database:
 
     # The display name: "journal", "store shop".
     name: str
-    # One of the keys of `_MARKER_TABLES`.
+    # One of the keys of `MARKER_TABLES`.
     part: str
     dsn: str
     # Whether the configuration or an argument names it. If not, only its tables show that it is
@@ -42,7 +42,7 @@ class Database:
 
     def has_tables(self) -> bool:
         """Whether the tables exist, in any schema version."""
-        table = _MARKER_TABLES[self.part]
+        table = MARKER_TABLES[self.part]
         return bool(self.ask(f"SELECT to_regclass('{table}') IS NOT NULL AS it")[0]["it"])
 
     def ask(self, statement: str) -> list[dict[str, Any]]:

@@ -15,7 +15,7 @@ from .._base.formatting import count_of
 from .._base.journal_address import is_postgres_journal
 from .._base.shell import command
 from .._exceptions import UnanimityError
-from .databases import Database, databases_of
+from .databases import MARKER_TABLES, Database, databases_of
 from .doctor_file import room_findings
 from .findings import Finding, bad, note, ok, warning
 from .journal import existing_journal
@@ -25,11 +25,6 @@ from .services import CLUSTER, is_in_cluster
 _UPGRADE_DOC = "docs/operate/upgrade.md"
 _LONG_SECONDS = 5
 
-_VERSIONS = {
-    "journal": "unanimity_journal_schema",
-    "locks": "unanimity_schema",
-    "bus": "unanimity_bus_schema",
-}
 _LOCK_TABLES = ("unanimity_schema", "lock_sessions", "distributed_locks", "lock_wait_queue")
 _TABLES = {
     "journal": (
@@ -136,8 +131,8 @@ def upgrade_findings(arguments: Namespace) -> Iterator[Finding]:
 def _database_findings(database: Database) -> Iterator[Finding]:
     name = database.name
     names = ", ".join(f"'{table}'" for table in _TABLES[database.part])
-    if database.part in _VERSIONS and database.has_tables():
-        found = database.ask(f"SELECT version FROM {_VERSIONS[database.part]}")[0]["version"]
+    if database.part != "store" and database.has_tables():
+        found = database.ask(f"SELECT version FROM {MARKER_TABLES[database.part]}")[0]["version"]
         yield ok(name, f"schema version {found}")
     yield from _owner_findings(name, database.ask(_OWNERS.format(names=names)))
     rights = database.ask(_PRIVILEGES)[0]

@@ -106,13 +106,7 @@ def _add_inspection(verbs: Verbs) -> None:
         verbs, "list", "list coordinations, newest first", "--state aborted --limit 20"
     )
     _add_filter(listing)
-    listing.add_argument(
-        "--limit",
-        type=count,
-        default=100,
-        metavar="N",
-        help="maximum number of rows (default: 100)",
-    )
+    _add_limit(listing, 100)
     kinds = listing.add_mutually_exclusive_group()
     kinds.add_argument(
         "--runs",
@@ -125,12 +119,7 @@ def _add_inspection(verbs: Verbs) -> None:
     kinds.add_argument(
         "--schedules", action="store_true", help="list workflow schedules, with their next times"
     )
-    listing.add_argument(
-        "--label",
-        action="append",
-        metavar="NAME=VALUE",
-        help="with --runs: list only the runs that have this label; can be repeated",
-    )
+    _add_label(listing, "with --runs: list ")
     _add_short(listing)
     show = _add_journal_command(verbs, "show", "show the details of one coordination", "order-4711")
     show.add_argument("id", metavar="ID", help="the coordination id")
@@ -143,13 +132,7 @@ def _add_inspection(verbs: Verbs) -> None:
         "--after 60",
     )
     _add_after(stuck)
-    stuck.add_argument(
-        "--limit",
-        type=count,
-        default=100,
-        metavar="N",
-        help="maximum number of rows (default: 100)",
-    )
+    _add_limit(stuck, 100)
     stuck.add_argument(
         "--summary", action="store_true", help="print only the number of coordinations per cause"
     )
@@ -172,6 +155,16 @@ def _add_inspection(verbs: Verbs) -> None:
     )
     _add_doctor(verbs)
     _add_events(verbs)
+
+
+def _add_limit(verb: argparse.ArgumentParser, default: int, what: str = "rows") -> None:
+    about = f"maximum number of {what} (default: {default})"
+    verb.add_argument("--limit", type=count, default=default, metavar="N", help=about)
+
+
+def _add_label(verb: argparse._ActionsContainer, prefix: str = "") -> None:
+    about = f"{prefix}only the runs that have this label; can be repeated"
+    verb.add_argument("--label", action="append", metavar="NAME=VALUE", help=about)
 
 
 def _add_short(verb: argparse.ArgumentParser) -> None:
@@ -224,9 +217,7 @@ def _add_top(verbs: Verbs) -> None:
         metavar="SECONDS",
         help="time between refreshes (default: %(default)g)",
     )
-    top.add_argument(
-        "--limit", type=count, default=20, metavar="N", help="maximum number of rows (default: 20)"
-    )
+    _add_limit(top, 20)
 
 
 def _add_doctor(verbs: Verbs) -> None:
@@ -261,13 +252,7 @@ def _add_events(verbs: Verbs) -> None:
         metavar="POSITION",
         help="start at this global position (with --stream: at this version) instead of at the end",
     )
-    verb.add_argument(
-        "--limit",
-        type=count,
-        default=20,
-        metavar="N",
-        help="maximum number of events (default: 20)",
-    )
+    _add_limit(verb, 20, "events")
     verb.add_argument("--follow", action="store_true", help="keep running and print new events")
 
 
@@ -323,11 +308,7 @@ def _add_repair(verbs: Verbs) -> None:
         "--store shop=sqlite:shop.db --store blobs=files:blobs",
     )
     _add_stores(recover)
-    recover.add_argument(
-        "--dry-run",
-        action="store_true",
-        help=("print what would happen to each coordination, without changing anything"),
-    )
+    _add_dry_run(recover, "print what would happen to each coordination, without changing anything")
     _add_compare(verbs)
     _add_erase(verbs)
     _add_adopt(verbs)
@@ -344,11 +325,7 @@ def _add_repair(verbs: Verbs) -> None:
         help="retry: ask a running service to resend the decision to the stores that rejected it",
     )
     _add_reason(resolve)
-    resolve.add_argument(
-        "--dry-run",
-        action="store_true",
-        help=("print what would be recorded, without recording it"),
-    )
+    _add_dry_run(resolve, "print what would be recorded, without recording it")
     abort = _add_journal_command(
         verbs,
         "abort",
@@ -394,11 +371,7 @@ def _add_workflows(verbs: Verbs) -> None:
         "is incompatible with it",
         "shop.main:service",
     )
-    check.add_argument(
-        "service",
-        metavar="SERVICE",
-        help=("MODULE:NAME of the service, or of a function that returns it"),
-    )
+    _add_service(check)
     check.add_argument(
         "--ignore-others",
         action="store_true",
@@ -440,10 +413,8 @@ def _add_reruns_and_bulk_actions(verbs: Verbs) -> None:
     rerun.add_argument("run", metavar="RUN", help="the id of the finished run")
     rerun.add_argument("--id", metavar="ID", help="the id of the new run (default: from RUN)")
     _add_from_step(rerun)
-    rerun.add_argument(
-        "--dry-run",
-        action="store_true",
-        help="print which steps would be reused and which would run, without starting the rerun",
+    _add_dry_run(
+        rerun, "print which steps would be reused and which would run, without starting the rerun"
     )
     for action, which, example in (
         ("cancel", "open", "--workflow ingest --state queued --label tenant=acme"),
@@ -471,18 +442,20 @@ def _add_from_step(verb: argparse.ArgumentParser) -> None:
 def _add_run_filter(verb: argparse.ArgumentParser) -> None:
     verb.add_argument("--workflow", metavar="NAME", help="only the runs of this workflow")
     verb.add_argument("--state", action="append", help="only runs in this state; can be repeated")
-    verb.add_argument(
-        "--label",
-        action="append",
-        metavar="NAME=VALUE",
-        help="only the runs that have this label; can be repeated",
-    )
+    _add_label(verb)
     for name, when in (("--since", "at or after"), ("--until", "before")):
         about = f"only runs that finished, or if still open started, {when} this time"
         verb.add_argument(name, metavar="TIME", help=about)
-    verb.add_argument(
-        "--dry-run", action="store_true", help="print how many runs would change, and change none"
-    )
+    _add_dry_run(verb, "print how many runs would change, and change none")
+
+
+def _add_dry_run(verb: argparse.ArgumentParser, about: str) -> None:
+    verb.add_argument("--dry-run", action="store_true", help=about)
+
+
+def _add_service(verb: argparse.ArgumentParser) -> None:
+    about = "MODULE:NAME of the service, or of a function that returns it"
+    verb.add_argument("service", metavar="SERVICE", help=about)
 
 
 def _add_reason(
@@ -517,11 +490,7 @@ def _add_redrive(verbs: Verbs) -> None:
     every.add_argument("--coordination", metavar="ID", help="only steps of this coordination")
     for verb in (one, every):
         _add_reason(verb, is_needed=False)
-        verb.add_argument(
-            "--dry-run",
-            action="store_true",
-            help=("print how many steps would be retried, without retrying them"),
-        )
+        _add_dry_run(verb, "print how many steps would be retried, without retrying them")
 
 
 def _add_compare(verbs: Verbs) -> None:
@@ -532,12 +501,7 @@ def _add_compare(verbs: Verbs) -> None:
         "differences remain",
         "rows=facts.id files=facts/{}.txt --store rows=sqlite:facts.db --store files=files:texts",
     )
-    compare.add_argument(
-        "keys",
-        metavar="NAME=KEYS",
-        nargs="+",
-        help="where a store keeps the ids: TABLE.COLUMN, or a key pattern with {} for the id",
-    )
+    _add_keys(compare)
     _add_stores(compare)
     compare.add_argument(
         "--truth",
@@ -557,13 +521,7 @@ def _add_compare(verbs: Verbs) -> None:
         action="store_true",
         help="change the other stores to match --truth; by default, only show what would be done",
     )
-    compare.add_argument(
-        "--limit",
-        type=count,
-        default=100,
-        metavar="N",
-        help="maximum number of rows (default: 100)",
-    )
+    _add_limit(compare, 100)
 
 
 def _add_erase(verbs: Verbs) -> None:
@@ -580,12 +538,7 @@ def _add_erase(verbs: Verbs) -> None:
         metavar="SUBJECT",
         help=("the value that identifies the person in the first table (see --column)"),
     )
-    erase.add_argument(
-        "keys",
-        metavar="NAME=KEYS",
-        nargs="+",
-        help="where a store keeps the ids: TABLE.COLUMN, or a key pattern with {} for the id",
-    )
+    _add_keys(erase)
     erase.add_argument(
         "--column",
         default="subject",
@@ -629,6 +582,11 @@ def _add_adopt(verbs: Verbs) -> None:
         action="store_true",
         help=("make the changes; by default, only show what would be done"),
     )
+
+
+def _add_keys(verb: argparse.ArgumentParser) -> None:
+    about = "where a store keeps the ids: TABLE.COLUMN, or a key pattern with {} for the id"
+    verb.add_argument("keys", metavar="NAME=KEYS", nargs="+", help=about)
 
 
 def _add_stores(verb: argparse.ArgumentParser) -> None:
@@ -714,11 +672,7 @@ def _add_maintenance(verbs: Verbs) -> None:
         ),
     )
     _add_stores(gc)
-    gc.add_argument(
-        "--dry-run",
-        action="store_true",
-        help=("print how many would be removed, without removing them"),
-    )
+    _add_dry_run(gc, "print how many would be removed, without removing them")
     gc.add_argument(
         "--batch",
         type=count,
@@ -752,12 +706,7 @@ def _add_maintenance(verbs: Verbs) -> None:
         "--run", action="append", metavar="ID", help="this run and its children; can be repeated"
     )
     histories.add_argument("--workflow", metavar="NAME", help="only the runs of this workflow")
-    histories.add_argument(
-        "--label",
-        action="append",
-        metavar="NAME=VALUE",
-        help="only the runs that have this label; can be repeated",
-    )
+    _add_label(histories)
     histories.add_argument(
         "--limit", type=int, metavar="COUNT", help="the latest COUNT runs that match (default: 100)"
     )
@@ -871,11 +820,7 @@ def _add_raft(verbs: Verbs) -> None:
 def _add_worker(verbs: Verbs) -> None:
     about = "execute a service's workflows until SIGTERM or Ctrl-C, which drains the running steps"
     verb = _add_command(verbs, "worker", about, "app.main:service --queue gpu --processes 4")
-    verb.add_argument(
-        "service",
-        metavar="SERVICE",
-        help="MODULE:NAME of the service, or of a function that returns it",
-    )
+    _add_service(verb)
     verb.add_argument(
         "--queue",
         action="append",
