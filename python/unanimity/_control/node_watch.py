@@ -15,7 +15,6 @@ from .._base.contexts import asynccontextmanager
 from .._coordination.builders import alerting_of
 from .._exceptions import ServiceClosed
 from .._observe.alert_rules import AlertRules, Reading
-from .._observe.alert_watch import alert_settings_of
 from .._observe.alerting import LogAlerting
 from .._runtime.cleanup import run_to_completion
 
@@ -45,7 +44,7 @@ async def watched(node: RaftConsensusService, config: CoordinationConfig) -> Asy
 async def _watch(
     node: RaftConsensusService, config: CoordinationConfig, alerting: IAlertingService
 ) -> None:
-    rules, loop = AlertRules(alert_settings_of(config)), asyncio.get_running_loop()
+    rules, loop = AlertRules(config.monitoring.alerts), asyncio.get_running_loop()
     source = {"host": socket.gethostname(), "pid": os.getpid(), "node": node.node_id}
     while True:
         await asyncio.sleep(config.monitoring.alerts.evaluation_interval_seconds)

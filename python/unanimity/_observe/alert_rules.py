@@ -1,8 +1,9 @@
 """Decides when to send an alert, based on readings and the current time.
 
 `alert_watch` takes the readings and sends the alerts. This module is pure: it uses no clock, thread
-or event loop. Invariants: a persistent cause is reported once, then again every `repeat_seconds`;
-it is reported as resolved once, after being absent for `resolve_seconds`; memory use is bounded.
+or event loop. Invariants: a persistent cause is reported once, then again every
+`repeat_interval_seconds`; it is reported as resolved once, after being absent for
+`resolve_after_seconds`; memory use is bounded.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .._base.outages import replaced_store
+from .._base.shell import command
+from .._config import ConfigSection
 
 _HOUR = 3_600.0
 _DAY = 86_400.0
@@ -74,39 +77,6 @@ class Reading:
             values[name] = Backlog(count, oldest_seconds, tuple(ids))
         silent = tuple((store, message) for store, _, message, _ in outages)
         return Reading(**values, silent=silent)
-
-
-@dataclass(frozen=True)
-class AlertSettings:
-    """Thresholds and durations. Durations are in seconds unless the name says otherwise."""
-
-    failure_rate: float = 0.05
-    latency_ms: float = 5_000
-    deadlocks_per_hour: float = 10
-    in_doubt_seconds: float = 60
-    undelivered_seconds: float = 300
-    parked_seconds: float = 900
-    member_gone_seconds: float = 60
-    certificate_days: float = 14
-    window_seconds: float = 300
-    minimum_samples: int = 20
-    resolve_seconds: float = 300
-    repeat_seconds: float = 14_400
-    journal: str | None = None
-    """The value of `--journal` in printed commands."""
-
-    def command(self, verb: str, *words: str, **options: str) -> str:
-        """Return a command line that works from any directory on the service's machine."""
-        from .._base.shell import command
-
-        if self.journal is not None:
-            options["journal"] = self.journal
-        return f"`{command(verb, *words, **options)}`"
-
-    @property
-    def age_seconds(self) -> float:
-        """The minimum age at which open coordinations are counted."""
-        return min(self.in_doubt_seconds, self.undelivered_seconds)
 
 
 @dataclass(frozen=True)
@@ -174,13 +144,20 @@ class Window:
 class _RuleInput:
     """The input to the rules: the settings, the windows and the latest reading."""
 
-    settings: AlertSettings
+    settings: ConfigSection
+    journal: str | None
     recent: _Slot
     hour: _Slot
     reading: Reading
     parked_seconds: float
     gone: dict[str, float]
     """The members that are not responding, each with the duration in seconds."""
+
+    def command(self, verb: str, *words: str, **options: str) -> str:
+        """Return a command line that works from any directory on the service's machine."""
+        if self.journal is not None:
+            options["journal"] = self.journal
+        return f"`{command(verb, *words, **options)}`"
 
 
 @dataclass(frozen=True)
@@ -198,27 +175,26 @@ class Rule:
 
 
 def _has_samples(evidence: _RuleInput, is_firing: bool) -> bool:
-    return evidence.recent.ended >= (1 if is_firing else evidence.settings.minimum_samples)
+    least: int = 1 if is_firing else evidence.settings.minimum_samples
+    return evidence.recent.ended >= least
 
 
 def _failure_rate(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     settings, recent = evidence.settings, evidence.recent
-    if (
-        not _has_samples(evidence, is_firing)
-        or recent.failed <= settings.failure_rate * recent.ended
-    ):
+    threshold = settings.high_failure_rate_threshold
+    if not _has_samples(evidence, is_firing) or recent.failed <= threshold * recent.ended:
         return None
     rate = recent.failed / recent.ended
     example = recent.failures[-1][0] if recent.failures else "ID"
     return Finding(
         f"{recent.failed} of {recent.ended} coordinations in the last "
         f"{settings.window_seconds:g} s did not commit ({rate:.1%}, threshold "
-        f"{settings.failure_rate:.1%}); list them with "
-        f"{settings.command('list', state='aborted')} (or --state failed), and see why one failed "
-        f"with {settings.command('show', example)}",
+        f"{threshold:.1%}); list them with "
+        f"{evidence.command('list', state='aborted')} (or --state failed), and see why one failed "
+        f"with {evidence.command('show', example)}",
         {
             "rate": rate,
-            "threshold": settings.failure_rate,
+            "threshold": threshold,
             "failed": recent.failed,
             "ended": recent.ended,
             "window_seconds": settings.window_seconds,
@@ -229,15 +205,16 @@ def _failure_rate(evidence: _RuleInput, is_firing: bool) -> Finding | None:
 
 def _latency(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     settings, recent = evidence.settings, evidence.recent
+    threshold = settings.high_latency_threshold_ms
     if not _has_samples(evidence, is_firing) or recent.slow <= _SLOW_SHARE * recent.ended:
         return None
     return Finding(
         f"{recent.slow} of {recent.ended} coordinations in the last {settings.window_seconds:g} "
-        f"s took longer than {settings.latency_ms:g} ms (the slowest took {recent.slowest_ms} "
-        f"ms); list them with {settings.command('list')}, and see which store was slow with "
-        f"{settings.command('show', 'ID')}",
+        f"s took longer than {threshold:g} ms (the slowest took {recent.slowest_ms} "
+        f"ms); list them with {evidence.command('list')}, and see which store was slow with "
+        f"{evidence.command('show', 'ID')}",
         {
-            "threshold_ms": settings.latency_ms,
+            "threshold_ms": threshold,
             "slow": recent.slow,
             "ended": recent.ended,
             "slowest_ms": recent.slowest_ms,
@@ -247,12 +224,12 @@ def _latency(evidence: _RuleInput, is_firing: bool) -> Finding | None:
 
 
 def _deadlocks(evidence: _RuleInput, is_firing: bool) -> Finding | None:
-    found, threshold = evidence.hour.deadlocks, evidence.settings.deadlocks_per_hour
+    found, threshold = evidence.hour.deadlocks, evidence.settings.deadlock_rate_threshold_per_hour
     if found <= threshold:
         return None
     return Finding(
         f"{found} deadlocks in the last hour (threshold {threshold:g}); lock fewer resources in "
-        f"each coordination; {evidence.settings.command('deadlocks')} shows the wait cycles",
+        f"each coordination; {evidence.command('deadlocks')} shows the wait cycles",
         {"deadlocks": found, "threshold": threshold},
     )
 
@@ -281,9 +258,10 @@ def _in_doubt(evidence: _RuleInput, is_firing: bool) -> Finding | None:
         "in doubt: it is unknown whether the decision to commit or abort was recorded, and "
         "stores may be holding locks on prepared data; check the journal, the cluster, a saga's "
         "pivot store, or (for a choreographed saga) the event bus; run "
-        f"{evidence.settings.command('stuck')} for the cause"
+        f"{evidence.command('stuck')} for the cause"
     )
-    return _backlog(evidence.reading.in_doubt, evidence.settings.in_doubt_seconds, message)
+    threshold = evidence.settings.in_doubt_age_threshold_seconds
+    return _backlog(evidence.reading.in_doubt, threshold, message)
 
 
 def _undelivered(evidence: _RuleInput, is_firing: bool) -> Finding | None:
@@ -298,22 +276,23 @@ def _undelivered(evidence: _RuleInput, is_firing: bool) -> Finding | None:
     )
     message = (
         f"decided, but not acknowledged by every store; {away or 'the service is retrying'}; run "
-        f"{evidence.settings.command('stuck')} to see what to do"
+        f"{evidence.command('stuck')} to see what to do"
     )
-    found = _backlog(evidence.reading.undelivered, evidence.settings.undelivered_seconds, message)
+    threshold = evidence.settings.undelivered_age_threshold_seconds
+    found = _backlog(evidence.reading.undelivered, threshold, message)
     if found is not None:
         found.details["stores"] = [store for store, _ in silent]
     return found
 
 
 def _parked(evidence: _RuleInput, is_firing: bool) -> Finding | None:
-    threshold, parked = evidence.settings.parked_seconds, evidence.reading.parked
+    threshold, parked = evidence.settings.parked_age_threshold_seconds, evidence.reading.parked
     if parked.count == 0 or (not is_firing and evidence.parked_seconds < threshold):
         return None
     return Finding(
         f"{_coordinations(parked.count)} parked, and there has been parked work for "
         f"{evidence.parked_seconds:.0f} s (threshold {threshold:g} s); "
-        f"manual action required: run {evidence.settings.command('stuck')} for the causes and "
+        f"manual action required: run {evidence.command('stuck')} for the causes and "
         "next steps",
         {
             "count": parked.count,
@@ -330,7 +309,7 @@ def _journal(evidence: _RuleInput, is_firing: bool) -> Finding | None:
         return None
     return Finding(
         "the journal cannot be written: new requests are rejected, and decisions that are being "
-        f"written are in doubt; {why}; run {evidence.settings.command('doctor')} to check it",
+        f"written are in doubt; {why}; run {evidence.command('doctor')} to check it",
         {"error": why},
     )
 
@@ -349,7 +328,7 @@ def _lost_majority(evidence: _RuleInput, is_firing: bool) -> Finding | None:
 
 
 def _member_unresponsive(evidence: _RuleInput, is_firing: bool) -> Finding | None:
-    threshold = 0.0 if is_firing else evidence.settings.member_gone_seconds
+    threshold = 0.0 if is_firing else evidence.settings.member_gone_threshold_seconds
     gone = {name: seconds for name, seconds in evidence.gone.items() if seconds >= threshold}
     if not gone:
         return None
@@ -363,7 +342,7 @@ def _member_unresponsive(evidence: _RuleInput, is_firing: bool) -> Finding | Non
 
 
 def _certificate(evidence: _RuleInput, is_firing: bool) -> Finding | None:
-    threshold = evidence.settings.certificate_days
+    threshold = evidence.settings.certificate_expiry_threshold_days
     due = sorted(
         (left / _DAY, file)
         for file, left in evidence.reading.certificates
@@ -406,9 +385,9 @@ class _FiringAlert:
 class AlertRules:
     """Evaluates readings in order. `now` is in seconds, from any monotonic clock."""
 
-    def __init__(self, settings: AlertSettings) -> None:
-        """Start with no alerts firing."""
-        self._settings = settings
+    def __init__(self, settings: ConfigSection, journal: str | None = None) -> None:
+        """`settings` is `monitoring.alerts`. Suggested commands include `journal`."""
+        self._settings, self._journal = settings, journal
         self._recent = Window(settings.window_seconds)
         self._hour = Window(_HOUR)
         self._parked_since: float | None = None
@@ -441,14 +420,15 @@ class AlertRules:
             name: self._unresponsive_since.get(name, now) for name in reading.members_gone
         }
         gone = {name: now - since for name, since in self._unresponsive_since.items()}
+        recent, hour = self._recent.sums(), self._hour.sums()
         return _RuleInput(
-            self._settings, self._recent.sums(), self._hour.sums(), reading, parked_seconds, gone
+            self._settings, self._journal, recent, hour, reading, parked_seconds, gone
         )
 
     def _update(self, rule: Rule, now: float, finding: Finding | None) -> Alert | None:
         firing = self._firing.get(rule.name)
         if finding is None:
-            if firing is None or now - firing.seen_at < self._settings.resolve_seconds:
+            if firing is None or now - firing.seen_at < self._settings.resolve_after_seconds:
                 return None
             del self._firing[rule.name]
             return _resolved_alert(rule, firing, now)
@@ -456,7 +436,7 @@ class AlertRules:
             firing = self._firing[rule.name] = _FiringAlert(now, now, now)
             return _firing_alert(rule, finding, 0.0)
         firing.seen_at = now
-        if now - firing.sent_at < self._settings.repeat_seconds:
+        if now - firing.sent_at < self._settings.repeat_interval_seconds:
             return None
         firing.sent_at = now
         return _firing_alert(rule, finding, now - firing.since)

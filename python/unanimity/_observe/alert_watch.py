@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any
 from .. import _engine
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._config import CoordinationConfig
+from .._config import ConfigSection, CoordinationConfig
 from .._exceptions import ServiceClosed
 from .alerting import ALERT_LOGGER
 
 if TYPE_CHECKING:
-    from .alert_rules import Alert, AlertRules, AlertSettings
+    from .alert_rules import Alert, AlertRules
 
 _log = logger(ALERT_LOGGER)
 
@@ -36,46 +36,22 @@ _ROWS_PER_BATCH = 16
 _SEARCHED_MAX = 10_000
 
 
-def alert_settings_of(config: CoordinationConfig, journal: str | None = None) -> AlertSettings:
-    """Convert `monitoring.alerts`. `journal` is used in the commands that alerts suggest."""
-    from .alert_rules import AlertSettings
-
-    alerts = config.monitoring.alerts
-    return AlertSettings(
-        failure_rate=alerts.high_failure_rate_threshold,
-        latency_ms=alerts.high_latency_threshold_ms,
-        deadlocks_per_hour=alerts.deadlock_rate_threshold_per_hour,
-        in_doubt_seconds=alerts.in_doubt_age_threshold_seconds,
-        undelivered_seconds=alerts.undelivered_age_threshold_seconds,
-        parked_seconds=alerts.parked_age_threshold_seconds,
-        member_gone_seconds=alerts.member_gone_threshold_seconds,
-        certificate_days=alerts.certificate_expiry_threshold_days,
-        window_seconds=alerts.window_seconds,
-        minimum_samples=alerts.minimum_samples,
-        resolve_seconds=alerts.resolve_after_seconds,
-        repeat_seconds=alerts.repeat_interval_seconds,
-        journal=None if journal is None else _engine.without_secrets(journal),
-    )
-
-
 class AlertWatch:
     """Evaluates the alert rules for one service, from `start` to `stop`."""
 
     def __init__(
         self,
-        coordinator: Callable[[], _engine.Coordinator | None],
-        stores: Callable[[], Collection[str]],
-        journal: Callable[[], str | None],
-        config: CoordinationConfig,
+        service: Any,
+        participants: Callable[[Any], Collection[str]],
+        settings: ConfigSection,
         node_id: str | None,
     ) -> None:
-        """`coordinator` returns the coordinator, or None to end the watch."""
-        self._coordinator = coordinator
-        self._stores = stores
-        self._journal = journal
+        """`settings` is `monitoring.alerts`. The watch ends when the service is discarded."""
+        self._service = weakref.ref(service)
+        self._participants = participants
+        self._settings = settings
         self._has_searched_journal = False
-        self._config = config
-        self._interval: float = config.monitoring.alerts.evaluation_interval_seconds
+        self._interval: float = settings.evaluation_interval_seconds
         self._source: dict[str, Any] = {"host": socket.gethostname(), "pid": os.getpid()}
         if node_id is not None:
             self._source["node"] = node_id
@@ -83,16 +59,23 @@ class AlertWatch:
         self._is_stopped = False
         self._last_error = ""
 
+    def _coordinator(self) -> _engine.Coordinator | None:
+        service = self._service()
+        return None if service is None else service._coordinator
+
     @cached_property
-    def _settings(self) -> AlertSettings:
-        return alert_settings_of(self._config, self._journal())
+    def _journal(self) -> str | None:
+        """The value of `--journal` in suggested commands."""
+        service = self._service()
+        journal = None if service is None else service._journal_location()
+        return None if journal is None else _engine.without_secrets(journal)
 
     @cached_property
     def _rules(self) -> AlertRules:
         """The rules, created on the first reading."""
         from .alert_rules import AlertRules
 
-        return AlertRules(self._settings)
+        return AlertRules(self._settings, self._journal)
 
     def start(self) -> None:
         """Schedule the next reading after the interval."""
@@ -113,8 +96,13 @@ class AlertWatch:
             return
         future: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
         future.add_done_callback(self._evaluate)
+        settings = self._settings
+        # Younger coordinations are not counted.
+        age = min(
+            settings.in_doubt_age_threshold_seconds, settings.undelivered_age_threshold_seconds
+        )
         try:
-            coordinator.read_alerts(self._settings.age_seconds, future)
+            coordinator.read_alerts(age, future)
         except ServiceClosed:
             # The service has not started yet, or is closed.
             self.start()
@@ -150,13 +138,14 @@ class AlertWatch:
                 return
             # Other processes may have the workflows. The engine logs those that none has.
             names = {it for one in records for it in workflows_in(one.participating_stores)}
+            stores = () if (service := self._service()) is None else self._participants(service)
             found = find_missing_stores(
                 (one for one in records if one.owner not in alive),
-                [*self._stores(), *map(store_name, names)],
+                [*stores, *map(store_name, names)],
             )
             if found is not None:
                 details = {"coordination_ids": list(found.ids), "stores": list(found.stores)}
-                journal = self._settings.journal
+                journal = self._journal
                 message = found.text(**({} if journal is None else {"journal": journal}))
                 self._send(Alert("high", "A store is missing", message, details))
 
@@ -228,18 +217,4 @@ def alert_watch_of(
     if not config.monitoring.alerts.enabled:
         return None
     settings["slow_after_ms"] = config.monitoring.alerts.high_latency_threshold_ms
-    known = weakref.ref(service)
-
-    def coordinator() -> _engine.Coordinator | None:
-        held = known()
-        return None if held is None else held._coordinator
-
-    def stores() -> Collection[str]:
-        held = known()
-        return () if held is None else participants(held)
-
-    def journal() -> str | None:
-        held = known()
-        return None if held is None else held._journal_location()
-
-    return AlertWatch(coordinator, stores, journal, config, settings.get("node_id"))
+    return AlertWatch(service, participants, config.monitoring.alerts, settings.get("node_id"))

@@ -11,26 +11,27 @@ from typing import Any
 import pytest
 
 import suite
+from unanimity._config import ConfigSection, CoordinationConfig
 from unanimity._observe.alert_rules import (
     RULES,
     Alert,
     AlertRules,
-    AlertSettings,
     Backlog,
     Reading,
     Window,
 )
 from unanimity.cli.parser import build_parser
 
-SETTINGS = AlertSettings()
+SETTINGS = CoordinationConfig.from_mapping({}, environment={}).monitoring.alerts
 """The defaults: a 300 s window, 20 samples, resolved after 300 s, and repeated after 4 h."""
 
 
 class Clock:
     """Alert rules with a clock that advances ten seconds per evaluation."""
 
-    def __init__(self, settings: AlertSettings = SETTINGS) -> None:
-        self.rules = AlertRules(settings)
+    def __init__(self, journal: str | None = None, **changes: float) -> None:
+        settings = {name: getattr(SETTINGS, name) for name in SETTINGS} | changes
+        self.rules = AlertRules(ConfigSection(settings, settings), journal)
         self.now = 1_000.0
 
     def look(self, **reading: Any) -> list[tuple[str, str]]:
@@ -84,7 +85,7 @@ def test_once_fired_a_trickle_of_failures_keeps_it_from_being_resolved() -> None
 
 
 def test_a_cause_that_comes_back_before_it_is_resolved_is_the_same_alert() -> None:
-    clock = Clock(AlertSettings(window_seconds=10))
+    clock = Clock(window_seconds=10)
     assert clock.look(ended=20, failed=20) == FIRED
     for _ in range(20):
         assert clock.for_seconds(200, ended=20) == []
@@ -94,9 +95,9 @@ def test_a_cause_that_comes_back_before_it_is_resolved_is_the_same_alert() -> No
 
 
 def test_a_persistent_alert_repeats_only_after_the_repeat_interval() -> None:
-    interval = suite.sized(gate=1_200, long=SETTINGS.repeat_seconds)
-    clock = Clock(AlertSettings(repeat_seconds=interval))
-    assert SETTINGS.repeat_seconds == 4 * 3_600
+    interval = suite.sized(gate=1_200, long=SETTINGS.repeat_interval_seconds)
+    clock = Clock(repeat_interval_seconds=interval)
+    assert SETTINGS.repeat_interval_seconds == 4 * 3_600
     alerts = clock.for_seconds(3 * interval, ended=10, failed=10)
     assert alerts == FIRED * 3
     readings = range(round(interval / 10))
@@ -210,7 +211,7 @@ def test_random_readings_cause_no_redundant_alerts() -> None:
             if state == "resolved":
                 assert before == "firing", name
             elif before == "firing":
-                assert clock.now - sent[name] >= SETTINGS.repeat_seconds, name
+                assert clock.now - sent[name] >= SETTINGS.repeat_interval_seconds, name
             stands[name] = state
             sent[name] = clock.now
     assert clock.rules.firing == {name for name, state in stands.items() if state == "firing"}
@@ -252,7 +253,7 @@ def test_every_rule_has_a_unique_name_and_a_valid_severity() -> None:
 
 def test_a_command_in_an_alert_finds_the_journal_from_every_folder() -> None:
     journal = "/srv/a shop/journal.db"
-    clock = Clock(AlertSettings(journal=journal, parked_seconds=0))
+    clock = Clock(journal, parked_age_threshold_seconds=0)
     old = Backlog(1, 1e6, ("t1",))
     away = (("crm", "connection refused"),)
     reading = {"ended": 100, "failed": 100, "slow": 100, "deadlocks": 100}
@@ -269,5 +270,5 @@ def test_a_command_in_an_alert_finds_the_journal_from_every_folder() -> None:
 
 def test_the_failure_rate_alert_names_a_failure_even_if_none_is_aborted() -> None:
     failures = (("order-7", "manual intervention required"),)
-    [alert] = Clock(AlertSettings()).hear(ended=100, failed=100, failures=failures)
+    [alert] = Clock().hear(ended=100, failed=100, failures=failures)
     assert "`unanimity show order-7`" in alert.message and "--state failed" in alert.message

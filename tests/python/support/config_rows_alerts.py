@@ -28,8 +28,6 @@ from unanimity import (
     UnanimityError,
     WebhookAlerting,
 )
-from unanimity._observe.alert_rules import AlertSettings
-from unanimity._observe.alert_watch import alert_settings_of
 from waiting import until
 from webhook_receiver import WebhookReceiver
 
@@ -71,8 +69,6 @@ async def _looks(service: Any, count: int) -> None:
 
 @row("monitoring.alerts.high_failure_rate_threshold")
 async def _(world: World) -> None:
-    # The rules have the same defaults without a configuration.
-    assert alert_settings_of(world.config({})) == AlertSettings()
     for threshold, fires in ((0.04, True), (0.05, False)):
         heard = await _failing(world, 20, fires, high_failure_rate_threshold=threshold)
         assert bool(heard.of("high_failure_rate", "firing")) == fires
