@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "CallKind",
+    "Decorated",
     "StepFunction",
     "StepOptions",
     "WorkflowFunction",
@@ -200,7 +201,25 @@ def check_unshadowed(step: Registered) -> None:
         )
 
 
-class StepFunction(Generic[_Parameters, _Result]):
+class Decorated:
+    """A step, a transaction function or a workflow, as the target of a call."""
+
+    __name__: str
+    shape: Shape
+    undoing = None
+    unbound: Any = None
+    """For a method that is bound to its object: the definition in the class."""
+
+    def accepts(self, recorded: Any, called: Any) -> bool:
+        """Whether recorded arguments match those of a call by the current code."""
+        return self.shape.accepts(recorded, called)
+
+    def result(self, recorded: Any) -> Any:
+        """Rebuild a recorded result for the workflow that made the call."""
+        return self.shape.result(recorded, stable_sets=True)
+
+
+class StepFunction(Decorated, Generic[_Parameters, _Result]):
     """A function that a workflow calls as a step.
 
     Inside a workflow, its result is recorded. Elsewhere nothing is recorded. A call always returns
@@ -214,11 +233,6 @@ class StepFunction(Generic[_Parameters, _Result]):
         >>> await double(4)
         8
     """
-
-    __name__: str
-    undoing = None
-    unbound: Any = None
-    """For a method that is bound to its object: the step in the class."""
 
     def __init__(
         self,
@@ -310,14 +324,6 @@ class StepFunction(Generic[_Parameters, _Result]):
 
         return cast(_Result, await in_step_thread(call))
 
-    def accepts(self, recorded: Any, called: Any) -> bool:
-        """Whether recorded arguments match those of a call by the current code."""
-        return self.shape.accepts(recorded, called)
-
-    def result(self, recorded: Any) -> Any:
-        """Rebuild a recorded result for the workflow that made the call."""
-        return self.shape.result(recorded, stable_sets=True)
-
     async def undo(self, arguments: dict[str, Any], result: Any) -> None:
         """Call the compensation with recorded arguments."""
         compensation = self.options.compensation
@@ -333,12 +339,8 @@ class StepFunction(Generic[_Parameters, _Result]):
         return f"<step {self.name}>"
 
 
-class WorkflowFunction(Generic[_Parameters, _Result]):
+class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
     """A function that either completes or is compensated, even across crashes."""
-
-    __name__: str
-    undoing = None
-    unbound: Any = None
 
     def __init__(
         self,
@@ -456,14 +458,6 @@ class WorkflowFunction(Generic[_Parameters, _Result]):
     def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
         """Run the workflow as a child, with arguments that are already serialized."""
         return run.later(self.name, arguments, _CHILD, self.as_child(run, arguments))
-
-    def accepts(self, recorded: Any, called: Any) -> bool:
-        """Whether recorded arguments match those of a call by the current code."""
-        return self.shape.accepts(recorded, called)
-
-    def result(self, recorded: Any) -> Any:
-        """Rebuild a recorded result for the workflow that made the call."""
-        return self.shape.result(recorded, stable_sets=True)
 
     def __repr__(self) -> str:
         return f"<workflow {self.name}>"

@@ -31,6 +31,7 @@ from .._values.tags import untagged
 from .._values.untyped import as_earlier_releases, for_stores
 from .callables import as_function, is_adapted
 from .definitions import (
+    Decorated,
     StepOptions,
     check_compensation,
     check_unshadowed,
@@ -232,17 +233,13 @@ def _policy_of_block(name: str, is_pivot: bool, is_compensable: bool) -> Policy:
     return Policy(name, "", "transaction", is_pivot=is_pivot, is_compensable=is_compensable)
 
 
-class TransactionFunction(Generic[_Parameters, _Result]):
+class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
     """A function that a workflow calls as a step, and whose changes commit together with its
     result.
 
     Its first parameter is the transaction. It is called again if the transaction is aborted, for
     example by a conflict, so it must read its inputs again each time.
     """
-
-    __name__: str
-    undoing = None
-    unbound: Any = None
 
     def __init__(
         self,
@@ -316,14 +313,6 @@ class TransactionFunction(Generic[_Parameters, _Result]):
     def record_result(self, value: Any) -> Any:
         """Serialize the function's result."""
         return self.shape.record_result(value, self.name)
-
-    def accepts(self, recorded: Any, called: Any) -> bool:
-        """Whether recorded arguments match those of a call by the current code."""
-        return self.shape.accepts(recorded, called)
-
-    def result(self, recorded: Any) -> Any:
-        """Rebuild a recorded result for the workflow that made the call."""
-        return self.shape.result(recorded, stable_sets=True)
 
     def __repr__(self) -> str:
         return f"<transaction {self.name}>"
