@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dis import get_instructions
 from functools import lru_cache, partial
 from hashlib import sha256
@@ -17,7 +16,7 @@ from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
-from .fingerprint import nested_code
+from .fingerprint import free_variables, nested_code
 
 __all__ = ["arguments_with", "digest_of", "fingerprint_of", "scalars_in", "without_fingerprint"]
 
@@ -87,12 +86,10 @@ def _bound_values(function: Any) -> dict[str, object]:
     names = reversed(code.co_varnames[: code.co_argcount])
     values |= zip(names, reversed(function.__defaults__ or ()), strict=False)
     values |= function.__kwdefaults__ or {}
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+    for name, value in free_variables(function).items():
         # A variable that the function assigns has another value if earlier calls are reused.
         if name not in _assigned_cells(code):
-            # The cell is empty until its variable is assigned.
-            with suppress(ValueError):
-                values[name] = cell.cell_contents
+            values[name] = value
     return values
 
 

@@ -14,7 +14,7 @@ from inspect import unwrap
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
-__all__ = ["fingerprint", "is_same_definition", "nested_code"]
+__all__ = ["fingerprint", "free_variables", "is_same_definition", "nested_code"]
 
 _FUNCTIONS_MAX = 200
 _SIMPLE = (str, bytes, int, float, type(None))
@@ -56,12 +56,19 @@ def _definition(function: Any) -> list[object]:
     if not isinstance(function, FunctionType):
         return []
     values = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    for cell in function.__closure__ or ():
-        # The cell is empty until its variable is assigned.
-        with suppress(ValueError):
-            values.append(cell.cell_contents)
+    values += free_variables(function).values()
     simple = [repr(value) for value in values if isinstance(value, _SIMPLE)]
     return [*map(_described, nested_code(function.__code__)), *simple]
+
+
+def free_variables(function: Any) -> dict[str, Any]:
+    """Return the variables that a function takes from the functions around it."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # The cell is empty until its variable is assigned.
+        with suppress(ValueError):
+            values[name] = cell.cell_contents
+    return values
 
 
 def nested_code(code: CodeType) -> Iterator[CodeType]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._exceptions import InvalidUse
 from .._values.annotations import signature_of
+from .fingerprint import free_variables
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
@@ -60,12 +61,7 @@ def _locations(workflow: WorkflowFunction[..., Any]) -> Iterator[tuple[str, obje
         for name in [*getattr(owner, "__dict__", ()), *slots]:
             yield f"self.{name}", getattr(owner, name, None)
     plain = unwrap(function)
-    for name, cell in zip(plain.__code__.co_freevars, plain.__closure__ or (), strict=True):
-        try:
-            yield name, cell.cell_contents
-        except ValueError:
-            # The variable has not been assigned.
-            continue
+    yield from free_variables(plain).items()
     yield from list(plain.__globals__.items())
 
 

@@ -6,13 +6,12 @@ This follows the names in the code. A step that it misses declares its queue whe
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from inspect import getattr_static
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from .definitions import StepFunction, WorkflowFunction
-from .fingerprint import nested_code
+from .fingerprint import free_variables, nested_code
 from .queues import Queue
 
 __all__ = ["step_queues_of"]
@@ -44,10 +43,7 @@ def _referred_to(function: Any) -> Iterator[Any]:
         return
     names = sorted({name for code in nested_code(function.__code__) for name in code.co_names})
     values = [function.__globals__.get(name) for name in names]
-    for cell in function.__closure__ or ():
-        # The cell is empty until its variable is assigned.
-        with suppress(ValueError):
-            values.append(cell.cell_contents)
+    values += free_variables(function).values()
     yield from values
     # Two levels of attributes reach `package.module.step` and `self.client.step`.
     for _ in range(2):
