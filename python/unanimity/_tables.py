@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
+from functools import lru_cache
 from itertools import count
 from typing import Any
 
@@ -15,6 +16,17 @@ Operation = dict[str, Any]
 _VALUES_PER_QUERY = 1000
 # A quoted identifier may contain a question mark.
 _QUOTED_OR_MARK = re.compile(r'("[^"]*")|\?')
+
+
+def marks(values: Sized) -> str:
+    """Return a `?` for each value, separated by commas."""
+    return ", ".join("?" * len(values))
+
+
+@lru_cache(maxsize=256)
+def _numbered(statement: str) -> str:
+    numbers = count(1)
+    return _QUOTED_OR_MARK.sub(lambda found: found[1] or f"${next(numbers)}", statement)
 
 
 class Table:
@@ -44,18 +56,9 @@ class Table:
         mark = '"' if self.is_postgres else "`"
         return f"{mark}{name.replace(mark, 2 * mark)}{mark}"
 
-    def placeholders(self, count: int, first: int = 1) -> list[str]:
-        """Return `count` parameter placeholders in the database's syntax."""
-        if self.is_postgres:
-            return [f"${number}" for number in range(first, first + count)]
-        return ["?"] * count
-
-    def delete(self, ids: list[Any]) -> dict[str, Any]:
+    def delete(self, ids: list[Any]) -> Operation:
         """Return the operation that deletes the rows with these ids."""
-        statement = (
-            f"DELETE FROM {self.name} WHERE {self.id} IN ({', '.join(self.placeholders(len(ids)))})"
-        )
-        return {"type": "execute", "statement": statement, "parameters": ids}
+        return self.execute(f"DELETE FROM {self.name} WHERE {self.id} IN ({marks(ids)})", *ids)
 
     def execute(self, statement: str, *parameters: Any) -> Operation:
         """Return the operation for a statement whose placeholders are `?`."""
@@ -68,7 +71,7 @@ class Table:
     def execute_among(self, statement: str, values: Sequence[Any]) -> list[Operation]:
         """Return the operations for a statement in which `(...)` stands for a list of values."""
         return [
-            self.execute(statement.replace("(...)", f"({', '.join('?' * len(some))})"), *some)
+            self.execute(statement.replace("(...)", f"({marks(some)})"), *some)
             for some in batches(list(values), _VALUES_PER_QUERY)
         ]
 
@@ -80,10 +83,7 @@ class Table:
         return rows
 
     def _sql(self, statement: str) -> str:
-        if not self.is_postgres:
-            return statement
-        numbers = count(1)
-        return _QUOTED_OR_MARK.sub(lambda found: found[1] or f"${next(numbers)}", statement)
+        return _numbered(statement) if self.is_postgres else statement
 
     def companion(self, suffix: str) -> str:
         """Return a name for a table of ours. Users have their own tables, such as `notes_links`."""

@@ -49,6 +49,7 @@ from ._memory.embedder import Embed
 from ._memory.history import FactVersion, checked_since, checked_time
 from ._memory.matching import check_filters
 from ._memory.reverts import MemoryChange, list_changes, log_of, revert
+from ._memory.rows import no_column
 from ._memory.search import Found, Query, Search
 from ._memory.stores import MemoryStores, check_stores
 from ._runtime.blocking import async_of
@@ -587,9 +588,7 @@ class Memory(AsyncResource):
         check_subject(name)
         await self.start()
         if self._stores.subject_column is None:
-            raise InvalidRequest(
-                "columns= does not specify which column holds the subject of a fact"
-            )
+            raise no_column("subject")
         receipt = await self.service.erase(
             subject,
             self.keys,

@@ -32,7 +32,7 @@ from .._exceptions import InvalidRequest, StoreError
 from .._facts.graph import LOCATION, is_graph_store
 from .._stores import own_method
 from .._stores.key_pattern import KeyPattern
-from .._tables import Table
+from .._tables import Table, marks
 from ..stores import MySqlStore, SqliteStore, SqlStore
 
 _ROWS_PER_PAGE = 10_000
@@ -238,11 +238,10 @@ class TableKeys(StoreKeys):
             yield [(str(id), found.digest()) for id, found in rows]
             if len(rows) < _ROWS_PER_PAGE:
                 return
-            [placeholder] = self._table.placeholders(1)
-            rows = await self._rows(f"{self._select} > {placeholder} {ending}", [rows[-1][0]])
+            rows = await self._rows(f"{self._select} > ? {ending}", [rows[-1][0]])
 
     async def _rows(self, statement: str, parameters: list[Any]) -> list[tuple[Any, StoredContent]]:
-        found = await self._table.store.fetch(statement, parameters)
+        found = await self._table.fetch(statement, *parameters)
         rows = [list(row.values()) for row in found]
         if rows:
             self._has_numbers = isinstance(rows[0][0], int)
@@ -266,9 +265,8 @@ class TableKeys(StoreKeys):
         native_ids = self._native_ids(ids)
         if self._has_numbers is None or not native_ids:
             return {}
-        placeholders = ", ".join(self._table.placeholders(len(native_ids)))
         select = self._select if self._content is None else self._select_with_version
-        rows = await self._rows(f"{select} IN ({placeholders})", native_ids)
+        rows = await self._rows(f"{select} IN ({marks(native_ids)})", native_ids)
         return {str(id): found for id, found in rows}
 
     async def present(self, ids: list[str], null_column: str | None = None) -> Collection[str]:
@@ -297,7 +295,7 @@ class TableKeys(StoreKeys):
             # A column of SQLite can hold values of any type, and does not convert them.
             values += [int(subject)] if is_number(subject) and abs(int(subject)) < 2**63 else []
             values += [subject.encode(), *([UUID(subject).bytes] if is_uuid else [])]
-        condition = f"{left} IN ({', '.join(table.placeholders(len(values)))})"
+        condition = f"{left} IN ({marks(values)})"
         if is_uuid and table.store._dialects[0] == "mysql":
             condition += f" OR {left} = UNHEX('{UUID(subject).hex}')"
         rows = await self._rows(f"{self._select} IS NOT NULL AND ({condition})", values)

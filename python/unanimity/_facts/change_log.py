@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from .._tables import Operation, Table
+from .._tables import Operation, Table, marks
 from .links import DOCUMENT, FACT
 from .provenance import SourceKey, document_of
 
@@ -59,8 +59,7 @@ class ChangeLog:
 
     def write(self, row: Mapping[str, Any], *, replaces: bool = False) -> list[Operation]:
         """Return the operations that store a row."""
-        marks = ", ".join("?" * len(_COLUMNS))
-        insert = f"INSERT INTO {self._name} ({', '.join(_COLUMNS)}) VALUES ({marks})"
+        insert = f"INSERT INTO {self._name} ({', '.join(_COLUMNS)}) VALUES ({marks(_COLUMNS)})"
         operations = [self._table.execute(insert, *(row[name] for name in _COLUMNS))]
         if replaces:
             delete = f"DELETE FROM {self._name} WHERE id = ? AND change = ?"

@@ -13,8 +13,8 @@ from .._coordination.internals import TransactionInternals
 from .._engine import values_to_json
 from .._facts.change_log import FORMAT
 from .._facts.provenance import document_of
+from .._tables import Operation
 from .edits import Edit, State, encoded, links_of
-from .rows import Operation
 
 if TYPE_CHECKING:
     from .._coordination.transaction import Transaction

@@ -12,10 +12,10 @@ from .._audit.records import records_of
 from .._audit.report import Comparison
 from .._exceptions import InvalidRequest
 from .._facts.marks import NOTED_IDS
+from .._tables import Operation
 from .callbacks import embedded
 from .editor import missing
 from .graph_comparison import GraphComparer
-from .rows import Operation
 from .unindexed import is_unindexed, unindexed_among
 from .words import INDEXES_WORDS
 

@@ -15,8 +15,7 @@ from typing import Any
 
 from .._base.times import sortable_time
 from .._exceptions import InvalidRequest
-from .._tables import Table
-from .rows import Operation
+from .._tables import Operation, Table
 
 __all__ = ["FactVersion", "History", "checked_since", "checked_time"]
 
@@ -123,11 +122,8 @@ class History:
 
     async def read(self, id: str) -> list[FactVersion]:
         """Read the versions of a fact, oldest first."""
-        rows = await self._table.store.fetch(
-            f"SELECT text, since, metadata FROM {self._name} "
-            f"WHERE id = {self._table.placeholders(1)[0]} ORDER BY since",
-            [id],
-        )
+        select = f"SELECT text, since, metadata FROM {self._name} WHERE id = ? ORDER BY since"
+        rows = await self._table.fetch(select, id)
         return [
             FactVersion(
                 row["text"],

@@ -13,8 +13,7 @@ from typing import Any
 
 from .._base.batches import batches
 from .._runtime.bridge import in_thread
-from .._tables import Table
-from .rows import Operation
+from .._tables import Operation, Table
 
 __all__ = ["LoadedVectors", "cosines_of"]
 
@@ -135,11 +134,9 @@ class LoadedVectors:
 
     async def _read(self, ids: list[str]) -> None:
         """Reload the embeddings of changed ids."""
-        table, marks = self._table, ", ".join("?" * len(ids))
-        rows = await table.store.fetch(
-            f"SELECT {table.id} AS id, embedding FROM {table.name} WHERE {table.id} IN ({marks})",
-            ids,
-        )
+        table = self._table
+        select = f"SELECT {table.id} AS id, embedding FROM {table.name} WHERE {table.id} IN (...)"
+        rows = await table.fetch_among(select, ids)
         found = {str(row["id"]): row["embedding"] for row in rows}
         for id in ids:
             if id not in found:

@@ -25,7 +25,7 @@ from .._runtime.bridge import in_thread
 from .._stores.key_pattern import KeyPattern
 from .._stores.pgvector import nearest_rows
 from .._stores.similarity import similarity
-from .._tables import Table
+from .._tables import Operation, Table
 from ..staged import StagedStore
 from ..stores import PostgresStore, SqlStore
 from .loaded import LoadedVectors, cosines_of
@@ -34,7 +34,6 @@ from .unindexed import ITEM_KEY
 
 _logger = logger("unanimity.memory")
 
-Operation = dict[str, Any]
 _ROWS_PER_PAGE = 2000
 _KEYS_PER_BATCH = 200
 _FLOAT32_BYTES = 4
@@ -452,15 +451,13 @@ class VectorTable(ScannedVectors):
         if embedding is None:
             return []
         table = self._table
-        first, second = table.placeholders(2)
         statement = (
-            f"INSERT INTO {table.name} (embedding, {table.id}) VALUES ({first}, {second}) "
+            f"INSERT INTO {table.name} (embedding, {table.id}) VALUES (?, ?) "
             f"ON CONFLICT ({table.id}) DO UPDATE SET embedding = excluded.embedding"
         )
         if self.is_in_rows:
-            statement = f"UPDATE {table.name} SET embedding = {first} WHERE {table.id} = {second}"
-        parameters = [await self._stored(embedding), id]
-        return [{"type": "execute", "statement": statement, "parameters": parameters}]
+            statement = f"UPDATE {table.name} SET embedding = ? WHERE {table.id} = ?"
+        return [table.execute(statement, await self._stored(embedding), id)]
 
     async def read(self, ids: Sequence[str]) -> dict[str, Any]:
         """Read the embeddings as bytes."""
@@ -485,9 +482,7 @@ class VectorTable(ScannedVectors):
         if not self.is_in_rows:
             return self.delete(id)
         table = self._table
-        [placeholder] = table.placeholders(1)
-        statement = f"UPDATE {table.name} SET embedding = NULL WHERE {table.id} = {placeholder}"
-        return {"type": "execute", "statement": statement, "parameters": [id]}
+        return table.execute(f"UPDATE {table.name} SET embedding = NULL WHERE {table.id} = ?", id)
 
     def name_of(self, id: str) -> str:
         """Return the id, which is how the engine lists a row."""
@@ -513,15 +508,13 @@ class VectorTable(ScannedVectors):
     async def _rows(self, column: str) -> AsyncIterator[list[tuple[Any, Any]]]:
         """Yield the ids that have an embedding, each with the value of `column`."""
         table = self._table
-        [placeholder] = table.placeholders(1)
         select = f"SELECT {table.id}, {column} FROM {table.name} {_HAS_EMBEDDING}"
         ending = f"ORDER BY {table.id} LIMIT {_ROWS_PER_PAGE}"
-        found = await table.store.fetch(f"{select} {ending}")
+        found = await table.fetch(f"{select} {ending}")
         while found:
             yield [(id, value) for id, value in (row.values() for row in found)]
             [last, _] = found[-1].values()
-            following = f"{select} AND {table.id} > {placeholder} {ending}"
-            found = await table.store.fetch(following, [last])
+            found = await table.fetch(f"{select} AND {table.id} > ? {ending}", last)
 
 
 class PostgresVectors(VectorTable):

@@ -12,9 +12,10 @@ from typing import Any
 from .._facts.graph import FactGraph
 from .._facts.links import NO_LINKS
 from .._stores.key_pattern import KeyPattern
+from .._tables import Operation
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
 from .history import History
-from .rows import COLUMNS, Operation, Rows
+from .rows import COLUMNS, Rows
 from .vectors import Vectors
 
 __all__ = ["FactWriter", "Operations"]
@@ -87,7 +88,7 @@ class FactWriter:
 
     def delete(self, id: str) -> Operations:
         """Delete a fact, if it exists."""
-        changes = {"rows": [self._rows.delete(id)]}
+        changes = {"rows": [self._rows.table.delete([id])]}
         if self._vectors is not None:
             changes["vectors"] = [self._vectors.delete(id)]
         if self._graph is not None:
