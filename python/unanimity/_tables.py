@@ -32,7 +32,7 @@ def _numbered(statement: str) -> str:
 class Table:
     """A table or view, and its id column."""
 
-    def __init__(self, store: SqlStore, location: str, what: str) -> None:
+    def __init__(self, store: SqlStore, location: str, what: str = "the table") -> None:
         """Parse `TABLE.COLUMN`. `what` names the argument in errors."""
         table, _, column = location.rpartition(".")
         if not (table and column):

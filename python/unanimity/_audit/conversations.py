@@ -16,7 +16,7 @@ from weakref import WeakSet
 from .._base.batches import batches
 from .._base.formatting import count_of
 from .._base.weak import live_members
-from .._tables import Table
+from .._tables import Operation, Table
 from ..stores import PostgresStore, SqliteStore, SqlStore
 
 if TYPE_CHECKING:
@@ -30,7 +30,6 @@ __all__ = [
     "ERASURES",
     "Conversations",
     "erasure_mark",
-    "has_table",
     "register_buffer",
     "register_checkpointer",
 ]
@@ -84,19 +83,10 @@ def register_checkpointer(owners: Owners) -> None:
     _checkpointers.add(owners)
 
 
-async def has_table(store: SqlStore, table: str) -> bool:
-    """Whether a table exists in SQLite or PostgreSQL."""
-    if isinstance(store, PostgresStore):
-        quoted = Table(store, f"{table}.id", "the table").name
-        [found] = await store.fetch("SELECT to_regclass($1) IS NOT NULL AS is_there", [quoted])
-        return bool(found["is_there"])
-    return bool(await store.fetch("SELECT 1 FROM sqlite_master WHERE name = ?", [table]))
-
-
 async def erasure_mark(store: SqlStore, subject: str) -> str | None:
     """Return a value that changes with each erasure of a subject, or None if none is recent."""
-    select = _sql(store, f"SELECT mark FROM {ERASURES} WHERE digest = ?")
-    rows = await store.fetch(select, [_digest(subject)])
+    select = f"SELECT mark FROM {ERASURES} WHERE digest = ?"
+    rows = await Table(store, f"{ERASURES}.digest").fetch(select, _digest(subject))
     return str(rows[0]["mark"]) if rows else None
 
 
@@ -108,12 +98,13 @@ class Conversations:
         self._service, self._name, self._subject = service, name, person.text
         self._person = person
         self._store = service.stores[name]
+        self._sql = Table(self._store, f"{ERASURES}.digest")
         self.deleted: set[str] = set()
         """The threads that this erasure or `delete_thread` has deleted."""
 
     async def _has(self, table: str) -> bool:
         is_supported = isinstance(self._store, (SqliteStore, PostgresStore))
-        return is_supported and await has_table(self._store, table)
+        return is_supported and await Table(self._store, f"{table}.id").exists()
 
     async def revoke_buffered_writes(self) -> None:
         """Prevent the writes that running nodes have buffered from being committed."""
@@ -124,8 +115,10 @@ class Conversations:
                 "(digest) DO UPDATE SET mark = excluded.mark, erased_at = excluded.erased_at"
             )
             await self._execute(
-                (f"DELETE FROM {ERASURES} WHERE erased_at < ?", [now - _MARK_SECONDS]),
-                (insert, [digest, uuid4().hex, now]),
+                self._sql.execute(
+                    f"DELETE FROM {ERASURES} WHERE erased_at < ?", now - _MARK_SECONDS
+                ),
+                self._sql.execute(insert, digest, uuid4().hex, now),
             )
         for buffer in live_members(_buffers):
             if buffer.rows is self._store:
@@ -146,7 +139,7 @@ class Conversations:
         for some in batches(sorted(own & stored), _THREADS_PER_BATCH):
             await self._execute(
                 *[
-                    (f"DELETE FROM {table} WHERE thread = ?", [id])
+                    self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", id)
                     for id in some
                     for table in _TABLES
                 ]
@@ -188,11 +181,10 @@ class Conversations:
             if change.store == self._name and change.values and is_named:
                 yield change
 
-    async def _execute(self, *statements: tuple[str, list[Any]]) -> None:
+    async def _execute(self, *operations: Operation) -> None:
         async with self._service.transaction() as tx:
-            for statement, parameters in statements:
-                sql = _sql(self._store, statement)
-                tx.add(self._name, "execute", statement=sql, parameters=parameters)
+            for operation in operations:
+                tx.add(self._name, **operation)
 
 
 def _subjects_of(thread: str, owners: list[Owners]) -> list[str | None]:
@@ -208,11 +200,3 @@ def _subjects_of(thread: str, owners: list[Owners]) -> list[str | None]:
 
 def _digest(subject: str) -> str:
     return sha256(subject.encode()).hexdigest()
-
-
-def _sql(store: SqlStore, statement: str) -> str:
-    """Convert `?` placeholders to numbered ones for PostgreSQL."""
-    if not isinstance(store, PostgresStore):
-        return statement
-    first, *others = statement.split("?")
-    return first + "".join(f"${number}{text}" for number, text in enumerate(others, 1))

@@ -126,7 +126,7 @@ class IdMentions:
         """Return the columns of a statement's table in order, or none if they cannot be read."""
         store, key = self._stores.get(change.store), (change.store, *change.table)
         if key not in self._columns and change.table and isinstance(store, SqlStore):
-            name = ".".join(map(Table(store, "table.id", "the table").quoted, change.table))
+            name = ".".join(map(Table(store, "table.id").quoted, change.table))
             try:
                 types = await store._column_types(f"SELECT * FROM {name} WHERE 1 = 0")
             except StoreError:

@@ -132,7 +132,7 @@ class Scan:
 
     def __init__(self, store: SqlStore, name: tuple[str, ...], salt: str) -> None:
         """`salt` consists of hexadecimal digits."""
-        self._table, self._salt = Table(store, "table.id", "the table"), salt
+        self._table, self._salt = Table(store, "table.id"), salt
         self._name = ".".join(map(self._table.quoted, name))
         self._texts: dict[str, str] = {}
         self._condition = ""

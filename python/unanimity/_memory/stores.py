@@ -189,7 +189,7 @@ class MemoryStores:
         self._is_ready = True
 
     async def _create_table(self, part: str, name: str, operations: list[Operation]) -> None:
-        table = Table(self.service.stores[self.names[part]], f"{name}.id", "the table")
+        table = Table(self.service.stores[self.names[part]], f"{name}.id")
         if not await table.exists():
             await self.create(part, table.exists, operations)
 

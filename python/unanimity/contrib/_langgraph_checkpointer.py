@@ -27,16 +27,17 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from .._audit.conversations import CHECKPOINT_NOTE, ERASURES, has_table, register_checkpointer
+from .._audit.conversations import CHECKPOINT_NOTE, register_checkpointer
 from .._coordination.internals import TransactionInternals
 from .._exceptions import InvalidRequest, TransactionAborted
+from .._tables import Operation
 from .._values.capture import snapshot
 from ._either_memory import EitherMemory
 from ._langgraph_attempts import STATUS_CHANNELS, TRACKER, Attempt
 from ._langgraph_buffer import WriteBuffer
 from ._langgraph_check import check_langgraph, is_transcript
 from ._langgraph_history import INHERITED, ChannelHistories
-from ._langgraph_tables import CheckpointTables, Operation
+from ._langgraph_tables import CheckpointTables
 
 if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
@@ -133,16 +134,15 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
         await self.memory.start()
         if self._ready:
             return
-        store, last = self.memory.service.stores[self._rows], ERASURES
-        if not await has_table(store, last):
+        if not await self._tables.exist():
             try:
                 await self._change(self._tables.create())
             except TransactionAborted:
                 # Another process may have created them concurrently.
-                if not await has_table(store, last):
+                if not await self._tables.exist():
                     raise
         # The flag is a set, so that it is shared with LangGraph's copies of this object.
-        self._ready.add(last)
+        self._ready.add(self._rows)
 
     # ---- writing --------------------------------------------------------------------------------
 
@@ -286,8 +286,8 @@ class LangGraphCheckpointer(BaseCheckpointSaver[str]):  # type: ignore[misc, unu
     def _add(self, tx: Any, operations: Operations) -> None:
         request = TransactionInternals(tx).request
         request.metadata = {**request.metadata, CHECKPOINT_NOTE: True}
-        for statement, parameters in operations:
-            tx.add(self._rows, "execute", statement=statement, parameters=parameters)
+        for operation in operations:
+            tx.add(self._rows, **operation)
 
     def get_next_version(self, current: str | None, channel: None) -> str:
         """Return a version that is unique across the branches of the conversation."""

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from .._audit.conversations import CREATE_ERASURES
+from .._audit.conversations import CREATE_ERASURES, ERASURES
 from .._base.batches import batches
-from ..stores import PostgresStore, SqlStore
+from .._tables import Operation, Table, marks
+from ..stores import SqlStore
 
-__all__ = ["TABLES", "CheckpointTables", "Operation"]
-
-Operation = tuple[str, list[Any]]
-"""A statement and its parameters."""
+__all__ = ["TABLES", "CheckpointTables"]
 
 _CHECKPOINTS, _VALUES, _WRITES = (
     "memory_checkpoints",
@@ -39,27 +37,29 @@ class CheckpointTables:
 
     def __init__(self, store: SqlStore) -> None:
         """Use the tables in `store`."""
-        self._store = store
-        self._is_postgres = isinstance(store, PostgresStore)
+        self._sql = Table(store, f"{ERASURES}.digest")
+
+    async def exist(self) -> bool:
+        """Whether the last table that `create` makes exists."""
+        return await self._sql.exists()
 
     def create(self) -> list[Operation]:
         """Create the tables."""
-        made: list[Operation] = []
-        options = "" if self._is_postgres else " WITHOUT ROWID"
+        statements, options = [], self._sql.without_rowid
         for name, (columns, key) in TABLES.items():
             described = ", ".join(f"{column} {self._type(column)}" for column in columns)
             described += f", PRIMARY KEY ({', '.join(key)})"
-            made.append((f"CREATE TABLE IF NOT EXISTS {name} ({described}){options}", []))
+            statements.append(f"CREATE TABLE IF NOT EXISTS {name} ({described}){options}")
         run = f"CREATE INDEX IF NOT EXISTS {_CHECKPOINTS}_run ON {_CHECKPOINTS} (run)"
-        return [*made, (run, []), (CREATE_ERASURES + options, [])]
+        return [self._sql.execute(it) for it in (*statements, run, CREATE_ERASURES + options)]
 
     def _type(self, column: str) -> str:
         if column in _BLOBS:
-            return "BYTEA" if self._is_postgres else "BLOB"
+            return "BYTEA" if self._sql.is_postgres else "BLOB"
         if column == "position":
             return "INTEGER"
         # Checkpoint ids sort chronologically when they are compared by code point.
-        return 'TEXT COLLATE "C"' if self._is_postgres else "TEXT"
+        return self._sql.sorted_text
 
     # ---- writing --------------------------------------------------------------------------------
 
@@ -89,11 +89,11 @@ class CheckpointTables:
         then = f"({', '.join(key)}) DO UPDATE SET {changes}" if is_replaced else "DO NOTHING"
         made = []
         for some in batches(list(rows), _ROWS_PER_STATEMENT):
-            places = ", ".join([f"({_marks(columns)})"] * len(some))
+            places = ", ".join([f"({marks(columns)})"] * len(some))
             statement = (
                 f"INSERT INTO {table} ({', '.join(columns)}) VALUES {places} ON CONFLICT {then}"
             )
-            made.append((self._sql(statement), [value for row in some for value in row]))
+            made.append(self._sql.execute(statement, *(value for row in some for value in row)))
         return made
 
     def copy(self, source: str, target: str) -> list[Operation]:
@@ -105,12 +105,14 @@ class CheckpointTables:
                 f"INSERT INTO {table} (thread, {others}) SELECT ?, {others} FROM {table} "
                 "WHERE thread = ? ON CONFLICT DO NOTHING"
             )
-            made.append((self._sql(statement), [target, source]))
+            made.append(self._sql.execute(statement, target, source))
         return made
 
     def delete_thread(self, thread: str) -> list[Operation]:
         """Delete a conversation."""
-        return [(self._sql(f"DELETE FROM {table} WHERE thread = ?"), [thread]) for table in TABLES]
+        return [
+            self._sql.execute(f"DELETE FROM {table} WHERE thread = ?", thread) for table in TABLES
+        ]
 
     def delete_checkpoints(
         self, thread: str, namespace: str, ids: Iterable[str], unused: Iterable[Sequence[str]]
@@ -120,10 +122,10 @@ class CheckpointTables:
         made = []
         for some in batches(list(ids), _ROWS_PER_STATEMENT):
             for table, column in ((_CHECKPOINTS, "id"), (_WRITES, "checkpoint")):
-                statement = f"DELETE FROM {table} WHERE {where} {column} IN ({_marks(some)})"
-                made.append((self._sql(statement), [thread, namespace, *some]))
-        statement = self._sql(f"DELETE FROM {_VALUES} WHERE {where} channel = ? AND version = ?")
-        return made + [(statement, [thread, namespace, *one]) for one in unused]
+                statement = f"DELETE FROM {table} WHERE {where} {column} IN ({marks(some)})"
+                made.append(self._sql.execute(statement, thread, namespace, *some))
+        statement = f"DELETE FROM {_VALUES} WHERE {where} channel = ? AND version = ?"
+        return made + [self._sql.execute(statement, thread, namespace, *one) for one in unused]
 
     # ---- reading --------------------------------------------------------------------------------
 
@@ -143,20 +145,20 @@ class CheckpointTables:
             conditions.append("id < ?")
             parameters.append(before)
         if runs:
-            conditions.append(f"run IN ({_marks(runs)})")
+            conditions.append(f"run IN ({marks(runs)})")
             parameters += runs
         ending = "" if limit is None else f" LIMIT {limit}"
-        return await self._fetch(
+        return await self._sql.fetch(
             f"SELECT * FROM {_CHECKPOINTS} WHERE {' AND '.join(conditions)} "
             f"ORDER BY id DESC, thread, namespace{ending}",
-            parameters,
+            *parameters,
         )
 
     async def have_all(self, thread: str, namespace: str, ids: Sequence[str]) -> bool:
         """Whether all of these checkpoints exist."""
         select = f"SELECT id FROM {_CHECKPOINTS} WHERE thread = ? AND namespace = ? AND id IN"
         for some in batches(list(ids), _ROWS_PER_STATEMENT):
-            found = await self._fetch(f"{select} ({_marks(some)})", [thread, namespace, *some])
+            found = await self._sql.fetch(f"{select} ({marks(some)})", thread, namespace, *some)
             if len(found) < len(some):
                 return False
         return True
@@ -169,30 +171,15 @@ class CheckpointTables:
         groups = [[]] if versions is None else batches(sorted(set(versions)), _ROWS_PER_STATEMENT)
         found = {}
         for some in groups:
-            more = f" AND version IN ({_marks(some)})" if some else ""
-            for row in await self._fetch(statement + more, [thread, namespace, *some]):
+            more = f" AND version IN ({marks(some)})" if some else ""
+            for row in await self._sql.fetch(statement + more, thread, namespace, *some):
                 found[row["channel"], row["version"]] = (row["kind"], bytes(row["content"]))
         return found
 
     async def writes(self, thread: str, namespace: str, checkpoint: str) -> list[dict[str, Any]]:
         """Read the writes of a checkpoint's tasks, in the order in which they are applied."""
-        return await self._fetch(
+        return await self._sql.fetch(
             f"SELECT * FROM {_WRITES} WHERE thread = ? AND namespace = ? AND checkpoint = ? "
             "ORDER BY path, task, position",
-            [thread, namespace, checkpoint],
+            *(thread, namespace, checkpoint),
         )
-
-    async def _fetch(self, statement: str, parameters: list[Any]) -> list[dict[str, Any]]:
-        rows: list[dict[str, Any]] = await self._store.fetch(self._sql(statement), parameters)
-        return rows
-
-    def _sql(self, statement: str) -> str:
-        """Convert `?` placeholders to numbered ones for PostgreSQL."""
-        if not self._is_postgres:
-            return statement
-        first, *others = statement.split("?")
-        return first + "".join(f"${number}{text}" for number, text in enumerate(others, 1))
-
-
-def _marks(values: Sequence[object]) -> str:
-    return ", ".join("?" * len(values))
