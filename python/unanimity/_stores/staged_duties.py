@@ -42,6 +42,7 @@ from .staging import (
     RefusedForNow,
     StagedDataLost,
     Staging,
+    StepRecord,
     holder_of_step,
 )
 from .staging_postgres import PostgresStaging
@@ -349,7 +350,8 @@ class StagedDuties(IStorageStore):
     def _execute(self, request: OperationRequest) -> OperationResult:
         with self._staging.locked(request.transaction_id):
             step = (request.transaction_id, request.operation_id)
-            if self._staging.is_done(step, "compensate"):
+            undone = self._staging.step(step, "compensate")
+            if undone is not None and undone.is_done:
                 return self._failed(
                     "the step was not run, because its compensation reached the store first",
                     is_final=True,
@@ -362,36 +364,36 @@ class StagedDuties(IStorageStore):
             if self._settle_if_done(step, "compensate"):
                 return OperationResult(self.store_name, "SUCCESS")
             # A step that was interrupted by a crash is completed first, and then undone.
-            intent = self._staging.intent(step, "execute")
-            if intent is not None:
-                self._finish(step, "execute", intent)
+            executed = self._staging.step(step, "execute")
+            if executed is not None and not executed.is_done:
+                self._finish(step, "execute", executed.changes)
             undoing = request.operation.get("compensation")
             if not self._settle_if_done(step, "execute") or undoing is None:
                 self._staging.release(holder_of_step(step, "execute"))
-                self._staging.skip(step, "compensate")
+                self._staging.record_step(step, "compensate", StepRecord(True, []))
                 return OperationResult(self.store_name, "SUCCESS")
             return self._do(step, "compensate", undoing)
 
-    def _settle_if_done(self, step: tuple[str, str], work: str) -> bool:
-        """Return whether a step is done. If so, delete any markers that a crash has left."""
-        changes = self._staging.applied(step, work)
-        if changes:
-            self._delete_markers_if_any(self._markers_of(changes))
-        return changes is not None
+    def _settle_if_done(self, step: tuple[str, str], work: str) -> StepRecord | None:
+        """Return a step's record if it is done, and delete any markers that a crash has left."""
+        record = self._staging.step(step, work)
+        if record is None or not record.is_done:
+            return None
+        if record.changes:
+            self._delete_markers_if_any(self._markers_of(record.changes))
+        return record
 
     def _do(self, step: tuple[str, str], work: str, operation: dict[str, Any]) -> OperationResult:
-        if not self._settle_if_done(step, work):
-            intent = self._staging.intent(step, work)
-            try:
-                if intent is None:
-                    self._record_intent(step, work, operation)
-                    # None if another process has completed the step in the meantime.
-                    intent = self._staging.intent(step, work)
-            except Refused as refused:
-                return self._failed(str(refused), is_final=not isinstance(refused, RefusedForNow))
-            if intent is not None and (failure := self._finish(step, work, intent)) is not None:
-                return failure
-        return OperationResult(self.store_name, "SUCCESS", self._staging.result(step, work))
+        record = self._settle_if_done(step, work)
+        try:
+            # The intent is read back, because another process may have recorded its own.
+            while (record := record or self._staging.step(step, work)) is None:
+                self._record_intent(step, work, operation)
+        except Refused as refused:
+            return self._failed(str(refused), is_final=not isinstance(refused, RefusedForNow))
+        if not record.is_done and (failure := self._finish(step, work, record.changes)) is not None:
+            return failure
+        return OperationResult(self.store_name, "SUCCESS", record.result)
 
     def _record_intent(self, step: tuple[str, str], work: str, operation: dict[str, Any]) -> None:
         """Lock the key, and record a step's changes and result before they are applied."""
@@ -402,22 +404,21 @@ class StagedDuties(IStorageStore):
         except BaseException:
             self._staging.release(holder)
             raise
-        self._staging.record_intent(step, work, changes, result)
+        self._staging.record_step(step, work, StepRecord(False, changes, result))
 
     def _finish(
         self, step: tuple[str, str], work: str, changes: list[Change]
     ) -> OperationResult | None:
         """Apply an intent. If it fails without any effect, drop it and return the failure."""
-        holder = holder_of_step(step, work)
         try:
             refused, reason = self._apply_accepted(changes)
         except StagedDataLost:
-            self._staging.drop_intent(step, work, holder)
+            self._staging.drop_intent(step, work)
             return self._failed("the staged data of the step was lost; try again", is_final=False)
         if refused:
-            self._staging.drop_intent(step, work, holder)
+            self._staging.drop_intent(step, work)
             return self._failed(f"the store rejected the change: {reason}", is_final=True)
-        self._staging.done(step, work, holder)
+        self._staging.done(step, work)
         self._delete_markers_if_any(self._markers_of(changes))
         return None
 

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from .._base.batches import batches
 from .._base.contexts import contextmanager
@@ -31,6 +31,7 @@ _ID_CHARACTERS_MAX = 128
 # Every SQLite version accepts 999 parameters, and locking a key takes two.
 _KEYS_PER_STATEMENT = 400
 _STRIPES = 64
+_IS_STEP = "transaction_id = ? AND operation_id = ? AND work = ?"
 
 # Each database substitutes its own timestamp type, large integer type and table options.
 TABLES = """
@@ -91,6 +92,14 @@ class Change:
 
     key: str
     value: Any
+
+
+class StepRecord(NamedTuple):
+    """The execution or compensation of a step. Until it is done, the changes are its intent."""
+
+    is_done: bool
+    changes: list[Change]
+    result: Any = None
 
 
 class Staging(ABC):
@@ -344,78 +353,35 @@ class Staging(ABC):
 
     # ---- steps --------------------------------------------------------------------------------
 
-    def is_done(self, step: tuple[str, str], work: str) -> bool:
-        """Whether a step has been fully executed or compensated."""
-        return any(row[0] for row in self._step(step, work))
-
-    def intent(self, step: tuple[str, str], work: str) -> list[Change] | None:
-        """Return the intent of a step that is not marked as done, or None if there is none."""
-        for is_done, changes, _ in self._step(step, work):
-            if not is_done:
-                return _changes_of(changes)
+    def step(self, step: tuple[str, str], work: str) -> StepRecord | None:
+        """Return the record of a step, or None if there is none."""
+        select = f"SELECT is_done, changes, result FROM steps WHERE {_IS_STEP}"
+        for is_done, changes, result in self._all(select, *step, work):
+            return StepRecord(bool(is_done), _changes_of(changes), json.loads(result))
         return None
 
-    def applied(self, step: tuple[str, str], work: str) -> list[Change] | None:
-        """Return the changes of a step that is marked as done, or None if it is not."""
-        for is_done, changes, _ in self._step(step, work):
-            if is_done:
-                return _changes_of(changes)
-        return None
-
-    def result(self, step: tuple[str, str], work: str) -> Any:
-        """Return the recorded result of a step."""
-        for _, _, result in self._step(step, work):
-            return json.loads(result)
-        return None
-
-    def record_intent(
-        self, step: tuple[str, str], work: str, changes: list[Change], result: Any
-    ) -> None:
-        """Record the changes of a step before they are applied."""
-        self._insert(step, work, 0, changes, result)
-
-    def done(self, step: tuple[str, str], work: str, holder: Holder) -> None:
-        """Mark a step as done, and release its key."""
-        update = (
-            "UPDATE steps SET is_done = 1 "
-            "WHERE transaction_id = ? AND operation_id = ? AND work = ?"
-        )
-        with self._transaction() as connection:
-            connection.execute(update, (*step, work))
-            _release(connection, holder)
-            self._purge(connection)
-
-    def drop_intent(self, step: tuple[str, str], work: str, holder: Holder) -> None:
-        """Remove the intent of a step that was never applied."""
-        delete = (
-            "DELETE FROM steps "
-            "WHERE is_done = 0 AND transaction_id = ? AND operation_id = ? AND work = ?"
-        )
-        with self._transaction() as connection:
-            connection.execute(delete, (*step, work))
-            _release(connection, holder)
-
-    def skip(self, step: tuple[str, str], work: str) -> None:
-        """Mark a step without changes as done."""
-        self._insert(step, work, 1, [], None)
-
-    def _step(self, step: tuple[str, str], work: str) -> list[tuple[Any, ...]]:
-        select = (
-            "SELECT is_done, changes, result FROM steps "
-            "WHERE transaction_id = ? AND operation_id = ? AND work = ?"
-        )
-        return self._all(select, *step, work)
-
-    def _insert(
-        self, step: tuple[str, str], work: str, is_done: int, changes: list[Change], result: Any
-    ) -> None:
+    def record_step(self, step: tuple[str, str], work: str, record: StepRecord) -> None:
+        """Record a step before its changes are applied, unless it already has a record."""
         insert = (
             "INSERT INTO steps (transaction_id, operation_id, work, is_done, changes, result) "
             "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
         )
         with self._transaction() as connection:
-            row = (*step, work, is_done, _text_of(changes), json.dumps(result))
-            connection.execute(insert, row)
+            values = int(record.is_done), _text_of(record.changes), json.dumps(record.result)
+            connection.execute(insert, (*step, work, *values))
+
+    def done(self, step: tuple[str, str], work: str) -> None:
+        """Mark a step as done, and release its key."""
+        with self._transaction() as connection:
+            connection.execute(f"UPDATE steps SET is_done = 1 WHERE {_IS_STEP}", (*step, work))
+            _release(connection, holder_of_step(step, work))
+            self._purge(connection)
+
+    def drop_intent(self, step: tuple[str, str], work: str) -> None:
+        """Remove the intent of a step that was never applied."""
+        with self._transaction() as connection:
+            connection.execute(f"DELETE FROM steps WHERE is_done = 0 AND {_IS_STEP}", (*step, work))
+            _release(connection, holder_of_step(step, work))
 
 
 def holder_of_step(step: tuple[str, str], work: str) -> Holder:
