@@ -30,13 +30,12 @@ from .._stores.staging import KeyLocked
 from .._stores.vectors import (
     Match,
     check_numbers,
-    is_same_point,
     json_bytes,
     plain_json,
     plain_point,
 )
 from .._values.capture import snapshot
-from ..staged import StagedStore
+from .points import PointStore
 
 __all__ = ["ChromaStore"]
 
@@ -59,7 +58,7 @@ _PURGE_HINT = (
 _FIELDS = ["embeddings", "metadatas", "documents"]
 
 
-class ChromaStore(StagedStore):
+class ChromaStore(PointStore):
     """A vector store backed by a Chroma collection. Supports put, delete and check.
 
     A value has the form `{"vector": [...], "payload": {...}, "document": "..."}`. The payload is
@@ -116,10 +115,6 @@ class ChromaStore(StagedStore):
         """Return the store's operations as methods. Called by `Transaction.on`."""
         return ChromaOperations(add)
 
-    def read(self, key: str) -> Any:
-        """Return the record for a key."""
-        return self._read_each([key]).get(key)
-
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
         """Return the records for several keys, in batched requests."""
         collection = self.collection
@@ -142,10 +137,6 @@ class ChromaStore(StagedStore):
             }
             for key, vector, payload, document in records
         }
-
-    def write(self, key: str, value: Any) -> None:
-        """Write the record for a key."""
-        self.write_many({key: value})
 
     def write_many(self, values: dict[str, Any]) -> None:
         """Write records in batched requests."""
@@ -176,19 +167,11 @@ class ChromaStore(StagedStore):
                 documents=[point.get("document") for point in points.values()],
             )
 
-    def delete(self, key: str) -> None:
-        """Delete the record for a key."""
-        self._delete_each([key])
-
     def _delete_each(self, keys: list[str]) -> None:
         """Delete records in batched requests."""
         collection = self.collection
         for some in batches(keys, _RECORDS_PER_REQUEST):
             collection.delete(ids=some)
-
-    def check_value(self, key: str, value: Any) -> None:
-        """Raise if a record is invalid or incompatible with the collection."""
-        self.check_many({key: value})
 
     def check_many(self, values: dict[str, Any]) -> None:
         """Raise if the server would reject these records, individually or together."""
@@ -280,9 +263,6 @@ class ChromaStore(StagedStore):
             yield client.create_collection(name)
         finally:
             client.delete_collection(name)
-
-    def _is_same(self, current: Any, expected: Any) -> bool:
-        return is_same_point(current, expected)
 
     def _refusal_of(self, error: Exception) -> str | None:
         is_quota = "quota exceeded" in str(error).lower()

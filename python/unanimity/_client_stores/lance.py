@@ -23,14 +23,13 @@ from .._stores.staging import KeyLocked
 from .._stores.vectors import (
     Match,
     check_numbers,
-    is_same_point,
     json_bytes,
     plain_json,
     plain_point,
 )
-from ..staged import StagedStore
 from .lance_layout import Columns, Layout
 from .lance_table import LanceTable
+from .points import PointStore
 
 __all__ = ["LanceStore"]
 
@@ -45,7 +44,7 @@ _OVERFETCH_FACTOR = 8
 _Points = dict[str, dict[str, Any]]
 
 
-class LanceStore(StagedStore):
+class LanceStore(PointStore):
     """A vector store backed by a LanceDB table in a local folder. Supports put, delete and check.
 
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array.
@@ -119,10 +118,6 @@ class LanceStore(StagedStore):
 
     # ---- reads --------------------------------------------------------------------------------
 
-    def read(self, key: str) -> Any:
-        """Return the point for a key."""
-        return self._read_each([key]).get(key)
-
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
         """Return the points for several keys, in batched queries."""
 
@@ -166,10 +161,6 @@ class LanceStore(StagedStore):
 
     # ---- writes -------------------------------------------------------------------------------
 
-    def write(self, key: str, value: Any) -> None:
-        """Write the point for a key."""
-        self.write_many({key: value})
-
     def write_many(self, values: dict[str, Any]) -> None:
         """Write points in batches, keeping the other columns of existing rows."""
         if not (points := _checked_points(values)):
@@ -191,10 +182,6 @@ class LanceStore(StagedStore):
             old = self._select(table, some).to_arrow() if layout.other_columns else None
             yield layout.rows_of(some, old)
 
-    def delete(self, key: str) -> None:
-        """Delete the row for a key."""
-        self._delete_each([key])
-
     def _delete_each(self, keys: list[str]) -> None:
         """Delete rows in batches."""
         if self.table is not None:
@@ -203,10 +190,6 @@ class LanceStore(StagedStore):
                     table.delete(self._has_key(some))
 
     # ---- checks before the vote ---------------------------------------------------------------
-
-    def check_value(self, key: str, value: Any) -> None:
-        """Raise if a point is invalid or incompatible with the table."""
-        self.check_many({key: value})
 
     def check_many(self, values: dict[str, Any]) -> None:
         """Raise if the table cannot hold these points, individually or together."""
@@ -231,9 +214,6 @@ class LanceStore(StagedStore):
 
     def _check_keys(self, keys: list[str]) -> None:
         self._table.check_writable()
-
-    def _is_same(self, current: Any, expected: Any) -> bool:
-        return is_same_point(current, expected)
 
     # ---- search -------------------------------------------------------------------------------
 

@@ -28,9 +28,9 @@ from .._stores.operations import AddOperation, VectorOperations
 from .._stores.refusals import refusal_of, refusal_of_client, status_of
 from .._stores.staged_duties import in_thread
 from .._stores.staging import RefusedForNow
-from .._stores.vectors import Match, is_same_point, json_bytes, plain_json, plain_point
+from .._stores.vectors import Match, json_bytes, plain_json, plain_point
 from .._values.capture import snapshot
-from ..staged import StagedStore
+from .points import PointStore
 from .qdrant_collection import PointRules
 
 __all__ = ["QdrantStore"]
@@ -55,7 +55,7 @@ _NEEDED_INDEX = re.compile(
 )
 
 
-class QdrantStore(StagedStore):
+class QdrantStore(PointStore):
     """A vector store backed by a Qdrant collection. Supports put, delete and check.
 
     A value has the form `{"vector": [...], "payload": {...}}`. The vector may be a NumPy array, or
@@ -131,10 +131,6 @@ class QdrantStore(StagedStore):
         """Return the store's operations as methods. Called by `Transaction.on`."""
         return VectorOperations(add)
 
-    def read(self, key: str) -> Any:
-        """Return the point for a key."""
-        return self._read_each([key]).get(key)
-
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
         """Return the points for several keys, in batched requests."""
         keys_by_id = {_id_of(key): key for key in keys}
@@ -156,10 +152,6 @@ class QdrantStore(StagedStore):
             for point in found
         }
 
-    def write(self, key: str, value: Any) -> None:
-        """Write the point for a key."""
-        self.write_many({key: value})
-
     def write_many(self, values: dict[str, Any]) -> None:
         """Write points in batches of a few hundred."""
         points = [self._point(key, value) for key, value in values.items()]
@@ -172,10 +164,6 @@ class QdrantStore(StagedStore):
                     ordering=self._models.WriteOrdering.STRONG,
                 )
             self._check_completed(done)
-
-    def delete(self, key: str) -> None:
-        """Delete the point for a key."""
-        self._delete_each([key])
 
     def _delete_each(self, keys: list[str]) -> None:
         """Delete points in batched requests."""
@@ -191,10 +179,6 @@ class QdrantStore(StagedStore):
                 ordering=self._models.WriteOrdering.STRONG,
             )
         self._check_completed(done)
-
-    def check_value(self, key: str, value: Any) -> None:
-        """Raise if a point is invalid or incompatible with the collection."""
-        self.check_many({key: value})
 
     def check_many(self, values: dict[str, Any]) -> None:
         """Raise if the server would reject these points, individually or together."""
@@ -392,9 +376,6 @@ class QdrantStore(StagedStore):
     def _close_all(self) -> None:
         super()._close_all()
         self._client.close()
-
-    def _is_same(self, current: Any, expected: Any) -> bool:
-        return is_same_point(current, expected)
 
     def _refusal_of(self, error: Exception) -> str | None:
         words = refusal_of_client(error)
