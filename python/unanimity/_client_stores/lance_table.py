@@ -19,9 +19,8 @@ from typing import Any, TypeVar
 from .._base.contexts import contextmanager
 from .._base.extras import needed
 from .._base.log import logger
-from .._engine import LockFile
 from .._exceptions import ConfigError
-from .._runtime.system import sync_folder
+from .._runtime.system import holding_lock, sync_folder
 from .._stores.clients import Client
 from .._stores.staging import RefusedForNow
 
@@ -45,7 +44,6 @@ _LANCE_RETENTION = timedelta(days=7)
 # The client warns about a retention of zero.
 _NO_RETENTION = timedelta(milliseconds=1)
 _LOCK_SECONDS = 60
-_POLL_SECONDS = 0.002
 _READ_ATTEMPTS = 5
 
 
@@ -137,20 +135,9 @@ class LanceTable:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        with self._write_lock:
-            lock = LockFile(self._lock_path())
-            deadline = time.monotonic() + _LOCK_SECONDS
-            while not lock.try_lock():
-                if time.monotonic() > deadline:
-                    raise TimeoutError(
-                        f"timed out after {_LOCK_SECONDS} s waiting for another process that is "
-                        f"writing to {self._files}"
-                    )
-                time.sleep(_POLL_SECONDS)
-            try:
-                yield
-            finally:
-                lock.unlock()
+        activity = f"writing to {self._files}"
+        with self._write_lock, holding_lock(self._lock_path(), _LOCK_SECONDS, activity):
+            yield
 
     def _maintain(self, table: Any, before: int, rows: int) -> None:
         """Compact if it is due. Version numbers count the writes of all processes."""

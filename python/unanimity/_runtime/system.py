@@ -13,19 +13,22 @@ import signal
 import socket
 import sys
 import threading
+import time
 import weakref
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from .. import _engine
+from .._base.contexts import contextmanager
 
 if sys.platform == "darwin":
     import fcntl
 
 # The exit code of a killed process. Windows has no signals, only exit codes.
 _KILLED = 9 if sys.platform == "win32" else -9
+_POLL_SECONDS = 0.002
 
 
 def die() -> None:
@@ -96,6 +99,22 @@ def wait_interruptibly(event: threading.Event) -> None:
 def is_locked(file: Path) -> bool:
     """Whether a running process holds the lock on this file."""
     return file.is_file() and not _engine.LockFile(file).try_lock()
+
+
+@contextmanager
+def holding_lock(file: str | Path, seconds: int, activity: str) -> Iterator[None]:
+    """Lock a file against other processes. `activity` describes the holder after a timeout."""
+    lock, deadline = _engine.LockFile(file), time.monotonic() + seconds
+    while not lock.try_lock():
+        if time.monotonic() > deadline:
+            raise TimeoutError(
+                f"timed out after {seconds} s waiting for another process that is {activity}"
+            )
+        time.sleep(_POLL_SECONDS)
+    try:
+        yield
+    finally:
+        lock.unlock()
 
 
 def sync_file(descriptor: int) -> None:

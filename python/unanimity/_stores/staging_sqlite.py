@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import sqlite3
 import threading
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from typing import Any
 
 from .._base.contexts import contextmanager
-from .._engine import LockFile, make_private_file, make_private_folder
+from .._engine import make_private_file, make_private_folder
 from .._exceptions import StoreError
+from .._runtime.system import holding_lock
 from .staging import TABLES, Staging
 
 _TABLES = TABLES.format(time="TEXT", large="INTEGER", options="WITHOUT ROWID")
@@ -21,7 +21,6 @@ _BUSY_SECONDS = 30
 # The suffix of the directory next to the file that holds the cross-process transaction locks.
 _LOCKS = "-turns"
 _LOCK_SECONDS = 10
-_POLL_SECONDS = 0.005
 
 
 class _SqliteStaging(Staging):
@@ -89,19 +88,9 @@ class FileStaging(_SqliteStaging):
         """Lock a transaction across all processes."""
         with self._locked_in_process(transaction_id) as stripe:
             # Reopened each time, because a lock belongs to an open file and descriptors are scarce.
-            lock = LockFile(f"{self._path}{_LOCKS}/{stripe:02}")
-            by = time.monotonic() + _LOCK_SECONDS
-            while not lock.try_lock():
-                if time.monotonic() > by:
-                    raise TimeoutError(
-                        f"timed out after {_LOCK_SECONDS} s waiting for another process that is "
-                        f"working on {transaction_id}"
-                    )
-                time.sleep(_POLL_SECONDS)
-            try:
+            file = f"{self._path}{_LOCKS}/{stripe:02}"
+            with holding_lock(file, _LOCK_SECONDS, f"working on {transaction_id}"):
                 yield
-            finally:
-                lock.unlock()
 
     def _open(self) -> sqlite3.Connection:
         make_private_file(self._path)
