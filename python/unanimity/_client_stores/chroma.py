@@ -13,7 +13,7 @@ import sqlite3
 import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any
 from urllib.parse import quote
 
@@ -117,26 +117,17 @@ class ChromaStore(PointStore):
 
     def _read_each(self, keys: list[str]) -> dict[str, Any]:
         """Return the records for several keys, in batched requests."""
-        collection = self.collection
-        return {
-            key: value
-            for some in batches(keys, _RECORDS_PER_REQUEST)
-            for key, value in self._read_batch(collection, some).items()
-        }
-
-    def _read_batch(self, collection: Any, keys: list[str]) -> dict[str, Any]:
-        found = collection.get(ids=keys, include=_FIELDS)
-        records = zip(
-            found["ids"], found["embeddings"], found["metadatas"], found["documents"], strict=True
-        )
-        return {
-            key: {
-                "vector": [float(number) for number in vector],
-                "payload": dict(payload or {}),
-                **({} if document is None else {"document": document}),
-            }
-            for key, vector, payload, document in records
-        }
+        collection, values = self.collection, {}
+        for some in batches(keys, _RECORDS_PER_REQUEST):
+            found = collection.get(ids=some, include=_FIELDS)
+            records = zip(*(found[name] for name in ("ids", *_FIELDS)), strict=True)
+            for key, vector, payload, document in records:
+                values[key] = {
+                    "vector": [float(number) for number in vector],
+                    "payload": dict(payload or {}),
+                    **({} if document is None else {"document": document}),
+                }
+        return values
 
     def write_many(self, values: dict[str, Any]) -> None:
         """Write records in batched requests."""
@@ -230,7 +221,7 @@ class ChromaStore(PointStore):
         with (
             self._temporary_collection()
             if collection is None
-            else _existing_collection(collection) as target
+            else nullcontext(collection) as target
         ):
             records = [(key, points[key]) for key in samples]
             for some in batches_by_size(records, _bytes_of, _RECORDS_PER_REQUEST, _REQUEST_BYTES):
@@ -425,11 +416,6 @@ def _probe(target: Any, records: list[tuple[str, dict[str, Any]]]) -> None:
 def _unused_id(key: str) -> str:
     """Return an unused id that is at least as long as the key."""
     return f"unanimity-{uuid.uuid4().hex}".ljust(len(key.encode()), "-")
-
-
-@contextmanager
-def _existing_collection(collection: Any) -> Iterator[Any]:
-    yield collection
 
 
 def _bytes_of(record: tuple[str, dict[str, Any]]) -> int:

@@ -49,6 +49,9 @@ _UNUSED_POINT_ID = "5c1f7f0e-5a5b-4d0e-9d0c-000000000000"
 _KEYS_PER_REQUEST = 1000
 _NUMBER_MAX = (1 << 64) - 1
 _EXACT_MAX = 1 << 53
+_NO_COLLECTION = (
+    "the collection '{}' does not exist; create it with the client's create_collection()"
+)
 # The server's error in strict mode. Its quotation marks may be backslash-escaped, as in JSON.
 _NEEDED_INDEX = re.compile(
     r'Index required but not found for \\*"(?P<field>.+?)\\*"(?:.*?types: \[(?P<kind>\w+))?'
@@ -283,20 +286,17 @@ class QdrantStore(PointStore):
                 "call store.client.query_points()"
             )
         vector, where = snapshot((vector, where))
-        if among is not None:
-            return await in_thread(self._nearest_among, vector, limit, where, using, list(among))
-        return await in_thread(self._nearest, vector, limit, where, using)
+        keys = None if among is None else list(among)
+        return await in_thread(self._nearest, vector, limit, where, using, keys)
 
-    def _nearest(self, vector: Any, limit: int, where: Any, using: str | None) -> list[Match]:
-        filter = self._filter(where) if isinstance(where, Mapping) else where
-        return self._query(plain_json(vector), limit, filter, using)
-
-    def _nearest_among(
-        self, vector: Any, limit: int, where: Any, using: str | None, keys: list[str]
+    def _nearest(
+        self, vector: Any, limit: int, where: Any, using: str | None, keys: list[str] | None
     ) -> list[Match]:
         models = self._models
         wanted = plain_json(vector)
         others = self._filter(where) if isinstance(where, Mapping) else where
+        if keys is None:
+            return self._query(wanted, limit, others, using)
         with self._client_lock:
             config = self.client.get_collection(self._collection).config
         # Versions before 1.13 have no strict mode.
@@ -366,10 +366,7 @@ class QdrantStore(PointStore):
         """Return the collection's dimensions, or None if it uses named vectors."""
         with self._client_lock:
             if not self.client.collection_exists(self._collection):
-                raise ConfigError(
-                    f"the collection '{self._collection}' does not exist; create it with the "
-                    "client's create_collection()"
-                )
+                raise ConfigError(_NO_COLLECTION.format(self._collection))
             vectors = self.client.get_collection(self._collection).config.params.vectors
         return getattr(vectors, "size", None)
 
@@ -421,10 +418,7 @@ class QdrantStore(PointStore):
             except Exception:
                 if self.client.collection_exists(self._collection):
                     raise
-                raise RefusedForNow(
-                    f"the collection '{self._collection}' does not exist; create it with the "
-                    "client's create_collection()"
-                ) from None
+                raise RefusedForNow(_NO_COLLECTION.format(self._collection)) from None
         collection = PointRules(self._collection, found)
         self._points_per_request = min(
             _POINTS_PER_REQUEST, collection.batch_max or _POINTS_PER_REQUEST

@@ -14,6 +14,7 @@ from importlib import import_module
 from typing import Any, BinaryIO
 
 from .._base.log import logger
+from .._stores.refusals import status_of
 
 __all__ = ["Copy", "is_copy", "is_minio", "part_size"]
 
@@ -72,7 +73,7 @@ class Copy:
         try:
             found: dict[str, Any] = self._client.head_object(**self._address)
         except self._client.exceptions.ClientError as error:
-            if _status_of(error) != _MISSING:
+            if status_of(error) != _MISSING:
                 raise
             return None
         return found
@@ -101,7 +102,7 @@ class Copy:
                 version = {"VersionId": found["VersionId"]} if found.get("VersionId") else {}
                 self._client.delete_object(**self._address, **version)
         except self._client.exceptions.ClientError as error:
-            if _status_of(error) not in _UNDELETABLE:
+            if status_of(error) not in _UNDELETABLE:
                 raise
             _LOG.warning(
                 "the staged copy %s could not be deleted from the bucket '%s': %s",
@@ -110,7 +111,3 @@ class Copy:
                 error,
                 extra={"coordination_id": None, "store": None, "code": None},
             )
-
-
-def _status_of(error: Any) -> int:
-    return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
