@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from dataclasses import replace
@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .. import _engine
 from .._base.arguments import checked_text
 from .._base.batches import batches
-from .._base.contexts import asynccontextmanager
 from .._base.ids import mint
 from .._base.journal_address import checked_journal, shown_journal
 from .._base.shell import command
@@ -95,7 +94,6 @@ if TYPE_CHECKING:
     from .._history.steps import DeadLetter
     from .._locks.native import NativeLockManager
     from .._observe.tracing import Tracing
-    from .enlist import EnlistedTransaction
     from .plan import CoordinationPlan
 
 _Answer = TypeVar("_Answer")
@@ -500,8 +498,7 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             request = converted_request(request)  # type: ignore[unreachable]
         self._field_check.check(request)
         if is_any_lent():
-            async with self._with_lent_locks(request) as request:
-                return await self._submitted(request, None)
+            return await self._coordinate(request, None)
         # Inlined instead of calling another coroutine, because thousands of callers may be waiting.
         coordinator = self._coordinator_if_ready() or await self._ready()
         future, active_id = self._submit(coordinator, request, None)
@@ -510,45 +507,30 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         finally:
             self._forget(active_id)
         if not result.success:
-            self._refusals.note(result)
-            self._rejections.publish(self.event_bus, result)
-            await add_recorded_cause(self, result)
+            await self._note_failure(result)
         return result
 
     async def _coordinate(
-        self, request: CoordinationRequest, enlisted: EnlistedTransaction
-    ) -> CoordinationResult:
-        """Run a request whose decision is the commit of an enlisted transaction."""
-        async with self._with_lent_locks(request) as request:
-            return await self._submitted(request, (enlisted.store, enlisted.decide))
-
-    async def _submitted(
         self, request: CoordinationRequest, decider: _Decider | None
     ) -> CoordinationResult:
-        """Submit a request and wait for its result."""
-        future, active_id = self._submit(await self._ready(), request, decider)
-        try:
-            result = await future
-        finally:
-            self._forget(active_id)
-        if not result.success:
-            self._refusals.note(result)
-            self._rejections.publish(self.event_bus, result)
-            await add_recorded_cause(self, result)
-        return result
-
-    @asynccontextmanager
-    async def _with_lent_locks(
-        self, request: CoordinationRequest
-    ) -> AsyncIterator[CoordinationRequest]:
-        """Yield the request, annotated with the locks that the calling task already holds."""
+        """Run a request, annotated with the locks that the calling task already holds."""
         await self._ready()
         async with lent_to(request, self._manager()) as held:
-            yield (
-                replace(request, metadata={**request.metadata, HELD_LOCKS_KEY: held})
-                if held
-                else request
-            )
+            if held:
+                request = replace(request, metadata={**request.metadata, HELD_LOCKS_KEY: held})
+            future, active_id = self._submit(await self._ready(), request, decider)
+            try:
+                result = await future
+            finally:
+                self._forget(active_id)
+            if not result.success:
+                await self._note_failure(result)
+            return result
+
+    async def _note_failure(self, result: CoordinationResult) -> None:
+        self._refusals.note(result)
+        self._rejections.publish(self.event_bus, result)
+        await add_recorded_cause(self, result)
 
     def _submit(
         self,

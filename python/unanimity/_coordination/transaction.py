@@ -321,7 +321,7 @@ class Transaction:
         if not self._is_new and await self._has_run_before():
             # This run waits for the first one, which may need the locks that this connection holds.
             await enlisted.leave()
-        return await self._service._coordinate(self._request, enlisted)
+        return await self._service._coordinate(self._request, (enlisted.store, enlisted.decide))
 
     async def _has_run_before(self) -> bool:
         try:
