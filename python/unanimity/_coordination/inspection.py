@@ -1,4 +1,4 @@
-"""Inspection of a running service: locks, the wait-for graph, latencies, an overview, `watch()`.
+"""Inspection of a running service: its history, locks, latencies, an overview, `watch()`.
 
 A mixin of `CoordinationService`. The journal's own records are in `_history.records`. Nothing here
 modifies or stores anything. Invariants: every query is bounded in size; the views are imported on
@@ -7,20 +7,24 @@ first use.
 
 from __future__ import annotations
 
+from asyncio import Future
 from collections.abc import Callable, Iterable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._base.arguments import checked_text
 from .._exceptions import InvalidRequest
+from .._runtime.portions import taken
 from .._types import CoordinationType, TransactionState
 
 if TYPE_CHECKING:
+    from .._engine import Coordinator, Rows
     from .._history.latency import Latency
     from .._history.overview import Overview
     from .._history.records import CoordinationRecord, History
     from .._locks.views import LockTable, WaitGraph
 
+_Made = TypeVar("_Made")
 # The final states, which only an operator can change.
 _ENDED = ("committed", "aborted", "failed")
 _OVERVIEW_COORDINATIONS = 12
@@ -29,31 +33,56 @@ _OVERVIEW_COORDINATIONS = 12
 class ServiceInspection:
     """The inspection methods of `CoordinationService`."""
 
-    async def _call_coordinator(self, call: Callable[..., Any]) -> Any:
+    async def _call_coordinator(self, call: Callable[[Coordinator, Future[_Made]], None]) -> _Made:
         raise NotImplementedError
 
     async def _locks(self) -> Any:
         """Return the lock manager that coordinations with strong consistency use."""
         raise NotImplementedError
 
-    if TYPE_CHECKING:
+    async def list_active_coordinations(self) -> list[str]:
+        """List the ids of the coordinations that are running in this process."""
+        return await self._call_coordinator(
+            lambda coordinator, future: coordinator.list_active(future)
+        )
 
-        async def history(
-            self,
-            *,
-            state: TransactionState | str | Iterable[TransactionState | str] | None = None,
-            coordination_type: CoordinationType | str | None = None,
-            store: str | None = None,
-            since: datetime | None = None,
-            limit: int = 100,
-        ) -> History:
-            """Implemented by the service."""
+    async def history(
+        self,
+        *,
+        state: TransactionState | str | Iterable[TransactionState | str] | None = None,
+        coordination_type: CoordinationType | str | None = None,
+        store: str | None = None,
+        since: datetime | None = None,
+        limit: int = 100,
+    ) -> History:
+        """List coordinations, most recent first."""
+        from .._history.records import CoordinationRecord, History, history_filter
 
-        async def describe(self, coordination_id: str) -> CoordinationRecord | None:
-            """Implemented by the service."""
+        chosen = history_filter(state, coordination_type, store, since, limit)
+        return History(await self._history_rows(chosen, CoordinationRecord.from_engine))
 
-        async def list_active_coordinations(self) -> list[str]:
-            """Implemented by the service."""
+    async def _history_rows(
+        self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Made]
+    ) -> list[_Made]:
+        """Read the coordinations that match a filter, and convert each one with `make`."""
+        rows: Rows = await self._call_coordinator(
+            lambda coordinator, future: coordinator.history(chosen, future)
+        )
+        return await taken(rows, make)
+
+    async def describe(self, coordination_id: str) -> CoordinationRecord | None:
+        """Return the full journal record of a coordination, or None if it is unknown."""
+        return await self._describe(coordination_id)
+
+    async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
+        """Return the record alone. `describe` may add what displays it."""
+        from .._history.records import CoordinationRecord
+
+        checked_text(coordination_id, "coordination_id")
+        row: dict[str, Any] | None = await self._call_coordinator(
+            lambda coordinator, future: coordinator.describe(coordination_id, future)
+        )
+        return None if row is None else CoordinationRecord.from_engine(row)
 
     async def locks(self, resource_id: str | None = None) -> LockTable:
         """List the lock holders and the waiting requests, for one resource or for all.

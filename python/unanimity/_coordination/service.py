@@ -90,7 +90,7 @@ from .transaction import Transaction
 from .whole_reads import ServiceReads
 
 if TYPE_CHECKING:
-    from .._history.records import CoordinationRecord, History, RecoveryReport
+    from .._history.records import RecoveryReport
     from .._history.steps import DeadLetter
     from .._locks.native import NativeLockManager
     from .._observe.tracing import Tracing
@@ -867,12 +867,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             lambda coordinator, future: coordinator.status(coordination_id, future)
         )
 
-    async def list_active_coordinations(self) -> list[str]:
-        """List the ids of the coordinations that are running in this process."""
-        return await self._call_coordinator(
-            lambda coordinator, future: coordinator.list_active(future)
-        )
-
     @property
     def active_coordinations(self) -> dict[str, CoordinationContext]:
         """The coordinations that callers of this service are waiting for, by id.
@@ -893,44 +887,6 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
             )
             for coordination_id, (request, started_at) in waiting.items()
         }
-
-    async def history(
-        self,
-        *,
-        state: TransactionState | str | Iterable[TransactionState | str] | None = None,
-        coordination_type: CoordinationType | str | None = None,
-        store: str | None = None,
-        since: datetime | None = None,
-        limit: int = 100,
-    ) -> History:
-        """List coordinations, most recent first."""
-        from .._history.records import CoordinationRecord, History, history_filter
-
-        chosen = history_filter(state, coordination_type, store, since, limit)
-        return History(await self._history_rows(chosen, CoordinationRecord.from_engine))
-
-    async def _history_rows(
-        self, chosen: dict[str, Any], make: Callable[[dict[str, Any]], _Made]
-    ) -> list[_Made]:
-        """Read the coordinations that match a filter, and convert each one with `make`."""
-        rows: _engine.Rows = await self._call_coordinator(
-            lambda coordinator, future: coordinator.history(chosen, future)
-        )
-        return await taken(rows, make)
-
-    async def describe(self, coordination_id: str) -> CoordinationRecord | None:
-        """Return the full journal record of a coordination, or None if it is unknown."""
-        return await self._describe(coordination_id)
-
-    async def _describe(self, coordination_id: str) -> CoordinationRecord | None:
-        """Return the record alone. `describe` may add what displays it."""
-        from .._history.records import CoordinationRecord
-
-        checked_text(coordination_id, "coordination_id")
-        row: dict[str, Any] | None = await self._call_coordinator(
-            lambda coordinator, future: coordinator.describe(coordination_id, future)
-        )
-        return None if row is None else CoordinationRecord.from_engine(row)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not started" if self._started is None else "started"
