@@ -5,7 +5,6 @@ The rules of a search are in `unanimity-core/src/protocol/footprint`.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
@@ -16,6 +15,7 @@ from uuid import UUID
 from .._coordination.internals import Internals
 from .._engine import Search, Trace, is_short_number
 from .._exceptions import InvalidRequest
+from .._runtime.portions import taken
 from .keys import syntaxes_of
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ __all__ = ["CERTAIN", "POSSIBLE", "Person", "TracedEvent"]
 # How surely a value refers to the person, as in `Mention`. No mention is 0.
 POSSIBLE, CERTAIN = 1, 2
 
-_ROWS_PER_TURN = 200
 _MASK = "{subject}"
 _ERASABLE = ("journal", "events", "drafts", "space", "vacuum")
 
@@ -115,11 +114,7 @@ class Person:
 
     async def _rows(self, call: Callable[..., None]) -> list[Any]:
         rows: Any = await Internals(self._service).call_engine(call)
-        found = []
-        while page := rows.take(_ROWS_PER_TURN):
-            found += page
-            await asyncio.sleep(0)
-        return found
+        return await taken(rows, lambda row: row)
 
     def masked(self, name: str) -> str:
         """Return a key or an id as a receipt shows it."""

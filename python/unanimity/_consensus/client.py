@@ -10,17 +10,18 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Concatenate, ParamSpec, TypeVar
 
 from .. import _engine
 from .._base.arguments import checked_text
 from .._exceptions import ConfigError, ConsensusError
-from .._runtime.bridge import bridge_for_running_loop
+from .._runtime.bridge import call_engine
 from .raft import checked_secret, checked_tls
 from .views import ClusterStatus
 
 __all__ = ["RaftClient"]
 
+_Parameters = ParamSpec("_Parameters")
 _Answer = TypeVar("_Answer")
 _UNREACHABLE = "consensus.unreachable"
 
@@ -65,9 +66,7 @@ class RaftClient:
 
     async def status(self) -> ClusterStatus:
         """Return the cluster as the node sees it: its own state, the leader and the members."""
-        status: dict[str, Any] = await self._call_first_reachable(
-            lambda bridge, future, target: self._native.status(bridge, future, target)
-        )
+        status = await self._call(self._native.status)
         return ClusterStatus(status)
 
     async def add_node(self, node: str) -> None:
@@ -88,25 +87,25 @@ class RaftClient:
 
     async def _backup(self, file: str | None) -> bytes:
         """Return the backup, or write it to an existing file without keeping it in memory."""
-        return await self._call_first_reachable(
-            lambda bridge, future, target: self._native.backup(bridge, future, target, file)
-        )
+        return await self._call(self._native.backup, file)
 
     async def _change(self, verb: str, node: str) -> None:
-        await self._call_first_reachable(
-            lambda bridge, future, target: self._native.change(bridge, future, target, (verb, node))
-        )
+        await self._call(self._native.change, (verb, node))
 
-    async def _call_first_reachable(
+    async def _call(
         self,
-        call: Callable[[_engine.Bridge, asyncio.Future[_Answer], tuple[str, float]], None],
+        method: Callable[
+            Concatenate[_engine.Bridge, asyncio.Future[_Answer], tuple[str, float], _Parameters],
+            None,
+        ],
+        *arguments: _Parameters.args,
+        **keywords: _Parameters.kwargs,
     ) -> _Answer:
+        """Call a method of the native client for the first node that is reachable."""
         unreachable: list[str] = []
         for node in self._nodes:
-            future: asyncio.Future[_Answer] = asyncio.get_running_loop().create_future()
-            call(bridge_for_running_loop(), future, (node, self._timeout))
             try:
-                return await future
+                return await call_engine(method, (node, self._timeout), *arguments, **keywords)
             except ConsensusError as error:
                 if error.code != _UNREACHABLE:
                     raise

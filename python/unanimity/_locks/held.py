@@ -6,13 +6,13 @@ so they cannot deadlock.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Sequence
 from typing import TYPE_CHECKING
 
 from .._base.ids import mint
 from .._base.log import logger
 from .._exceptions import LockTimeout
+from .._runtime.cleanup import run_later
 from .native import NativeLockManager
 
 if TYPE_CHECKING:
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from . import IDistributedLockManager
 
 _LOG = logger("unanimity.locks")
-# The event loop keeps only weak references to its tasks.
-_releases: set[asyncio.Task[None]] = set()
 
 
 class HeldLocks:
@@ -51,9 +49,7 @@ class HeldLocks:
 
     def release_soon(self) -> None:
         """Release the locks in the background."""
-        release = asyncio.ensure_future(self._release())
-        _releases.add(release)
-        release.add_done_callback(_releases.discard)
+        run_later(self._release())
 
     async def _release(self) -> None:
         manager = self._manager

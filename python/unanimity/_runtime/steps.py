@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextvars import Context, ContextVar
-from operator import attrgetter
 from typing import Any, Protocol
 
 from .._base.contexts import contextmanager
@@ -209,22 +208,15 @@ class CancellableSteps:
         """Start with no steps."""
         self._running: dict[Hashable, RunningStep] = {}
 
-    def wrap(
-        self,
-        method: Callable[..., Awaitable[Any]],
-        key_of: Callable[[Any], Hashable] = attrgetter("transaction_id", "operation_id"),
-    ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs `method` as a cancellable step.
+    def wrap(self, method: Callable[[Any], Awaitable[Any]]) -> Callable[[Any], Awaitable[Any]]:
+        """Return an async function that runs `method` with a request, as a cancellable step."""
 
-        `key_of` extracts the step's key from the first argument.
-        """
-
-        async def call(*arguments: Any) -> Any:
-            key = key_of(arguments[0])
+        async def call(request: Any) -> Any:
+            key = request.transaction_id, request.operation_id
             step = self._running[key] = RunningStep()
             CURRENT.set(step)
             try:
-                return await method(*arguments)
+                return await method(request)
             except asyncio.CancelledError as error:
                 if step.end():
                     raise AbandonedStep(
@@ -240,10 +232,6 @@ class CancellableSteps:
 
     def cancel(self, transaction_id: str, operation_id: str) -> None:
         """Cancel a step if it is running."""
-        self.cancel_by_key((transaction_id, operation_id))
-
-    def cancel_by_key(self, key: Hashable) -> None:
-        """Cancel the step with this key if it is running."""
-        step = self._running.get(key)
+        step = self._running.get((transaction_id, operation_id))
         if step is not None:
             step.cancel()
