@@ -18,7 +18,7 @@ import http.client
 import os
 import ssl
 import time
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from ._engine import without_secrets
@@ -48,6 +48,7 @@ from ._stores.http_protocol import (
 
 __all__ = ["HttpStore", "StoreApp", "store_app"]
 
+_Answer = TypeVar("_Answer")
 _BACKOFF_SECONDS = 0.05
 _BACKOFF_SECONDS_MAX = 1.0
 # Statuses from proxies and other intermediaries. 500 is not retried: it means that the store
@@ -110,39 +111,27 @@ class HttpStore(IStorageStore):
 
     async def prepare_transaction(self, request: PrepareRequest) -> PrepareResult:
         """Prepare, and return the vote. Raises `StoreError` if there is no response."""
-        answer: PrepareResult = await self._call(
-            "prepare", prepare_body(request), request.timeout_seconds
-        )
-        return answer
+        return await self._call("prepare", prepare_body(request), request.timeout_seconds)
 
     async def commit_transaction(self, transaction_id: str) -> CommitResult:
         """Commit. Raises `StoreError` if there is no response."""
-        answer: CommitResult = await self._call("commit", {"transaction_id": transaction_id})
-        return answer
+        return await self._call("commit", {"transaction_id": transaction_id})
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Abort. Raises `StoreError` if there is no response."""
-        answer: AbortResult = await self._call("abort", {"transaction_id": transaction_id})
-        return answer
+        return await self._call("abort", {"transaction_id": transaction_id})
 
     async def list_prepared_transactions(self) -> list[str]:
         """List the prepared transactions. Empty if the remote store does not implement this."""
-        answer: list[str] = await self._call("list", {})
-        return answer
+        return await self._call("list", {})
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Execute one operation. Raises `StoreError` if there is no response."""
-        answer: OperationResult = await self._call(
-            "execute", step_body(request), request.timeout_seconds
-        )
-        return answer
+        return await self._call("execute", step_body(request), request.timeout_seconds)
 
     async def compensate_operation(self, request: OperationRequest) -> OperationResult:
         """Undo one operation. Raises `StoreError` if there is no response."""
-        answer: OperationResult = await self._call(
-            "compensate", step_body(request), request.timeout_seconds
-        )
-        return answer
+        return await self._call("compensate", step_body(request), request.timeout_seconds)
 
     async def close(self) -> None:
         """Shut down the thread pool. Prepared transactions stay prepared."""
@@ -157,10 +146,13 @@ class HttpStore(IStorageStore):
             self._process = os.getpid()
         return self._threads
 
-    async def _call(self, method: str, body: dict[str, Any], seconds: float | None = None) -> Any:
+    async def _call(
+        self, method: str, body: dict[str, Any], seconds: float | None = None
+    ) -> _Answer:
         limit = self._timeout if seconds is None else min(seconds, self._timeout)
         call = functools.partial(self._call_until, method, body, time.monotonic() + limit)
-        return await asyncio.get_running_loop().run_in_executor(self._executor(), call)
+        answer: _Answer = await asyncio.get_running_loop().run_in_executor(self._executor(), call)
+        return answer
 
     def _call_until(self, method: str, body: dict[str, Any], deadline: float) -> Any:
         """Send a request, retrying until there is a response or the deadline has passed."""
@@ -183,7 +175,8 @@ class HttpStore(IStorageStore):
                     return self._read(method, text)
                 error_text = f"HTTP {status}: {text[:200].decode(errors='replace')}"
                 if status == 501:
-                    return self._missing_method(method, error_text)
+                    # The remote store does not implement the method.
+                    return [] if method == "list" else self._rejection(method, error_text)
                 if status not in _RETRIED:
                     break
             remaining = deadline - time.monotonic()
@@ -228,10 +221,6 @@ class HttpStore(IStorageStore):
                 code="store.unknown",
                 hint="check that a `store_app` is running at this address",
             ) from error
-
-    def _missing_method(self, method: str, error_text: str) -> Any:
-        """Return the result for a method that the remote store does not implement."""
-        return [] if method == "list" else self._rejection(method, error_text)
 
     def _rejection(self, method: str, reason: str) -> Any:
         """Return a rejection, for a request that definitely had no effect."""

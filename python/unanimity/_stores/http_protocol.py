@@ -38,6 +38,7 @@ METHODS = {
     "compensate": "compensate_operation",
 }
 """Maps each request path to the name of the store method."""
+_RESULTS: dict[str, Any] = {"prepare": PrepareResult, "commit": CommitResult, "abort": AbortResult}
 
 
 def to_wire(body: dict[str, Any]) -> bytes:
@@ -113,14 +114,7 @@ def read_answer(method: str, store_name: str, body: dict[str, Any]) -> Any:
     """Decode a response, using the name that the store has in this process."""
     if method == "list":
         return [str(name) for name in body["transactions"]]
-    fields = {**body, "store_name": store_name}
-    if method == "prepare":
-        return PrepareResult(**fields)
-    if method == "commit":
-        return CommitResult(**fields)
-    if method == "abort":
-        return AbortResult(**fields)
-    return OperationResult(**fields)
+    return _RESULTS.get(method, OperationResult)(**{**body, "store_name": store_name})
 
 
 def key_of(method: str, body: dict[str, Any]) -> str:
