@@ -12,7 +12,8 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable
+from dataclasses import dataclass
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
@@ -74,25 +75,16 @@ class Refusal(Exception):
         self.code = code
 
 
+@dataclass
 class Message:
-    """A message to publish."""
+    """A message to publish. Without an exchange, the routing key is the name of a queue."""
 
-    def __init__(
-        self,
-        body: bytes,
-        routing_key: str,
-        *,
-        exchange: str = "",
-        message_id: str | None = None,
-        kind: str | None = None,
-        headers: Mapping[str, Any] | None = None,
-    ) -> None:
-        """If no exchange is specified, the routing key is the name of a queue."""
-        self.body = body
-        self.place = {"exchange": exchange, "routing_key": routing_key}
-        self.message_id = message_id
-        self.kind = kind
-        self.headers = dict(headers or {})
+    body: bytes
+    routing_key: str
+    exchange: str = ""
+    message_id: str | None = None
+    kind: str | None = None
+    headers: dict[str, Any] | None = None
 
 
 def checked_urls(url: object) -> list[str]:
@@ -201,12 +193,13 @@ class Link:
         properties = self._client.spec.Basic.Properties(
             content_type="application/json",
             delivery_mode=2,
-            headers=message.headers or None,
+            headers=message.headers,
             message_id=message.message_id,
             message_type=message.kind,
         )
+        place = {"exchange": message.exchange, "routing_key": message.routing_key}
         sending = (channel or self.publishing).basic_publish(
-            message.body, properties=properties, mandatory=True, wait=False, **message.place
+            message.body, properties=properties, mandatory=True, wait=False, **place
         )
         await await_response(sending, seconds)
 
