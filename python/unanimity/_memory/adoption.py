@@ -188,21 +188,17 @@ class _Adopter:
         """Find the rows of the embeddings that are stored under a different key."""
         taken = set(known)
         for some in batches(sorted(set(known) - set(ids)), _READ_BATCH):
-            points = await self._points(some) if self._source is not None else {}
+            points = await self._database.read(some) if self._source is not None else {}
             for key, point in points.items():
                 id = _value_at(point["payload"], str(self._source))
                 if id is not None and id in ids and id not in taken:
                     taken.add(id)
                     self._moves[key] = id
 
-    async def _points(self, ids: list[str]) -> dict[str, Any]:
-        store = self._stores.service.stores[self._stores.names["vectors"]]
-        points = await asyncio.gather(*[store.get(self._key_of(id)) for id in ids])
-        return {id: point for id, point in zip(ids, points, strict=True) if point is not None}
-
-    def _key_of(self, id: str) -> str:
+    @property
+    def _database(self) -> VectorDatabase:
         assert isinstance(self._stores.vectors, VectorDatabase), "checked in run()"
-        return self._stores.vectors.key_of(id)
+        return self._stores.vectors
 
     async def apply(self) -> int:
         """Do the remaining work in small transactions, and count the embeddings and nodes."""
@@ -226,8 +222,8 @@ class _Adopter:
         name = self._stores.names["vectors"]
 
         async def move(tx: Any) -> None:
-            for id, point in (await self._points(ids)).items():
-                old, new = self._key_of(id), self._key_of(self._moves[id])
+            for id, point in (await self._database.read(ids)).items():
+                old, new = self._database.key_of(id), self._database.key_of(self._moves[id])
                 tx.add(name, "check", key=old, value=point)
                 tx.add(name, "check", key=new, exists=False)
                 tx.add(name, "put", key=new, value=point)

@@ -140,13 +140,45 @@ class Vectors(ABC):
         return await self.length() is None
 
 
-class VectorDatabase(Vectors):
-    """A store with a built-in search, whose values are `{"vector": ..., "payload": {...}}`."""
+class KeyedVectors(Vectors):
+    """Embeddings in a store that has one key for each."""
 
     def __init__(self, store: Any, pattern: str) -> None:
         """Use `store`, whose keys follow `pattern`."""
         super().__init__(store, pattern)
         self._pattern = KeyPattern(pattern, "the keys of vectors")
+        self.key_of = self._pattern.key_of
+
+    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
+        """Read the values of the keys."""
+        if isinstance(self.store, StagedStore) and ids:
+            by_key = await in_thread(self.store._read_each, list(map(self.key_of, ids)))
+            return {id: by_key[key] for id in ids if (key := self.key_of(id)) in by_key}
+        found: dict[str, Any] = {}
+        for some in batches(list(ids), _KEYS_PER_BATCH):
+            values = await asyncio.gather(*[self.store.get(self.key_of(id)) for id in some])
+            found |= {id: it for id, it in zip(some, values, strict=True) if it is not None}
+        return found
+
+    def delete(self, id: str) -> Operation:
+        """Delete the key."""
+        return {"type": "delete", "key": self.key_of(id)}
+
+    async def _any_value(self) -> Any:
+        """Return the value of any key that matches the pattern, or None if there is none."""
+        async for keys in self.store.list_keys(self._pattern.prefix):
+            for key in keys:
+                if self._pattern.id_of(key) and (value := await self.store.get(key)) is not None:
+                    return value
+        return None
+
+
+class VectorDatabase(KeyedVectors):
+    """A store with a built-in search, whose values are `{"vector": ..., "payload": {...}}`."""
+
+    def __init__(self, store: Any, pattern: str) -> None:
+        """Use `store`, whose keys follow `pattern`."""
+        super().__init__(store, pattern)
         # A custom store may not support the `among` argument.
         self._takes_keys = "among" in inspect.signature(store.nearest).parameters
         self._is_sampled = self._has_other_order = False
@@ -163,7 +195,7 @@ class VectorDatabase(Vectors):
         Other programs may have added fields and vectors to the point, so a revision changes only
         the fields whose metadata has changed.
         """
-        key, fields = self._pattern.key_of(id), searchable(fact["metadata"], fact["subject"])
+        key, fields = self.key_of(id), searchable(fact["metadata"], fact["subject"])
         if embedding is not None and not self._has_other_order:
             # For a vector of another length, the next search has to sample again.
             dense = dense_query(embedding)
@@ -194,10 +226,6 @@ class VectorDatabase(Vectors):
         put = {"type": "put", "key": key, "value": value}
         return [unchanged] if value == point else [unchanged, put]
 
-    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
-        """Read the points."""
-        return await _values(self.store, self._pattern, ids)
-
     def vector_in(self, stored: Any) -> Any:
         """Return a point's vector, or its named vectors."""
         return stored["vector"]
@@ -213,20 +241,12 @@ class VectorDatabase(Vectors):
         point = {**(put[0] if put else check)["value"], "vector": stored["vector"]}
         return [check, {"type": "put", "key": self.key_of(id), "value": point}]
 
-    def key_of(self, id: str) -> str:
-        """Return the key of a point."""
-        return self._pattern.key_of(id)
-
-    def delete(self, id: str) -> Operation:
-        """Delete the point."""
-        return {"type": "delete", "key": self._pattern.key_of(id)}
-
     async def length(self) -> int | None:
         """Ask the store, or read one point. Returns None if there are several named vectors."""
         if (for_ever := getattr(self.store, "_length_for_ever", None)) is not None:
             length: int | None = await in_thread(for_ever)
             return length
-        point = await _any_value(self.store, self._pattern)
+        point = await self._any_value()
         vector = {} if point is None else point["vector"]
         return None if isinstance(vector, Mapping) else len(vector)
 
@@ -293,7 +313,7 @@ class VectorDatabase(Vectors):
 
     async def is_empty(self) -> bool:
         """Look for a point, because an empty collection may still have a length."""
-        return await _any_value(self.store, self._pattern) is None
+        return await self._any_value() is None
 
     async def ids(self) -> list[str]:
         """Return the ids of all points."""
@@ -301,7 +321,7 @@ class VectorDatabase(Vectors):
         return [id async for keys in pages for key in keys if (id := self._pattern.id_of(key))]
 
     async def _search_among(self, embedding: Any, limit: int, among: Collection[str]) -> list[Hit]:
-        keys = [self._pattern.key_of(id) for id in among]
+        keys = [self.key_of(id) for id in among]
         return await self._search(embedding, limit, among=keys)
 
     async def _search(self, embedding: Any, limit: int, **more: Any) -> list[Hit]:
@@ -362,11 +382,8 @@ class ScannedVectors(Vectors):
         mismatched: list[str] = []
         async for ids, contents in self._pages():
             chosen = [at for at, id in enumerate(ids) if among is None or id in among]
-            if not chosen:
-                continue
-            others = [ids[at] for at in chosen if len(contents[at]) != query.nbytes]
+            mismatched += [ids[at] for at in chosen if len(contents[at]) != query.nbytes]
             chosen = [at for at in chosen if len(contents[at]) == query.nbytes]
-            mismatched += others
             if not chosen:
                 continue
             data = b"".join(contents[at] for at in chosen)
@@ -646,13 +663,8 @@ class PostgresVectors(VectorTable):
                 )
 
 
-class VectorKeys(ScannedVectors):
+class VectorKeys(KeyedVectors, ScannedVectors):
     """Embeddings in a key-value store that can list its keys."""
-
-    def __init__(self, store: Any, pattern: str) -> None:
-        """Use `store`, whose keys follow `pattern`."""
-        super().__init__(store, pattern)
-        self._pattern = KeyPattern(pattern, "the keys of vectors")
 
     async def write(
         self,
@@ -664,49 +676,19 @@ class VectorKeys(ScannedVectors):
         """Store the embedding as bytes."""
         if embedding is None:
             return []
-        return [{"type": "put", "key": self._pattern.key_of(id), "value": _bytes_of(embedding)}]
-
-    async def read(self, ids: Sequence[str]) -> dict[str, Any]:
-        """Read the embeddings as bytes."""
-        return await _values(self.store, self._pattern, ids)
-
-    def delete(self, id: str) -> Operation:
-        """Delete the key."""
-        return {"type": "delete", "key": self._pattern.key_of(id)}
+        return [{"type": "put", "key": self.key_of(id), "value": _bytes_of(embedding)}]
 
     async def length(self) -> int | None:
         """Return the length of one stored embedding."""
-        content = await _any_value(self.store, self._pattern)
+        content = await self._any_value()
         return None if content is None else len(content) // _FLOAT32_BYTES
 
     async def _pages(self) -> AsyncIterator[tuple[list[str], list[bytes]]]:
         async for page in self.store.list_keys(self._pattern.prefix):
             ids = [id for key in page if (id := self._pattern.id_of(key))]
-            contents = await asyncio.gather(
-                *[self.store.get(self._pattern.key_of(id)) for id in ids]
-            )
+            contents = await asyncio.gather(*[self.store.get(self.key_of(id)) for id in ids])
             present = [at for at, content in enumerate(contents) if content is not None]
             yield [ids[at] for at in present], [contents[at] for at in present]
-
-
-async def _values(store: Any, pattern: KeyPattern, ids: Sequence[str]) -> dict[str, Any]:
-    if isinstance(store, StagedStore) and ids:
-        by_key = await in_thread(store._read_each, [pattern.key_of(id) for id in ids])
-        return {id: by_key[key] for id in ids if (key := pattern.key_of(id)) in by_key}
-    found: dict[str, Any] = {}
-    for some in batches(list(ids), _KEYS_PER_BATCH):
-        values = await asyncio.gather(*[store.get(pattern.key_of(id)) for id in some])
-        found |= {id: value for id, value in zip(some, values, strict=True) if value is not None}
-    return found
-
-
-async def _any_value(store: Any, pattern: KeyPattern) -> Any:
-    """Return the value of any key that matches the pattern, or None if there is none."""
-    async for keys in store.list_keys(pattern.prefix):
-        for key in keys:
-            if pattern.id_of(key) and (value := await store.get(key)) is not None:
-                return value
-    return None
 
 
 def searchable(where: Mapping[str, Any], subject: str | None) -> dict[str, Any]:
