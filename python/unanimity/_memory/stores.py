@@ -118,17 +118,9 @@ class MemoryStores:
         self.embeddings = Embeddings(
             self.vectors, None if embed is None else Embedder(embed), model
         )
-        self._file_keys = KeyPattern(chosen["files"], "the keys of files", self.files)
+        self.file_keys = KeyPattern(chosen["files"], "the keys of files", self.files)
         self.cache_keys = KeyPattern(chosen["cache"], "the keys of cache")
-        self.writer = FactWriter(
-            self.rows,
-            self.vectors,
-            None if self.files is None else self._file_keys,
-            None if self.cache is None else self.cache_keys,
-            self.history,
-            self.graph,
-        )
-        self.whole = ConsistentFactReader(service, self.names, self.writer, table.name)
+        self.writer, self.whole = FactWriter(self), ConsistentFactReader(self)
         self.locks = FactLocks(service, self.names["rows"], chosen["rows"], self.rows)
         self._is_ready = False
 
@@ -237,7 +229,7 @@ class MemoryStores:
                     else:
                         facts[id] = rows[id]
             for id in [id for id in missing if id in facts]:
-                content = await self.files.get(self._file_keys.key_of(id))
+                content = await self.files.get(self.file_keys.key_of(id))
                 facts[id]["text"] = content.decode() if isinstance(content, bytes) else content
             missing = [id for id in missing if id in facts and facts[id]["text"] is None]
             if not missing:

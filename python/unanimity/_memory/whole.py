@@ -8,15 +8,16 @@ for each of its subjects, which searches check in addition to their results.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
-from .._coordination.internals import Internals, TransactionInternals
+from .._coordination.internals import TransactionInternals
 from .._coordination.whole_reads import Named, read_whole
 from .._engine import READ_LOCKS_KEY
 from .._facts.marks import mark_of_replacements
-from .._service import CoordinationService
-from .writer import FactWriter
+
+if TYPE_CHECKING:
+    from .stores import MemoryStores
 
 _Answer = TypeVar("_Answer")
 
@@ -24,15 +25,9 @@ _Answer = TypeVar("_Answer")
 class ConsistentFactReader:
     """Retries a read while a change to one of its facts is being delivered."""
 
-    def __init__(
-        self,
-        service: CoordinationService,
-        stores: Mapping[str, str],
-        writer: FactWriter,
-        table: str,
-    ) -> None:
-        """`stores` maps the memory's parts to the names of the service's stores."""
-        self._service, self._stores, self._writer, self._table = service, stores, writer, table
+    def __init__(self, stores: MemoryStores) -> None:
+        """Read the stores of a memory."""
+        self._stores, self._names, self._table = stores, stores.names, stores.rows.table.name
 
     async def read(
         self,
@@ -47,15 +42,15 @@ class ConsistentFactReader:
         """
 
         def keys(answer: _Answer) -> Named:
-            keys: dict[str, list[str] | None] = {self._stores["rows"]: list(marks)}
-            for part, names in self._writer.names(list(ids_of(answer))).items():
+            keys: dict[str, list[str] | None] = {self._names["rows"]: list(marks)}
+            for part, names in self._stores.writer.names(list(ids_of(answer))).items():
                 # One store may hold several parts.
-                keys[self._stores[part]] = [*(keys.get(self._stores[part]) or ()), *names]
+                keys[self._names[part]] = [*(keys.get(self._names[part]) or ()), *names]
             return list(keys.items())
 
         if patience is None:
-            patience = Internals(self._service).default_timeout
-        answer: _Answer = await read_whole(self._service, read, keys, patience, marks)
+            patience = self._stores.patience
+        answer: _Answer = await read_whole(self._stores.service, read, keys, patience, marks)
         return answer
 
     async def search(
@@ -69,7 +64,7 @@ class ConsistentFactReader:
 
     def mark_replacement(self, tx: TransactionInternals, subject: object) -> None:
         """Make the searches for a subject, or those without one, wait for the delivery of `tx`."""
-        store, mark = self._stores["rows"], mark_of_replacements(self._table, subject)
+        store, mark = self._names["rows"], mark_of_replacements(self._table, subject)
         tx.add(store, "execute", {"statement": "SELECT 1", "listed_as": mark})
         # Writers share this lock. A search that they keep interrupting takes it exclusively.
         tx.extend_metadata(READ_LOCKS_KEY, [[store, mark, True]])

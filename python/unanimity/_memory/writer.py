@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from .._facts.graph import FactGraph
 from .._facts.links import NO_LINKS
-from .._stores.key_pattern import KeyPattern
 from .._tables import Operation
 from .edits import NO_EMBEDDING, Edit, State, StoredEmbedding, links_of
-from .history import History
-from .rows import COLUMNS, Rows
-from .vectors import Vectors
+from .rows import COLUMNS
+
+if TYPE_CHECKING:
+    from .stores import MemoryStores
 
 __all__ = ["FactWriter", "Operations"]
 
@@ -27,18 +26,12 @@ Operations = dict[str, list[Operation]]
 class FactWriter:
     """Knows where each part of a fact is stored."""
 
-    def __init__(
-        self,
-        rows: Rows,
-        vectors: Vectors | None,
-        files: KeyPattern | None,
-        cache: KeyPattern | None,
-        history: History | None,
-        graph: FactGraph | None,
-    ) -> None:
-        """Store the memory's parts. `files` and `cache` are key patterns."""
-        self._rows, self._vectors, self._files, self._cache = rows, vectors, files, cache
-        self._history, self._graph = history, graph
+    def __init__(self, stores: MemoryStores) -> None:
+        """Write to the parts that the memory has."""
+        self._rows, self._vectors = stores.rows, stores.vectors
+        self._history, self._graph = stores.history, stores.graph
+        self._files = None if stores.files is None else stores.file_keys
+        self._cache = None if stores.cache is None else stores.cache_keys
 
     async def write(self, id: str, old: State, edit: Edit) -> Operations:
         """Return the operations of an edit whose links are final."""
