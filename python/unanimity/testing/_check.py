@@ -24,21 +24,10 @@ from ._child import load
 from ._duties import Broken, Duty, DutyFixture, Unsupported
 from ._words import StoreWords
 
-_TWO_PHASE = ("prepare_transaction", "commit_transaction", "abort_transaction")
+_DUTIES = (*_two_phase.DUTIES, *_steps.DUTIES, *_kills.DUTIES)
 _KEY_VALUE = StoreWords()
 
 KEPT, BROKEN, NOT_THERE, VOLATILE, NOT_RUN = "kept", "broken", "not there", "volatile", "not run"
-
-
-def _duties() -> list[Duty]:
-    kills = [
-        duty if duty.needs else Duty(**{**vars(duty), "needs": _TWO_PHASE})
-        for duty in _kills.DUTIES
-    ]
-    phases = [
-        Duty(**{**vars(duty), "needs": (*_TWO_PHASE, *duty.needs)}) for duty in _two_phase.DUTIES
-    ]
-    return [*phases, *_steps.DUTIES, *kills]
 
 
 def duty_names() -> list[str]:
@@ -49,7 +38,7 @@ def duty_names() -> list[str]:
         >>> duty_names()[:3]
         ['commit', 'hidden', 'whole']
     """
-    return [duty.name for duty in _duties()]
+    return [duty.name for duty in _DUTIES]
 
 
 @dataclass(frozen=True)
@@ -237,15 +226,12 @@ async def acheck_store(
 
 
 def _chosen(only: Iterable[str] | None) -> list[Duty]:
-    duties = _duties()
-    if only is None:
-        return duties
-    names = set(only)
-    if unknown := names - {duty.name for duty in duties}:
+    names = set(duty_names() if only is None else only)
+    if unknown := names.difference(duty_names()):
         raise ConfigError(
             f"unknown duties {sorted(unknown)}; valid duties are {', '.join(duty_names())}"
         )
-    return [duty for duty in duties if duty.name in names]
+    return [duty for duty in _DUTIES if duty.name in names]
 
 
 async def _run_all(bench: DutyFixture, duties: list[Duty]) -> list[DutyResult]:
@@ -253,7 +239,7 @@ async def _run_all(bench: DutyFixture, duties: list[Duty]) -> list[DutyResult]:
     # If the most basic duty fails, skip the others, which would fail for the same reason.
     failed: set[str] = set()
     for duty in duties:
-        blocker = _steps.FIRST.name if duty.needs[0] == "execute_operation" else "commit"
+        blocker = "step" if duty.needs[0] == "execute_operation" else "commit"
         if blocker in failed:
             note = f"the duty {blocker} must pass first"
             results.append(DutyResult(duty.name, duty.promise, NOT_RUN, note))

@@ -18,6 +18,10 @@ from .._stores import OperationRequest
 from ._recorded_store import RecordedStore
 from ._words import Operation, StoreWords
 
+TWO_PHASE = ("prepare_transaction", "commit_transaction", "abort_transaction")
+STEPS = ("execute_operation", "compensate_operation")
+_Test = Callable[["DutyFixture"], Awaitable[None]]
+
 
 class Broken(Exception):
     """A duty is violated. `about` lists the transactions and keys whose calls demonstrate it."""
@@ -44,13 +48,28 @@ class Duty:
 
     name: str
     promise: str
-    run: Callable[[DutyFixture], Awaitable[None]]
+    run: _Test
     needs: tuple[str, ...] = ()
     """The methods that the duty tests. It does not apply to a store that lacks them."""
     is_durable: bool = False
     """Whether the duty tests durability."""
     needs_child: bool = False
     """Whether the duty needs a child process, which opens the store by name."""
+
+
+class Duties(list[Duty]):
+    """The duties of one module, which are tested in the order of their definitions."""
+
+    def __init__(self, *needs: str, is_durable: bool = False) -> None:
+        """`needs` are the methods that a duty tests unless it names others."""
+        self._needs, self._is_durable = needs, is_durable
+
+    def add(
+        self, name: str, promise: str, needs: tuple[str, ...] = (), *, needs_child: bool = False
+    ) -> Callable[[_Test], None]:
+        """Return a decorator that adds a duty with the decorated function as its test."""
+        options = needs or self._needs, self._is_durable, needs_child
+        return lambda run: self.append(Duty(name, promise, run, *options))
 
 
 @dataclass

@@ -18,7 +18,7 @@ from typing import Any
 from .._base.timeouts import with_timeout
 from .._engine import values_from_json, values_to_json
 from .._stores import OperationRequest
-from ._duties import Broken, Duty, DutyFixture, Unsupported, expect
+from ._duties import STEPS, TWO_PHASE, Broken, Duties, DutyFixture, Unsupported, expect
 from ._fork_server import ForkedProcess, shared
 from ._recorded_store import Call
 from ._steps import compensated, executed
@@ -26,6 +26,7 @@ from ._steps import compensated, executed
 ROUNDS = 4
 TRANSACTIONS = 6
 _CHILD_SECONDS = 60.0
+DUTIES = Duties(*TWO_PHASE, is_durable=True)
 
 Script = list[tuple[str, Any]]
 
@@ -161,6 +162,23 @@ async def prepared_in_child(bench: DutyFixture) -> tuple[str, str]:
     return transaction, key
 
 
+@DUTIES.add("close-keeps", "prepared transactions stay prepared when the store is closed")
+async def kept_by_close(bench: DutyFixture) -> None:
+    """Prepared transactions survive closing the store."""
+    transaction, key = bench.transaction(), bench.key()
+    await bench.prepare(transaction, key, "one")
+    await bench.close()
+    await bench.open()
+    await bench.end("commit", transaction)
+    message = "the transaction was prepared, then committed after the store was reopened"
+    await bench.expect_value(key, "one", message, transaction)
+
+
+@DUTIES.add(
+    "kill-then-commit",
+    "a COMMIT vote survives a kill: the next process can commit the transaction",
+    needs_child=True,
+)
 async def commit_after_kill(bench: DutyFixture) -> None:
     """After a COMMIT vote and a kill, the next process can commit."""
     transaction, key = await prepared_in_child(bench)
@@ -171,6 +189,11 @@ async def commit_after_kill(bench: DutyFixture) -> None:
     await bench.expect_not_listed(transaction, "the transaction was committed")
 
 
+@DUTIES.add(
+    "kill-then-abort",
+    "the next process can abort a transaction that a killed process prepared",
+    needs_child=True,
+)
 async def abort_after_kill(bench: DutyFixture) -> None:
     """After a kill, the next process can abort, which frees the key."""
     transaction, key = await prepared_in_child(bench)
@@ -180,6 +203,11 @@ async def abort_after_kill(bench: DutyFixture) -> None:
     await bench.expect_free_key(key, transaction)
 
 
+@DUTIES.add(
+    "kill-after-commit",
+    "an acknowledged commit survives a kill, and is not applied twice",
+    needs_child=True,
+)
 async def committed_stays(bench: DutyFixture) -> None:
     """An acknowledged commit survives a kill, and repeating it has no effect."""
     transaction, key = bench.transaction(), bench.key()
@@ -194,17 +222,11 @@ async def committed_stays(bench: DutyFixture) -> None:
     await bench.expect_value(key, "two", message, transaction, after)
 
 
-async def kept_by_close(bench: DutyFixture) -> None:
-    """Prepared transactions survive closing the store."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
-    await bench.close()
-    await bench.open()
-    await bench.end("commit", transaction)
-    message = "the transaction was prepared, then committed after the store was reopened"
-    await bench.expect_value(key, "one", message, transaction)
-
-
+@DUTIES.add(
+    "kill-anywhere",
+    "after a kill at any moment, every transaction is applied completely or not at all",
+    needs_child=True,
+)
 async def kills_anywhere(bench: DutyFixture) -> None:
     """After kills at random moments, every transaction is applied completely or not at all."""
     for _ in range(ROUNDS):
@@ -228,6 +250,12 @@ async def kills_anywhere(bench: DutyFixture) -> None:
             await bench.expect_not_listed(transaction, why)
 
 
+@DUTIES.add(
+    "kill-after-step",
+    "an acknowledged operation survives a kill, and is not applied twice",
+    STEPS,
+    needs_child=True,
+)
 async def step_stays(bench: DutyFixture) -> None:
     """An acknowledged step survives a kill, is applied once, and can be compensated afterwards."""
     key = bench.key()
@@ -252,51 +280,3 @@ async def step_stays(bench: DutyFixture) -> None:
     expect(again.result == answer["result"], message, *about)
     await compensated(bench, request, again.result)
     await bench.expect_value(key, None, "the operation was compensated after the kill", *about)
-
-
-_STEPS = ("execute_operation", "compensate_operation")
-
-DUTIES = (
-    Duty(
-        "close-keeps",
-        "prepared transactions stay prepared when the store is closed",
-        kept_by_close,
-        is_durable=True,
-    ),
-    Duty(
-        "kill-then-commit",
-        "a COMMIT vote survives a kill: the next process can commit the transaction",
-        commit_after_kill,
-        is_durable=True,
-        needs_child=True,
-    ),
-    Duty(
-        "kill-then-abort",
-        "the next process can abort a transaction that a killed process prepared",
-        abort_after_kill,
-        is_durable=True,
-        needs_child=True,
-    ),
-    Duty(
-        "kill-after-commit",
-        "an acknowledged commit survives a kill, and is not applied twice",
-        committed_stays,
-        is_durable=True,
-        needs_child=True,
-    ),
-    Duty(
-        "kill-anywhere",
-        "after a kill at any moment, every transaction is applied completely or not at all",
-        kills_anywhere,
-        is_durable=True,
-        needs_child=True,
-    ),
-    Duty(
-        "kill-after-step",
-        "an acknowledged operation survives a kill, and is not applied twice",
-        step_stays,
-        _STEPS,
-        is_durable=True,
-        needs_child=True,
-    ),
-)

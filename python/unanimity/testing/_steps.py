@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 
 from .._stores import OperationRequest
-from ._duties import Duty, DutyFixture, expect
+from ._duties import STEPS, Duties, DutyFixture, expect
 from ._recorded_store import StepResult
 
 CONCURRENCY = 8
+DUTIES = Duties("execute_operation")
 
 
 async def executed(bench: DutyFixture, request: OperationRequest) -> StepResult:
@@ -35,6 +36,7 @@ async def compensated(
     return done
 
 
+@DUTIES.add("step", "executed changes can be read")
 async def step_shows(bench: DutyFixture) -> None:
     """Execute and read."""
     key = bench.key()
@@ -43,6 +45,7 @@ async def step_shows(bench: DutyFixture) -> None:
     await bench.expect_value(key, "one", "the operation was executed", request.transaction_id)
 
 
+@DUTIES.add("step-again", "a repeated operation is applied once and returns the first result")
 async def step_again(bench: DutyFixture) -> None:
     """A repeat has no effect, even after another change, and returns the first result."""
     key = bench.key()
@@ -58,6 +61,20 @@ async def step_again(bench: DutyFixture) -> None:
     expect(again.result == done.result, message, *about)
 
 
+@DUTIES.add("step-bad", "an invalid operation fails permanently")
+async def bad_step(bench: DutyFixture) -> None:
+    """An invalid operation fails permanently."""
+    request = bench.step(bench.key(), "one")
+    operation = {**request.operation, **bench.bad(bench.key())}
+    done = await bench.store.execute(OperationRequest(**{**vars(request), "operation": operation}))
+    message = (
+        f"an invalid operation returned {done.status}{' (retryable)' if done.retryable else ''}; "
+        "return FAILED with retryable=False"
+    )
+    expect(done.status == "FAILED" and not done.retryable, message, request.transaction_id)
+
+
+@DUTIES.add("undo", "a compensation undoes its operation", STEPS)
 async def step_undone(bench: DutyFixture) -> None:
     """Execute, compensate, read."""
     key = bench.key()
@@ -67,6 +84,7 @@ async def step_undone(bench: DutyFixture) -> None:
     await bench.expect_value(key, None, "the operation was compensated", request.transaction_id)
 
 
+@DUTIES.add("undo-again", "a repeated compensation is applied once", STEPS)
 async def undone_again(bench: DutyFixture) -> None:
     """A repeated compensation has no effect, even after another change to the key."""
     key = bench.key()
@@ -79,6 +97,12 @@ async def undone_again(bench: DutyFixture) -> None:
     await bench.expect_value(key, "two", "a repeated compensation was applied twice", *about)
 
 
+@DUTIES.add(
+    "undo-first",
+    "a compensation that arrives before its operation does nothing, and the operation is "
+    "then rejected",
+    STEPS,
+)
 async def undone_first(bench: DutyFixture) -> None:
     """An operation that arrives after its own compensation is rejected permanently."""
     key = bench.key()
@@ -100,18 +124,7 @@ async def undone_first(bench: DutyFixture) -> None:
     )
 
 
-async def bad_step(bench: DutyFixture) -> None:
-    """An invalid operation fails permanently."""
-    request = bench.step(bench.key(), "one")
-    operation = {**request.operation, **bench.bad(bench.key())}
-    done = await bench.store.execute(OperationRequest(**{**vars(request), "operation": operation}))
-    message = (
-        f"an invalid operation returned {done.status}{' (retryable)' if done.retryable else ''}; "
-        "return FAILED with retryable=False"
-    )
-    expect(done.status == "FAILED" and not done.retryable, message, request.transaction_id)
-
-
+@DUTIES.add("steps-at-once", "concurrent operations do not affect each other", STEPS)
 async def concurrent_steps(bench: DutyFixture) -> None:
     """Run concurrent operations on different keys, each sent twice, and compensate half."""
     requests = [bench.step(bench.key(), f"v{number}") for number in range(CONCURRENCY)]
@@ -134,32 +147,3 @@ async def concurrent_steps(bench: DutyFixture) -> None:
         key = request.operation_id.partition(":")[2]
         value = None if number % 2 else f"v{number}"
         await bench.expect_value(key, value, "steps ran concurrently", request.transaction_id)
-
-
-_EXECUTE = ("execute_operation",)
-_BOTH = ("execute_operation", "compensate_operation")
-
-FIRST = Duty("step", "executed changes can be read", step_shows, _EXECUTE)
-
-DUTIES = (
-    FIRST,
-    Duty(
-        "step-again",
-        "a repeated operation is applied once and returns the first result",
-        step_again,
-        _EXECUTE,
-    ),
-    Duty("step-bad", "an invalid operation fails permanently", bad_step, _EXECUTE),
-    Duty("undo", "a compensation undoes its operation", step_undone, _BOTH),
-    Duty("undo-again", "a repeated compensation is applied once", undone_again, _BOTH),
-    Duty(
-        "undo-first",
-        "a compensation that arrives before its operation does nothing, and the operation is "
-        "then rejected",
-        undone_first,
-        _BOTH,
-    ),
-    Duty(
-        "steps-at-once", "concurrent operations do not affect each other", concurrent_steps, _BOTH
-    ),
-)

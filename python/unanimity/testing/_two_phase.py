@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ._duties import Broken, Duty, DutyFixture, Unsupported, expect
+from ._duties import TWO_PHASE, Broken, Duties, DutyFixture, Unsupported, expect
 
 CONCURRENCY = 12
 REPEAT_TIMEOUT_SECONDS = 2.0
@@ -17,8 +17,10 @@ _READERS = 3
 # Characters that are special in paths, SQL, URLs and format strings, plus non-ASCII ones.
 _SPECIAL_CHARACTERS = " /../a\\b'\"%s;--?#:&=\u00e9\u4e2d\U0001f600"
 _ID_CHARACTERS_MAX = 128
+DUTIES = Duties(*TWO_PHASE)
 
 
+@DUTIES.add("commit", "committed changes can be read")
 async def commit_shows(bench: DutyFixture) -> None:
     """Prepare, commit, read."""
     key = bench.key()
@@ -26,6 +28,17 @@ async def commit_shows(bench: DutyFixture) -> None:
     await bench.expect_value(key, "one", "the transaction was committed", transaction)
 
 
+@DUTIES.add("hidden", "prepared changes cannot be read before the commit")
+async def prepared_is_hidden(bench: DutyFixture) -> None:
+    """Prepared changes are not visible."""
+    transaction, key = bench.transaction(), bench.key()
+    await bench.prepare(transaction, key, "one")
+    await bench.expect_value(
+        key, None, "the transaction is prepared but not committed", transaction
+    )
+
+
+@DUTIES.add("whole", "the operations of a transaction are all committed or all aborted")
 async def all_or_nothing(bench: DutyFixture) -> None:
     """Several operations in one transaction are committed or aborted together."""
     for end, values in (("commit", ("one", "two")), ("abort", (None, None))):
@@ -39,29 +52,7 @@ async def all_or_nothing(bench: DutyFixture) -> None:
             await bench.expect_value(key, value, f"after {end}", transaction, *keys)
 
 
-async def any_id(bench: DutyFixture) -> None:
-    """An id can contain up to 128 arbitrary characters."""
-    for end in ("commit", "abort"):
-        # Subtract one, because the counter in the next id may have an extra digit.
-        length = _ID_CHARACTERS_MAX - 1 - len(bench.transaction())
-        transaction, key = bench.transaction(_SPECIAL_CHARACTERS.ljust(length, "x")), bench.key()
-        await bench.prepare(transaction, key, "one")
-        await bench.end(end, transaction)
-        await bench.end(end, transaction)
-        value = "one" if end == "commit" else None
-        await bench.expect_value(key, value, f"after {end}", transaction)
-        await bench.expect_not_listed(transaction, "the transaction has finished")
-
-
-async def prepared_is_hidden(bench: DutyFixture) -> None:
-    """Prepared changes are not visible."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
-    await bench.expect_value(
-        key, None, "the transaction is prepared but not committed", transaction
-    )
-
-
+@DUTIES.add("abort", "an abort leaves no changes and no locks")
 async def abort_leaves_nothing(bench: DutyFixture) -> None:
     """An abort leaves no changes and no locks."""
     transaction, key = bench.transaction(), bench.key()
@@ -71,144 +62,11 @@ async def abort_leaves_nothing(bench: DutyFixture) -> None:
     await bench.expect_free_key(key, transaction)
 
 
-async def commit_again(bench: DutyFixture) -> None:
-    """A repeated commit does not overwrite a later change."""
-    key = bench.key()
-    first = await bench.commit(key, "one")
-    await bench.end("commit", first)
-    second = await bench.commit(key, "two")
-    await bench.end("commit", first)
-    await bench.expect_value(key, "two", "a repeated commit was applied twice", first, second)
-
-
-async def abort_again(bench: DutyFixture) -> None:
-    """Abort twice."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
-    await bench.end("abort", transaction)
-    await bench.end("abort", transaction)
-    await bench.expect_value(key, None, "the transaction was aborted", transaction)
-
-
-async def abort_of_unknown(bench: DutyFixture) -> None:
-    """An abort of an unknown transaction succeeds."""
-    await bench.end("abort", bench.transaction())
-
-
-async def commit_before_prepare(bench: DutyFixture) -> None:
-    """A commit of an unknown transaction returns SUCCESS or FAILED."""
-    transaction = bench.transaction()
-    status = await bench.store.commit(transaction)
-    message = "a commit of an unknown transaction must return SUCCESS or FAILED"
-    expect(status in ("SUCCESS", "FAILED"), message, transaction)
-    await bench.expect_not_listed(transaction, "the transaction was never prepared")
-
-
-async def prepare_twice(bench: DutyFixture) -> None:
-    """A repeated prepare votes COMMIT or raises, and a single commit finishes the transaction.
-
-    An ABORT vote would mean that nothing is prepared.
-    """
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
-    # A store may wait for the lock that the first call holds, so use a short timeout.
-    seconds = min(bench.seconds, REPEAT_TIMEOUT_SECONDS)
-    vote = await bench.store.prepare(transaction, bench.put(key, "one"), seconds=seconds)
-    message = f"a repeated prepare must vote COMMIT or raise, got {vote}"
-    expect(vote in ("COMMIT", "UNKNOWN"), message, transaction)
-    await bench.end("commit", transaction)
-    await bench.expect_value(
-        key, "one", "the transaction was prepared twice and committed", transaction
-    )
-    await bench.expect_not_listed(transaction, "the transaction has finished")
-
-
-async def commit_after_abort(bench: DutyFixture) -> None:
-    """A commit after an abort has no effect, whatever it returns."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.prepare(transaction, key, "one")
-    await bench.end("abort", transaction)
-    await bench.store.commit(transaction)
-    await bench.expect_value(
-        key, None, "the transaction was aborted before the commit arrived", transaction
-    )
-
-
-async def abort_after_commit(bench: DutyFixture) -> None:
-    """An abort after a commit has no effect, whatever it returns."""
-    key = bench.key()
-    transaction = await bench.commit(key, "one")
-    await bench.store.abort(transaction)
-    await bench.expect_value(
-        key, "one", "the transaction was committed before the abort arrived", transaction
-    )
-
-
-async def prepare_after_abort(bench: DutyFixture) -> None:
-    """A prepare after an abort either votes ABORT or can be aborted again."""
-    transaction, key = bench.transaction(), bench.key()
-    await bench.end("abort", transaction)
-    vote = await bench.store.prepare(transaction, bench.put(key, "one"))
-    await bench.expect_value(
-        key, None, "the transaction was aborted before it was prepared", transaction
-    )
-    bench.note = f"the store votes {vote}"
-    if vote == "COMMIT":
-        bench.note = "the store votes COMMIT, and a second abort undoes the prepare"
-        await bench.end("abort", transaction)
-        await bench.expect_value(key, None, "the transaction was aborted", transaction)
-    await bench.expect_not_listed(
-        transaction, "the transaction was aborted either before its prepare or after its vote"
-    )
-
-
-async def abort_while_preparing(bench: DutyFixture) -> None:
-    """An abort during prepare leaves nothing, if another abort follows a COMMIT vote."""
-    transaction, key = bench.transaction(), bench.key()
-    prepare = bench.store.prepare(transaction, bench.put(key, "one"))
-    vote, status = await asyncio.gather(prepare, bench.store.abort(transaction))
-    expect(status == "SUCCESS", f"expected abort to return SUCCESS, got {status}", transaction)
-    if vote == "COMMIT":
-        await bench.end("abort", transaction)
-    await bench.expect_value(
-        key, None, "the transaction was aborted during its prepare", transaction
-    )
-    await bench.expect_not_listed(transaction, "the transaction was aborted")
-    await bench.expect_free_key(key, transaction)
-
-
-async def bad_operations(bench: DutyFixture) -> None:
-    """One invalid operation causes an ABORT vote, and nothing is prepared."""
-    transaction, key = bench.transaction(), bench.key()
-    operations = [bench.put(key, "one"), bench.bad(bench.key())]
-    vote = await bench.store.prepare(transaction, *operations)
-    message = f"expected an ABORT vote for an invalid operation, got {vote}"
-    expect(vote == "ABORT", message, transaction)
-    await bench.expect_value(key, None, "the store voted ABORT", transaction)
-    await bench.expect_not_listed(
-        transaction, "the store voted ABORT, so it must not keep the transaction"
-    )
-    after = await bench.commit(key, "two")
-    await bench.expect_value(
-        key, "two", "the key must be writable after an ABORT vote", transaction, after
-    )
-
-
-async def stale_fencing_token(bench: DutyFixture) -> None:
-    """A store that checks fencing tokens rejects a stale one."""
-    resource, key = f"{bench.store.name}/{bench.key()}", bench.key()
-    transactions = [bench.transaction(), bench.transaction()]
-    votes = []
-    for transaction, token in zip(transactions, (7, 6), strict=True):
-        put = bench.put(key, "one")
-        votes.append(await bench.store.prepare(transaction, put, tokens={resource: token}))
-        await bench.end("abort", transaction)
-    message = f"expected a COMMIT vote for one valid operation under a lock, got {votes[0]}"
-    expect(votes[0] == "COMMIT", message, *transactions)
-    if votes[1] == "COMMIT":
-        raise Unsupported("the store does not check fencing tokens")
-
-
+@DUTIES.add(
+    "list",
+    "all prepared, undecided transactions are listed, and no others",
+    (*TWO_PHASE, "list_prepared_transactions"),
+)
 async def lists_prepared(bench: DutyFixture) -> None:
     """A transaction is listed while it is prepared, and neither before nor after."""
     first, second = bench.transaction(), bench.transaction()
@@ -231,6 +89,175 @@ async def lists_prepared(bench: DutyFixture) -> None:
     await bench.expect_not_listed(second, "the transaction was aborted")
 
 
+@DUTIES.add("commit-again", "a repeated commit is acknowledged and has no further effect")
+async def commit_again(bench: DutyFixture) -> None:
+    """A repeated commit does not overwrite a later change."""
+    key = bench.key()
+    first = await bench.commit(key, "one")
+    await bench.end("commit", first)
+    second = await bench.commit(key, "two")
+    await bench.end("commit", first)
+    await bench.expect_value(key, "two", "a repeated commit was applied twice", first, second)
+
+
+@DUTIES.add("abort-again", "a repeated abort is acknowledged and has no further effect")
+async def abort_again(bench: DutyFixture) -> None:
+    """Abort twice."""
+    transaction, key = bench.transaction(), bench.key()
+    await bench.prepare(transaction, key, "one")
+    await bench.end("abort", transaction)
+    await bench.end("abort", transaction)
+    await bench.expect_value(key, None, "the transaction was aborted", transaction)
+
+
+@DUTIES.add("abort-unknown", "an abort of an unknown transaction is acknowledged")
+async def abort_of_unknown(bench: DutyFixture) -> None:
+    """An abort of an unknown transaction succeeds."""
+    await bench.end("abort", bench.transaction())
+
+
+@DUTIES.add(
+    "commit-unknown", "a commit of an unknown transaction returns without raising an exception"
+)
+async def commit_before_prepare(bench: DutyFixture) -> None:
+    """A commit of an unknown transaction returns SUCCESS or FAILED."""
+    transaction = bench.transaction()
+    status = await bench.store.commit(transaction)
+    message = "a commit of an unknown transaction must return SUCCESS or FAILED"
+    expect(status in ("SUCCESS", "FAILED"), message, transaction)
+    await bench.expect_not_listed(transaction, "the transaction was never prepared")
+
+
+@DUTIES.add(
+    "prepare-twice", "a repeated prepare changes nothing, and the transaction is applied once"
+)
+async def prepare_twice(bench: DutyFixture) -> None:
+    """A repeated prepare votes COMMIT or raises, and a single commit finishes the transaction.
+
+    An ABORT vote would mean that nothing is prepared.
+    """
+    transaction, key = bench.transaction(), bench.key()
+    await bench.prepare(transaction, key, "one")
+    # A store may wait for the lock that the first call holds, so use a short timeout.
+    seconds = min(bench.seconds, REPEAT_TIMEOUT_SECONDS)
+    vote = await bench.store.prepare(transaction, bench.put(key, "one"), seconds=seconds)
+    message = f"a repeated prepare must vote COMMIT or raise, got {vote}"
+    expect(vote in ("COMMIT", "UNKNOWN"), message, transaction)
+    await bench.end("commit", transaction)
+    await bench.expect_value(
+        key, "one", "the transaction was prepared twice and committed", transaction
+    )
+    await bench.expect_not_listed(transaction, "the transaction has finished")
+
+
+@DUTIES.add("commit-after-abort", "aborted changes never appear")
+async def commit_after_abort(bench: DutyFixture) -> None:
+    """A commit after an abort has no effect, whatever it returns."""
+    transaction, key = bench.transaction(), bench.key()
+    await bench.prepare(transaction, key, "one")
+    await bench.end("abort", transaction)
+    await bench.store.commit(transaction)
+    await bench.expect_value(
+        key, None, "the transaction was aborted before the commit arrived", transaction
+    )
+
+
+@DUTIES.add("abort-after-commit", "committed changes are never undone by a later abort")
+async def abort_after_commit(bench: DutyFixture) -> None:
+    """An abort after a commit has no effect, whatever it returns."""
+    key = bench.key()
+    transaction = await bench.commit(key, "one")
+    await bench.store.abort(transaction)
+    await bench.expect_value(
+        key, "one", "the transaction was committed before the abort arrived", transaction
+    )
+
+
+@DUTIES.add("prepare-after-abort", "a prepare that arrives after its abort changes nothing")
+async def prepare_after_abort(bench: DutyFixture) -> None:
+    """A prepare after an abort either votes ABORT or can be aborted again."""
+    transaction, key = bench.transaction(), bench.key()
+    await bench.end("abort", transaction)
+    vote = await bench.store.prepare(transaction, bench.put(key, "one"))
+    await bench.expect_value(
+        key, None, "the transaction was aborted before it was prepared", transaction
+    )
+    bench.note = f"the store votes {vote}"
+    if vote == "COMMIT":
+        bench.note = "the store votes COMMIT, and a second abort undoes the prepare"
+        await bench.end("abort", transaction)
+        await bench.expect_value(key, None, "the transaction was aborted", transaction)
+    await bench.expect_not_listed(
+        transaction, "the transaction was aborted either before its prepare or after its vote"
+    )
+
+
+@DUTIES.add("abort-while-preparing", "an abort that arrives before its prepare wins")
+async def abort_while_preparing(bench: DutyFixture) -> None:
+    """An abort during prepare leaves nothing, if another abort follows a COMMIT vote."""
+    transaction, key = bench.transaction(), bench.key()
+    prepare = bench.store.prepare(transaction, bench.put(key, "one"))
+    vote, status = await asyncio.gather(prepare, bench.store.abort(transaction))
+    expect(status == "SUCCESS", f"expected abort to return SUCCESS, got {status}", transaction)
+    if vote == "COMMIT":
+        await bench.end("abort", transaction)
+    await bench.expect_value(
+        key, None, "the transaction was aborted during its prepare", transaction
+    )
+    await bench.expect_not_listed(transaction, "the transaction was aborted")
+    await bench.expect_free_key(key, transaction)
+
+
+@DUTIES.add("bad-operation", "an invalid operation causes an ABORT vote, and nothing is kept")
+async def bad_operations(bench: DutyFixture) -> None:
+    """One invalid operation causes an ABORT vote, and nothing is prepared."""
+    transaction, key = bench.transaction(), bench.key()
+    operations = [bench.put(key, "one"), bench.bad(bench.key())]
+    vote = await bench.store.prepare(transaction, *operations)
+    message = f"expected an ABORT vote for an invalid operation, got {vote}"
+    expect(vote == "ABORT", message, transaction)
+    await bench.expect_value(key, None, "the store voted ABORT", transaction)
+    await bench.expect_not_listed(
+        transaction, "the store voted ABORT, so it must not keep the transaction"
+    )
+    after = await bench.commit(key, "two")
+    await bench.expect_value(
+        key, "two", "the key must be writable after an ABORT vote", transaction, after
+    )
+
+
+@DUTIES.add("fences", "a write with the fencing token of a lost lock is rejected")
+async def stale_fencing_token(bench: DutyFixture) -> None:
+    """A store that checks fencing tokens rejects a stale one."""
+    resource, key = f"{bench.store.name}/{bench.key()}", bench.key()
+    transactions = [bench.transaction(), bench.transaction()]
+    votes = []
+    for transaction, token in zip(transactions, (7, 6), strict=True):
+        put = bench.put(key, "one")
+        votes.append(await bench.store.prepare(transaction, put, tokens={resource: token}))
+        await bench.end("abort", transaction)
+    message = f"expected a COMMIT vote for one valid operation under a lock, got {votes[0]}"
+    expect(votes[0] == "COMMIT", message, *transactions)
+    if votes[1] == "COMMIT":
+        raise Unsupported("the store does not check fencing tokens")
+
+
+@DUTIES.add("any-id", "a transaction id can be any string of up to 128 characters")
+async def any_id(bench: DutyFixture) -> None:
+    """An id can contain up to 128 arbitrary characters."""
+    for end in ("commit", "abort"):
+        # Subtract one, because the counter in the next id may have an extra digit.
+        length = _ID_CHARACTERS_MAX - 1 - len(bench.transaction())
+        transaction, key = bench.transaction(_SPECIAL_CHARACTERS.ljust(length, "x")), bench.key()
+        await bench.prepare(transaction, key, "one")
+        await bench.end(end, transaction)
+        await bench.end(end, transaction)
+        value = "one" if end == "commit" else None
+        await bench.expect_value(key, value, f"after {end}", transaction)
+        await bench.expect_not_listed(transaction, "the transaction has finished")
+
+
+@DUTIES.add("many-at-once", "concurrent transactions do not affect each other")
 async def concurrent_transactions(bench: DutyFixture) -> None:
     """Concurrent transactions on different keys do not affect each other."""
     work = [(bench.transaction(), bench.key()) for _ in range(CONCURRENCY)]
@@ -256,6 +283,10 @@ async def concurrent_transactions(bench: DutyFixture) -> None:
     expect(any(ends), "none of the concurrent transactions on separate keys was committed")
 
 
+@DUTIES.add(
+    "same-key-at-once",
+    "concurrent transactions on one key are each applied or rejected, and none is lost",
+)
 async def concurrent_same_key(bench: DutyFixture) -> None:
     """After concurrent transactions on one key, the value comes from a committed one."""
     key = bench.key()
@@ -274,6 +305,7 @@ async def concurrent_same_key(bench: DutyFixture) -> None:
     expect(found in commit, message, key, *work)
 
 
+@DUTIES.add("commit-at-once", "concurrent calls for the same commit are applied once")
 async def concurrent_commits(bench: DutyFixture) -> None:
     """Concurrent calls for the same commit are applied once, and at least one is acknowledged.
 
@@ -295,6 +327,7 @@ async def concurrent_commits(bench: DutyFixture) -> None:
     )
 
 
+@DUTIES.add("seen", "a change is visible once its commit returns, and not before the commit starts")
 async def visible_once_commit_returns(bench: DutyFixture) -> None:
     """Concurrent readers never see a change before its commit, and always once the commit returns.
 
@@ -338,93 +371,3 @@ async def visible_once_commit_returns(bench: DutyFixture) -> None:
         for work in working:
             work.cancel()
         await asyncio.gather(*working, return_exceptions=True)
-
-
-_LIST = ("list_prepared_transactions",)
-
-FIRST = Duty(
-    "commit",
-    "committed changes can be read",
-    commit_shows,
-)
-
-DUTIES = (
-    FIRST,
-    Duty("hidden", "prepared changes cannot be read before the commit", prepared_is_hidden),
-    Duty(
-        "whole",
-        "the operations of a transaction are all committed or all aborted",
-        all_or_nothing,
-    ),
-    Duty("abort", "an abort leaves no changes and no locks", abort_leaves_nothing),
-    Duty(
-        "list",
-        "all prepared, undecided transactions are listed, and no others",
-        lists_prepared,
-        _LIST,
-    ),
-    Duty(
-        "commit-again", "a repeated commit is acknowledged and has no further effect", commit_again
-    ),
-    Duty("abort-again", "a repeated abort is acknowledged and has no further effect", abort_again),
-    Duty("abort-unknown", "an abort of an unknown transaction is acknowledged", abort_of_unknown),
-    Duty(
-        "commit-unknown",
-        "a commit of an unknown transaction returns without raising an exception",
-        commit_before_prepare,
-    ),
-    Duty(
-        "prepare-twice",
-        "a repeated prepare changes nothing, and the transaction is applied once",
-        prepare_twice,
-    ),
-    Duty("commit-after-abort", "aborted changes never appear", commit_after_abort),
-    Duty(
-        "abort-after-commit",
-        "committed changes are never undone by a later abort",
-        abort_after_commit,
-    ),
-    Duty(
-        "prepare-after-abort",
-        "a prepare that arrives after its abort changes nothing",
-        prepare_after_abort,
-    ),
-    Duty(
-        "abort-while-preparing",
-        "an abort that arrives before its prepare wins",
-        abort_while_preparing,
-    ),
-    Duty(
-        "bad-operation",
-        "an invalid operation causes an ABORT vote, and nothing is kept",
-        bad_operations,
-    ),
-    Duty(
-        "fences",
-        "a write with the fencing token of a lost lock is rejected",
-        stale_fencing_token,
-    ),
-    Duty(
-        "any-id",
-        "a transaction id can be any string of up to 128 characters",
-        any_id,
-    ),
-    Duty(
-        "many-at-once", "concurrent transactions do not affect each other", concurrent_transactions
-    ),
-    Duty(
-        "same-key-at-once",
-        "concurrent transactions on one key are each applied or rejected, and none is lost",
-        concurrent_same_key,
-    ),
-    Duty(
-        "commit-at-once",
-        "concurrent calls for the same commit are applied once",
-        concurrent_commits,
-    ),
-    Duty(
-        "seen",
-        "a change is visible once its commit returns, and not before the commit starts",
-        visible_once_commit_returns,
-    ),
-)
