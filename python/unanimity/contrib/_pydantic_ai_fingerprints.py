@@ -1,6 +1,7 @@
 """Identifies the operations of an agent by their contents, so that a rerun can recognize them.
 
-Invariant: a fingerprint leaves out whatever differs between two executions of an unchanged agent.
+Invariants: a fingerprint leaves out whatever differs between two executions of an unchanged agent;
+contents that cannot be compared match no others.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pydantic_ai.durable_exec import ModelRequestParams
 from pydantic_ai.models import Model
 from pydantic_core import to_jsonable_python
 
+from .._base.ids import mint
 from .._workflows.closure_fingerprints import digest_of, scalars_in
 from ._pydantic_ai_deps import fields_of
 
@@ -73,9 +75,10 @@ def _of_part(part: object) -> str:
 def _contents(value: object) -> object:
     try:
         return _described(value)
-    except (RuntimeError, ValueError):
-        # It contains itself, or has no JSON form. That must not stop the agent.
-        return type(value).__name__
+    except Exception:
+        # It contains itself, or its state cannot be read. That must not stop the agent, but the
+        # value may differ from that of any other call, so it matches none.
+        return "unknown", mint()
 
 
 def _described(value: Any) -> object:
@@ -105,9 +108,15 @@ def _described(value: Any) -> object:
         items = [(_described(key), _described(it)) for key, it in value.items()]
         return "map", sorted(items, key=lambda it: ascii(it[0]))
     if isinstance(value, Iterator):
-        # Reading it would leave nothing for the tool.
-        return None
-    return to_jsonable_python(value, fallback=lambda it: type(it).__name__)
+        raise ValueError("reading an iterator would leave nothing for the tool")
+    return to_jsonable_python(value, fallback=_state_of)
+
+
+def _state_of(value: Any) -> str:
+    """Identify an object without a JSON form by what `pickle` would store of it."""
+    if isinstance(value, type):
+        return value.__qualname__
+    return digest_of([type(value).__qualname__, _described(value.__reduce_ex__(4)[1:])])
 
 
 @lru_cache(maxsize=1_000)

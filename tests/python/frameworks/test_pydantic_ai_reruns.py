@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
+from collections import deque
 from collections.abc import AsyncIterator
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 
 if sys.version_info < (3, 11):
     pytest.skip("platform: pydantic-ai needs Python 3.11", allow_module_level=True)
 pytest.importorskip("pydantic_ai")
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field
 from pydantic_ai import (
     Agent,
     BinaryContent,
@@ -215,3 +217,52 @@ async def test_no_request_is_repeated_after_a_fix_has_dropped_an_item() -> None:
         return [(await agent.run(it)).output for it in users]
 
     assert (await rerun_of(work, calls), calls) == (["about bob", "about cy"], [])
+
+
+class Money:
+    """It has no JSON form."""
+
+    def __init__(self, cents: int, extra: object = None) -> None:
+        self.cents, self.extra = cents, extra
+
+
+def containing_itself(cents: int) -> Money:
+    money = Money(cents)
+    money.extra = [money]
+    return money
+
+
+@pytest.mark.parametrize(
+    ("convert", "is_comparable"),
+    [
+        (Money, True),
+        (lambda cents: deque([Money(cents)]), True),
+        (lambda cents: Money(cents, threading.Lock()), False),
+        (containing_itself, False),
+        (lambda cents: iter([cents]), False),
+    ],
+)
+@pytest.mark.parametrize("new_cents", [5, 7])
+async def test_arguments_without_a_json_form_match_only_if_they_are_known_to_be_equal(
+    convert: Any, is_comparable: bool, new_cents: int
+) -> None:
+    calls: list[Any] = []
+
+    async def pay(amount: Any) -> None:
+        calls.append("pay")
+
+    pay.__annotations__["amount"] = Annotated[int, AfterValidator(convert)]
+
+    async def respond(messages: Any, info: Any) -> ModelResponse:
+        if isinstance(last := messages[-1].parts[-1], UserPromptPart):
+            return ModelResponse([ToolCallPart("pay", {"amount": int(last.content)})])
+        return ModelResponse([TextPart("done")])
+
+    model = FunctionModel(respond)
+    agent = Agent(model, name="agent", tools=[pay], capabilities=[UnanimityDurability()])
+
+    async def work(is_fixed: bool) -> str:
+        return (await agent.run(str(new_cents if is_fixed else 5))).output
+
+    assert await rerun_of(work, calls) == "done"
+    assert calls == ([] if is_comparable and new_cents == 5 else ["pay"])
