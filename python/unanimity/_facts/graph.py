@@ -27,7 +27,7 @@ GraphStore = FalkorStore | LadybugStore
 
 _Statement = tuple[str, dict[str, Any]]
 _INTEGER_MAX = 2**31 - 1
-# Counting scans both stores, and until the graph is filled, the table gives the same results.
+# Counting scans both stores, and in doubt, the table gives the same results.
 _RECOUNT_SECONDS = 60
 _FACT = "(f:MemoryFact {id: $id})"
 
@@ -64,13 +64,13 @@ class FactGraph:
         return _operations(id, self._dialect.delete(id))
 
     async def is_filled_from(self, table: LinkTable) -> bool:
-        """Whether the graph has the table's links. A store that was added later lacks some."""
-        if not self._is_filled and monotonic() >= self._count_at:
+        """Whether the graph has the table's links. It lacks some if it is new or lost data."""
+        if monotonic() >= self._count_at:
+            self._is_filled, self._count_at = False, monotonic() + _RECOUNT_SECONDS
             before = await table.count_entities()
             [[edges]] = await self.store.fetch("MATCH ()-[n:MEMORY_NAMES]->() RETURN count(n)")
             # Facts may be added or deleted in the meantime.
             self._is_filled = edges >= before and edges >= await table.count_entities()
-            self._count_at = monotonic() + _RECOUNT_SECONDS
         return self._is_filled
 
     async def facts_naming(
