@@ -28,7 +28,6 @@ use super::drive::EngineState;
 use super::elsewhere::NO_TOKEN;
 use super::error::EngineError;
 use super::reports::Collector;
-use super::runs::RunRequest;
 
 /// The time between two passes, in recovery intervals.
 const INTERVALS: u32 = 3;
@@ -96,7 +95,8 @@ impl Core {
             return Ok(());
         }
         let roster = answer_of(|reply| self.read_roster(reply)).await?;
-        self.post(Message::Runs(RunRequest::RelieveStewards(Arc::clone(&roster))));
+        let current = Arc::clone(&roster);
+        self.post_work(move |state, core| state.relieve_stewards(core, &current));
         stores.retain(|store| self.is_unserved(store, &roster));
         if stores.is_empty() || self.is_closing.load(Ordering::SeqCst) {
             return Ok(());
@@ -141,7 +141,8 @@ impl Core {
             found.iter().find(|it| it.request.id == *id).map_or(*passes < STRAY_PASSES, is_own)
         });
         for stored in found.into_iter().filter(is_own) {
-            self.post(Message::Runs(RunRequest::Disown(stored.request.id.clone(), stored.epoch)));
+            let (id, epoch) = (stored.request.id.clone(), stored.epoch);
+            self.post_work(move |state, core| state.disown(core, id, epoch));
         }
         Ok(())
     }
@@ -177,7 +178,7 @@ impl Core {
                          takes over",
                         stored.owner
                     );
-                    self.post(Message::Runs(RunRequest::Disown(id, stored.epoch)));
+                    self.post_work(move |state, core| state.disown(core, id, stored.epoch));
                 }
                 None => {}
             }

@@ -11,6 +11,7 @@ use crate::base::tasks::SpawnBoxed;
 use crate::model::time::Timestamp;
 
 use super::core::{Core, Message};
+use super::drive::EngineState;
 use super::forget::remove_old_coordinations;
 use super::reports::Collector;
 
@@ -62,7 +63,7 @@ async fn run_maintenance(core: Weak<Core>) {
             return;
         };
         core.check_wall_clock();
-        core.post(Message::MaintenanceTick);
+        core.post_work(EngineState::maintain);
         let may_adopt = core.clock.now().0 >= core.adopts_from.load(Ordering::Relaxed)
             && !core.is_closing.load(Ordering::SeqCst);
         if may_adopt && recovered_at.elapsed() >= core.ports.options.recovery_interval {

@@ -21,21 +21,18 @@ use tokio::sync::Notify;
 use crate::base::reply::{Lost, Reply};
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
-use crate::journal::{Answer, AnswerSink, Append, JournalError, StoredCoordination};
+use crate::journal::{Answer, AnswerSink, Append, JournalError};
 use crate::model::ids::CoordinationId;
-use crate::model::lock::{Grant, LockError, LockId, RequesterId};
+use crate::model::lock::{Grant, LockError, RequesterId};
 use crate::model::operation::Operation;
-use crate::model::outcome::{CoordinationResult, Decision};
 use crate::model::request::CoordinationRequest;
 use crate::model::run::Message as RunMessage;
 use crate::model::time::Timestamp;
-use crate::observe::metrics::Sample;
 use crate::participants::Attachment;
 use crate::participants::last_resource::Enlisted;
+use crate::protocol::Input;
 use crate::protocol::lock_plan::PlannedLock;
-use crate::protocol::whole_reads::Conflict;
 use crate::protocol::workflow::RunInput;
-use crate::protocol::{Input, RouteEnd};
 
 use super::attendance::Attendance;
 use super::choreography::Subscriptions;
@@ -47,15 +44,13 @@ use super::followers::Follower;
 use super::journal_health::JournalHealth;
 use super::late_stores::LateStores;
 use super::messages::SendReply;
-use super::open_work::OpenWork;
-use super::outages::Outage;
 use super::pauses::Pauses;
-use super::projections::{ProjectionEvent, Signals};
+use super::projections::Signals;
 use super::rosters::Rosters;
-use super::runs::{RunRequest, RunShared};
+use super::runs::RunShared;
 use super::table::SlotKey;
-use super::whole_reads::{ConflictReply, ReadMarks};
-use super::{Found, Ports, Waiter};
+use super::whole_reads::ReadMarks;
+use super::{Ports, Waiter};
 
 /// A request awaiting admission.
 pub(super) struct Submission {
@@ -77,27 +72,11 @@ pub(super) struct Submission {
 pub(super) enum Message {
     Submit(Submission),
     JournalAnswered(Vec<(u64, Answer)>),
-    Projection(ProjectionEvent),
     LocksAnswered {
         key: SlotKey,
         requester: RequesterId,
         result: Result<Vec<Grant>, LockError>,
     },
-    LockLost {
-        lock_id: LockId,
-        requester: RequesterId,
-        reason: String,
-    },
-    OpenAdmission,
-    /// Expired sessions left locks behind for these coordinations.
-    LocksLeft(Vec<RequesterId>),
-    /// These locks must be kept until the coordination has finished.
-    KeepLocks {
-        id: CoordinationId,
-        grants: Vec<Grant>,
-    },
-    /// The lock table was lost when its process exited.
-    LockTableLost,
     /// An input for the state machine in this slot.
     MachineInput {
         key: SlotKey,
@@ -114,81 +93,25 @@ pub(super) enum Message {
     },
     /// A message for a workflow run.
     Send(Append, SendReply),
-    Runs(RunRequest),
-    Redrive {
-        operation_id: String,
-        coordination: Option<CoordinationId>,
-        reason: Option<String>,
-        reply: Reply<Result<bool, EngineError>>,
-    },
-    Find {
-        id: CoordinationId,
-        reply: Reply<Result<Option<Found>, EngineError>>,
-    },
-    Status {
-        id: CoordinationId,
-        reply: Reply<Result<Option<CoordinationResult>, EngineError>>,
-    },
     Adopted {
         open: Vec<crate::journal::OpenCoordination>,
         report: super::reports::Collector,
-    },
-    PreparedListed {
-        store: usize,
-        ids: Vec<CoordinationId>,
-    },
-    RouteEnded {
-        id: CoordinationId,
-        end: RouteEnd,
-    },
-    EndOrphan {
-        store: usize,
-        id: CoordinationId,
-        decision: Decision,
-    },
-    FollowedRead {
-        ids: Vec<CoordinationId>,
-        found: Result<Vec<StoredCoordination>, JournalError>,
     },
     Follow {
         id: CoordinationId,
         follower: Follower,
     },
-    ListActive(Reply<Result<Vec<CoordinationId>, EngineError>>),
-    ListDriven(Reply<Result<Vec<CoordinationId>, EngineError>>),
-    ListOpenWork {
-        age: Duration,
-        reply: Reply<Result<OpenWork, EngineError>>,
-    },
-    ReadGauges(Reply<Result<Vec<Sample>, EngineError>>),
-    Preview {
-        id: CoordinationId,
-        decision: Decision,
-        reply: Reply<Result<Option<Vec<String>>, EngineError>>,
-    },
-    ListOutages(Reply<Result<Vec<Outage>, EngineError>>),
-    /// The conflicts that the journal found for a read that started at this mark.
-    ChooseConflict {
-        conflicts: Vec<Conflict>,
-        mark: u64,
-        reply: ConflictReply,
-    },
-    MaintenanceTick,
-    /// The epochs that the journal has for this process's coordinations, and their message counts.
-    OwnersRead(Vec<(CoordinationId, u32, u64)>),
-    /// The epochs of the queued coordinations, unless the journal could not be read.
-    QueuedOwnersRead(Option<Vec<(CoordinationId, u32)>>),
-    /// These coordinations were handed over from these slots, and have finished.
-    AbsentFinished(Vec<(CoordinationId, SlotKey)>),
-    /// Let the next batch of keys from large requests run.
-    StartNextKeyBatch,
     Close(Reply<Result<(), EngineError>>),
-    ShutDown,
+    /// Anything else, at the cost of an allocation.
+    Work(Work),
 }
+
+/// Receives the engine's state or, after a panic, the error.
+type Work = Box<dyn FnOnce(Result<&mut EngineState, &EngineError>, &Core) + Send>;
 
 impl Message {
     /// Responds to a command's caller with the error from a panic. Events are dropped.
-    fn refuse(self, error: &EngineError) {
+    fn refuse(self, core: &Core, error: &EngineError) {
         match self {
             Self::Submit(Submission { waiter, .. })
             | Self::Wait { waiter, .. }
@@ -196,15 +119,8 @@ impl Message {
                 waiter.send(Err(error.clone()));
             }
             Self::Command { command, .. } => command.fail(error.clone()),
-            Self::Redrive { reply, .. } | Self::Send(_, reply) => reply.send(Err(error.clone())),
-            Self::Status { reply, .. } => reply.send(Err(error.clone())),
-            Self::Find { reply, .. } => reply.send(Err(error.clone())),
-            Self::ListActive(reply) | Self::ListDriven(reply) => reply.send(Err(error.clone())),
-            Self::ListOpenWork { reply, .. } => reply.send(Err(error.clone())),
-            Self::ReadGauges(reply) => reply.send(Err(error.clone())),
-            Self::Preview { reply, .. } => reply.send(Err(error.clone())),
-            Self::ListOutages(reply) => reply.send(Err(error.clone())),
-            Self::ChooseConflict { reply, .. } => reply.send(Err(error.clone())),
+            Self::Send(_, reply) => reply.send(Err(error.clone())),
+            Self::Work(work) => work(Err(error), core),
             // The engine has already stopped.
             Self::Close(reply) => reply.send(Ok(())),
             _ => {}
@@ -288,6 +204,27 @@ impl Core {
         self.run();
     }
 
+    /// Queues work on the state. After a panic, it is dropped instead.
+    pub(super) fn post_work(&self, work: impl FnOnce(&mut EngineState, &Self) + Send + 'static) {
+        self.post(Message::Work(Box::new(move |state, core| {
+            if let Ok(state) = state {
+                work(state, core);
+            }
+        })));
+    }
+
+    /// Queues a caller's request. After a panic, the caller receives the error instead.
+    pub(super) fn post_request<T: 'static>(
+        &self,
+        reply: Reply<Result<T, EngineError>>,
+        serve: impl FnOnce(&mut EngineState, &Self, Reply<Result<T, EngineError>>) + Send + 'static,
+    ) {
+        self.post(Message::Work(Box::new(move |state, core| match state {
+            Ok(state) => serve(state, core, reply),
+            Err(error) => reply.send(Err(error.clone())),
+        })));
+    }
+
     /// Queues an input for a state machine, to be handled after the current step.
     pub(super) fn post_input(&self, key: SlotKey, input: Input) {
         self.post(Message::MachineInput { key, input });
@@ -305,6 +242,17 @@ impl Core {
                 then(&core, answer);
             }
         })
+    }
+
+    /// Calls `then` after a delay, unless the engine has been closed or dropped by then.
+    pub(super) fn after(&self, delay: Duration, then: impl FnOnce(&Self) + Send + 'static) {
+        let this = self.this.clone();
+        self.ports.runtime.spawn_boxed(async move {
+            tokio::time::sleep(delay).await;
+            if let Some(core) = Self::running(&this) {
+                then(&core);
+            }
+        });
     }
 
     /// The engine, unless it has been closed or dropped.
@@ -329,7 +277,7 @@ impl Core {
                 let this = self.this.clone();
                 self.ports.runtime.spawn_boxed(async move {
                     if let Some(core) = this.upgrade() {
-                        core.post(Message::StartNextKeyBatch);
+                        core.post_work(EngineState::start_next_key_batch);
                     }
                 });
             }
@@ -376,7 +324,7 @@ impl Core {
                 }
             }
             if let Some(error) = self.broken.get() {
-                messages.by_ref().for_each(|message| message.refuse(error));
+                messages.by_ref().for_each(|message| message.refuse(self, error));
             }
             drop(messages);
             state.batch_buffer = batch;
@@ -447,14 +395,13 @@ impl AnswerSink for JournalListener {
 
     fn messages_written(&self, run: &CoordinationId, first: u64, messages: Vec<Arc<RunMessage>>) {
         if let Some(core) = self.0.upgrade() {
-            let input = RunInput::Received(first, messages);
-            core.post(Message::Runs(RunRequest::Input(run.clone(), input)));
+            core.post_to_run(run.clone(), RunInput::Received(first, messages));
         }
     }
 
     fn notifications_lost(&self) {
         if let Some(core) = self.0.upgrade() {
-            core.post(Message::Runs(RunRequest::Broadcast(RunInput::Notified(u64::MAX))));
+            core.post_work(|state, core| state.step_all_runs(core, &RunInput::Notified(u64::MAX)));
         }
     }
 

@@ -74,7 +74,7 @@ pub(super) struct EngineState {
     pub(super) handover: Handover,
     pub(super) owner_reads: OwnerReads,
     pub(super) ended_here: EndedHere,
-    orphans: Orphans,
+    pub(super) orphans: Orphans,
     pub(super) reports: Reports,
     pub(super) closing: Option<Reply<Result<(), EngineError>>>,
     /// Remains true after `closing` has been responded to.
@@ -108,17 +108,9 @@ impl EngineState {
                 }
             }
             Message::MachineInput { key, input } => self.machine_input(core, key, input),
-            Message::Projection(event) => self.projection_event(core, event),
             Message::LocksAnswered { key, requester, result } => {
                 self.locks_answered(core, key, &requester, result);
             }
-            Message::LockLost { lock_id, requester, reason } => {
-                self.lock_lost(core, &lock_id, &requester, &reason);
-            }
-            Message::OpenAdmission => self.open_admission(core),
-            Message::LocksLeft(left) => self.locks_left(core, &left),
-            Message::KeepLocks { id, grants } => self.followers.keep_locks(&id, grants),
-            Message::LockTableLost => core.restore_locks(),
             Message::TimerFired => self.timer_fired(core),
             Message::Command { id, command } => self.command(core, id, command),
             Message::Wait { id, waiter } => self.wait(core, id, waiter),
@@ -126,54 +118,23 @@ impl EngineState {
                 self.hasten_begin(core, &append.id);
                 self.send(core, append, reply);
             }
-            Message::Runs(request) => self.run_request(core, request),
-            Message::Redrive { operation_id, coordination, reason, reply } => {
-                self.redrive(core, operation_id, (coordination, reason), reply);
-            }
-            Message::Find { id, reply } => self.find(core, &id, reply),
-            Message::Status { id, reply } => self.status(core, &id, reply),
             Message::Adopted { open, report } => {
                 self.adopt(core, open, report);
                 self.open_admission(core);
             }
-            Message::PreparedListed { store, ids } => {
-                self.orphans.listed(core, &self.table, store, ids);
-            }
-            Message::RouteEnded { id, end } => self.route_ended(core, &id, end),
-            Message::EndOrphan { store, id, decision } => {
-                core.end_orphan(&self.table, store, &id, decision);
-            }
-            Message::FollowedRead { ids, found } => self.followers.read(core, &ids, found.ok()),
             Message::Follow { id, follower } => self.followers.add(&id, vec![follower]),
-            Message::ListActive(reply) => self.list_active(core, reply),
-            Message::ListDriven(reply) => reply.send(Ok(self.driven_ids())),
-            Message::ListOpenWork { age, reply } => reply.send(Ok(self.open_work(core, age))),
-            Message::ReadGauges(reply) => reply.send(Ok(self.gauges(core))),
-            Message::Preview { id, decision, reply } => {
-                reply.send(self.preview(core, &id, decision));
-            }
-            Message::ListOutages(reply) => reply.send(Ok(self.outages.list())),
-            Message::ChooseConflict { conflicts, mark, reply } => {
-                reply.send(Ok(self.choose_conflict(conflicts, mark)));
-            }
-            Message::MaintenanceTick => self.maintain(core),
-            Message::OwnersRead(epochs) => self.owners_read(core, epochs),
-            Message::QueuedOwnersRead(epochs) => self.queued_owners_read(core, epochs),
-            Message::AbsentFinished(all) => self.key_order.absent_finished(core, &self.table, all),
-            Message::StartNextKeyBatch => {
-                for (key, turn) in self.key_order.next_batch() {
-                    self.machine_input(core, key, Input::TurnCame { turn });
-                }
-            }
             Message::Close(reply) => self.close(core, reply),
-            Message::ShutDown => {
-                self.release_at_shutdown(core);
-                self.fail_callers(&EngineError::Closed);
-            }
+            Message::Work(work) => work(Ok(self), core),
         }
     }
 
-    fn route_ended(&mut self, core: &Core, id: &CoordinationId, end: RouteEnd) {
+    pub(super) fn start_next_key_batch(&mut self, core: &Core) {
+        for (key, turn) in self.key_order.next_batch() {
+            self.machine_input(core, key, Input::TurnCame { turn });
+        }
+    }
+
+    pub(super) fn route_ended(&mut self, core: &Core, id: &CoordinationId, end: RouteEnd) {
         if let Some(key) = self.table.recorded(id) {
             self.step(core, key, Input::RouteEnded(end));
         }
@@ -485,7 +446,7 @@ impl EngineState {
 
     /// Handles the maintenance tick: removes markers, lends permits, probes unresponsive stores,
     /// lets resumed coordinations bypass parked ones, and polls other processes' coordinations.
-    fn maintain(&mut self, core: &Core) {
+    pub(super) fn maintain(&mut self, core: &Core) {
         self.marker_cleanup.send(core, 1);
         self.lend_permits(core);
         self.probe_stores(core);

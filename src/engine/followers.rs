@@ -16,7 +16,7 @@ use crate::model::sleep::READY;
 use crate::model::time::Timestamp;
 
 use super::Waiter;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::error::EngineError;
 use super::locking::release_grants;
 use super::queries::{found_result, is_settled};
@@ -132,7 +132,7 @@ impl Followers {
         for batch in due.chunks(BATCH_SIZE) {
             let ids = batch.to_vec();
             let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-                core.post(Message::FollowedRead { ids, found });
+                core.post_work(move |state, core| state.followers.read(core, &ids, found.ok()));
             });
             core.ports.journal.find_all(batch.to_vec(), reply);
         }

@@ -15,7 +15,7 @@ use crate::model::time::Timestamp;
 use crate::observe::metrics::{self, Sample};
 
 use super::Coordinator;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::Entry;
@@ -178,6 +178,6 @@ impl Coordinator {
         if core.closed.load(Ordering::SeqCst) {
             return drop(reply);
         }
-        core.post(Message::ReadGauges(reply));
+        core.post_request(reply, |state, core, reply| reply.send(Ok(state.gauges(core))));
     }
 }

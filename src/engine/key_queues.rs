@@ -14,7 +14,7 @@ use crate::model::ids::CoordinationId;
 use crate::protocol::Input;
 use crate::protocol::key_order::{KeyQueues, OrderingKey};
 
-use super::core::{Core, Message};
+use super::core::Core;
 use super::table::{SlotKey, Table};
 
 /// The number of a request's keys that are started before yielding to other coordinations.
@@ -90,17 +90,19 @@ impl KeyOrder {
             for open in found.iter().filter(|it| it.completed_at.is_none()) {
                 asked.remove(&open.request.id);
             }
-            core.post(Message::AbsentFinished(asked.into_iter().collect()));
+            core.post_work(|state, core| {
+                state.key_order.absent_finished(core, &state.table, asked);
+            });
         });
         core.ports.journal.find_all(ids, reply);
     }
 
     /// Gives up the places of coordinations that have finished in another process.
-    pub(super) fn absent_finished(
+    fn absent_finished(
         &mut self,
         core: &Core,
         table: &Table,
-        finished: Vec<(CoordinationId, SlotKey)>,
+        finished: BTreeMap<CoordinationId, SlotKey>,
     ) {
         for (id, slot) in finished {
             if self.absent.get(&id).is_some_and(|it| it.0 == slot)
@@ -121,9 +123,7 @@ impl KeyOrder {
         keys.iter().enumerate().any(|(turn, it)| self.queues.has_follower(it, (key, turn)))
     }
 
-    /// Whether [`Message::GiveLaterTurns`] must be sent now.
-    ///
-    /// [`Message::GiveLaterTurns`]: super::core::Message::GiveLaterTurns
+    /// Whether a call of [`Self::next_batch`] must be scheduled now.
     pub(super) fn schedule_batch(&mut self) -> bool {
         let is_needed = !self.later.is_empty() && !self.is_batch_scheduled;
         self.is_batch_scheduled |= is_needed;

@@ -16,14 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::reply::Reply;
-use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::locks::{Grant, OpenLock, RequesterId};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 
 use super::Found;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::locking::release_grants;
@@ -82,7 +81,7 @@ impl Core {
             let is_open = |found: Found| found.stored.completed_at.is_none();
             if found.map_or(true, |found| found.is_some_and(is_open)) {
                 if let Some(core) = this.upgrade() {
-                    core.post(Message::KeepLocks { id: same_id, grants });
+                    core.post_work(move |state, _| state.followers.keep_locks(&same_id, grants));
                 }
             } else if let Some(manager) = manager.upgrade() {
                 release_grants(manager.as_ref(), &requester, &grants);
@@ -119,21 +118,13 @@ impl Core {
                     }
                     Err(error) => {
                         tracing::debug!(%error, "cannot read the locks of open coordinations yet");
-                        core.restore_locks_later();
+                        core.after(RETRY_WAIT, |core| {
+                            core.post_work(|_, core| core.restore_locks());
+                        });
                     }
                 }
             });
         self.ports.journal.open_requests(reply);
-    }
-
-    fn restore_locks_later(&self) {
-        let this = self.this.clone();
-        self.ports.runtime.spawn_boxed(async move {
-            tokio::time::sleep(RETRY_WAIT).await;
-            if let Some(core) = Self::running(&this) {
-                core.post(Message::LockTableLost);
-            }
-        });
     }
 
     fn held_by(&self, request: &Arc<CoordinationRequest>) -> Vec<OpenLock> {

@@ -112,8 +112,8 @@ pub(super) struct LockEventListener(pub(super) Weak<Core>);
 impl LockListener for LockEventListener {
     fn lost(&self, lock_id: &LockId, requester: &RequesterId, reason: &str) {
         if let Some(core) = self.0.upgrade() {
-            let (lock_id, requester) = (lock_id.clone(), requester.clone());
-            core.post(Message::LockLost { lock_id, requester, reason: reason.to_owned() });
+            let (id, requester, reason) = (lock_id.clone(), requester.clone(), reason.to_owned());
+            core.post_work(move |state, core| state.lock_lost(core, &id, &requester, &reason));
         }
     }
 
@@ -135,14 +135,15 @@ impl LockListener for LockEventListener {
 
     fn left(&self, left: &[RequesterId]) {
         if let Some(core) = Core::running(&self.0) {
-            core.post(Message::LocksLeft(left.to_vec()));
+            let left = left.to_vec();
+            core.post_work(move |state, core| state.locks_left(core, &left));
         }
     }
 
     fn table_lost(&self) -> bool {
         let core = Core::running(&self.0);
         if let Some(core) = &core {
-            core.post(Message::LockTableLost);
+            core.post_work(|_, core| core.restore_locks());
         }
         core.is_some()
     }
@@ -523,7 +524,7 @@ impl Core {
         self.ports.runtime.spawn_boxed(async move {
             tokio::time::sleep(wait).await;
             if let Some(core) = this.upgrade() {
-                core.post(Message::OpenAdmission);
+                core.post_work(EngineState::open_admission);
             }
         });
     }

@@ -121,6 +121,7 @@ use crate::participants::{Attachment, Participant};
 
 use self::commands::Command;
 use self::core::{Core, JournalListener, Message};
+use self::drive::EngineState;
 use reports::Collector;
 
 /// The reply channel of a caller that is waiting for a result.
@@ -336,12 +337,12 @@ impl Coordinator {
     /// The ids of the coordinations that this process drives, and of its requests that are about to
     /// start. The latter require a journal query.
     pub fn active(&self, reply: Reply<Result<Vec<CoordinationId>, EngineError>>) {
-        self.core.post(Message::ListActive(reply));
+        self.core.post_request(reply, EngineState::list_active);
     }
 
     /// The ids of the coordinations that this process drives. Served from memory.
     pub fn driven(&self, reply: Reply<Result<Vec<CoordinationId>, EngineError>>) {
-        self.core.post(Message::ListDriven(reply));
+        self.core.post_request(reply, |state, _, reply| reply.send(Ok(state.driven_ids())));
     }
 }
 

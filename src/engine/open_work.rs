@@ -13,7 +13,7 @@ use crate::model::request::CoordinationType::{EventSourcing, EventualConsistency
 use crate::model::time::Timestamp;
 
 use super::Coordinator;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::standing::Standing;
@@ -121,9 +121,8 @@ impl Coordinator {
     pub fn open_work(&self, age: Duration, reply: Reply<Result<OpenWork, EngineError>>) {
         let journal_error = self.journal_error();
         self.probe_journal(Reply::new(drop));
-        let reply = reply.from_answer(move |open: Result<OpenWork, EngineError>| {
-            open.map(|open| OpenWork { journal_error, ..open })
+        self.core.post_request(reply, move |state, core, reply| {
+            reply.send(Ok(OpenWork { journal_error, ..state.open_work(core, age) }));
         });
-        self.core.post(Message::ListOpenWork { age, reply });
     }
 }

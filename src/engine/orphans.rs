@@ -15,7 +15,7 @@ use crate::model::time::Timestamp;
 use crate::participants::DeliveryCall;
 
 use super::Found;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::planted::Bug;
 use super::replaced::to_deliver;
 use super::table::Table;
@@ -60,7 +60,9 @@ impl Core {
             }
             let name = name.clone();
             let reply = self.reply(move |core, ids: Result<Vec<CoordinationId>, _>| match ids {
-                Ok(ids) => core.post(Message::PreparedListed { store, ids }),
+                Ok(ids) => core.post_work(move |state, core| {
+                    state.orphans.listed(core, &state.table, store, ids);
+                }),
                 Err(error) => tracing::warn!(
                     store = %name,
                     %error,
@@ -119,7 +121,9 @@ impl Core {
                 }
                 _ => return,
             };
-            core.post(Message::EndOrphan { store, id: same_id, decision });
+            core.post_work(move |state, core| {
+                core.end_orphan(&state.table, store, &same_id, decision);
+            });
         });
         self.find_stored(&id, reply);
     }

@@ -24,7 +24,7 @@ use crate::model::time::Timestamp;
 use crate::protocol::Input;
 
 use super::Coordinator;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::SlotKey;
@@ -241,7 +241,7 @@ impl EngineState {
 impl Coordinator {
     /// Lists the stores that did not respond to their last call.
     pub fn outages(&self, reply: Reply<Result<Vec<Outage>, EngineError>>) {
-        self.core.post(Message::ListOutages(reply));
+        self.core.post_request(reply, |state, _, reply| reply.send(Ok(state.outages.list())));
     }
 }
 

@@ -99,5 +99,5 @@ fn defer_or_reject(
             Err(error) => Acceptance::Later(error.to_string()),
         });
     });
-    core.post(Message::Find { id, reply: found });
+    core.describe(id, found);
 }

@@ -367,6 +367,15 @@ impl EngineState {
 }
 
 impl Core {
+    /// Looks up a coordination, in memory if possible.
+    pub(super) fn describe(
+        &self,
+        id: CoordinationId,
+        reply: Reply<Result<Option<Found>, EngineError>>,
+    ) {
+        self.post_request(reply, move |state, core, reply| state.find(core, &id, reply));
+    }
+
     pub(super) fn find_stored(
         &self,
         id: &CoordinationId,
@@ -384,7 +393,7 @@ impl Core {
 impl Coordinator {
     /// Looks up one coordination, running or finished.
     pub fn describe(&self, id: CoordinationId, reply: Reply<Result<Option<Found>, EngineError>>) {
-        self.core.post(Message::Find { id, reply });
+        self.core.describe(id, reply);
     }
 
     /// The current result of a coordination, running or finished.
@@ -393,7 +402,7 @@ impl Coordinator {
         id: CoordinationId,
         reply: Reply<Result<Option<CoordinationResult>, EngineError>>,
     ) {
-        self.core.post(Message::Status { id, reply });
+        self.core.post_request(reply, move |state, core, reply| state.status(core, &id, reply));
     }
 
     /// Describes what `resolve` would record. Responds with `None` if this process does not drive
@@ -404,7 +413,9 @@ impl Coordinator {
         decision: Decision,
         reply: Reply<Result<Option<Vec<String>>, EngineError>>,
     ) {
-        self.core.post(Message::Preview { id, decision, reply });
+        self.core.post_request(reply, move |state, core, reply| {
+            reply.send(state.preview(core, &id, decision));
+        });
     }
 
     /// Lists past and current coordinations, newest first.

@@ -137,7 +137,7 @@ impl Core {
             Ok(open) => core.post(Message::Adopted { open, report }),
             Err(error) => {
                 report.fail(EngineError::Journal(error));
-                core.post(Message::OpenAdmission);
+                core.post_work(EngineState::open_admission);
             }
         });
         self.ports.journal.adopt(self.adoptable_stores(), reply);

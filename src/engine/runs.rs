@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::base::reply::Reply;
 use crate::base::sync::lock;
-use crate::base::tasks::SpawnBoxed;
 use crate::base::{clock, failpoint};
 use crate::journal::JournalError;
 use crate::journal::runs::{RunFilter, RunQuery, RunSupport, Runs};
@@ -26,7 +25,6 @@ use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
 use crate::participants::workflows::{DrivenRun, WorkflowWorker};
 use crate::protocol::Input;
-use crate::protocol::workflow::dispatch::Roster;
 use crate::protocol::workflow::{
     Purpose, Role, RunEffect, RunInput, Settings, Suspension, Task, TaskAnswer,
 };
@@ -86,24 +84,6 @@ pub struct RunsAtRest {
     pub is_idle: bool,
     /// The time of the next timer or attempt, in the time of runs.
     pub next_due: Option<Timestamp>,
-}
-
-/// A request about runs that needs the engine's state.
-pub(super) enum RunRequest {
-    /// Give this input to a run, if this process drives it.
-    Input(CoordinationId, RunInput),
-    ReadRest(Reply<Result<RunsAtRest, EngineError>>),
-    ReadCommitTime(CoordinationId, Reply<Result<Timestamp, EngineError>>),
-    AdoptionEnded,
-    /// A suspended run is about to be adopted by some process.
-    Woken(CoordinationId),
-    /// Offer a coordination for adoption, if it still has this epoch.
-    Disown(CoordinationId, u32),
-    RelieveStewards(Arc<Roster>),
-    /// Give every run this input.
-    Broadcast(RunInput),
-    /// Call this once the queued records have gone to the journal.
-    AfterRecords(Box<dyn FnOnce(&Core) + Send>),
 }
 
 fn has_store(open: &OpenCoordination, store: &StoreName) -> bool {
@@ -243,7 +223,9 @@ impl Core {
         if settings.clock_offset.abs_diff(offset) > drift_max {
             settings.clock_offset = offset;
             drop(settings);
-            self.post(Message::Runs(RunRequest::Broadcast(RunInput::ClockMoved(offset))));
+            self.post_work(move |state, core| {
+                state.step_all_runs(core, &RunInput::ClockMoved(offset));
+            });
         }
     }
 
@@ -251,12 +233,18 @@ impl Core {
         self.follow_wall_clock(CLOCK_DRIFT_MAX);
     }
 
+    /// Queues an input for a run, if this process drives it.
+    pub(super) fn post_to_run(&self, id: CoordinationId, input: RunInput) {
+        self.post_work(move |state, core| state.step_run(core, &id, input));
+    }
+
     pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
         if !is_suspended {
-            self.post(Message::Runs(RunRequest::Input(run.clone(), RunInput::Notified(messages))));
-            return;
+            return self.post_to_run(run.clone(), RunInput::Notified(messages));
         }
-        self.post(Message::Runs(RunRequest::Woken(run.clone())));
+        // Some process is about to adopt the run.
+        let woken = run.clone();
+        self.post_work(move |state, _| state.followers.woke(&woken));
         if self.has_workflows() && self.are_runs_enabled() {
             self.look_for_woken();
         } else if dispatcher::kind_of(run).is_some()
@@ -286,13 +274,8 @@ impl Core {
         if load == 0 || !self.rosters.has_peers.load(Ordering::Relaxed) {
             return self.adopt_now();
         }
-        let (this, (each, most)) = (self.this.clone(), ADOPTION_DELAY);
-        self.ports.runtime.spawn_boxed(async move {
-            tokio::time::sleep(each * u32::try_from(load).unwrap_or(most).min(most)).await;
-            if let Some(core) = Self::running(&this) {
-                core.adopt_now();
-            }
-        });
+        let (each, most) = ADOPTION_DELAY;
+        self.after(each * u32::try_from(load).unwrap_or(most).min(most), Self::adopt_now);
     }
 
     fn adopt_now(&self) {
@@ -320,13 +303,7 @@ impl Core {
                 return core.adoption_ended();
             }
             core.runs.wakes_again.store(true, Ordering::SeqCst);
-            let this = core.this.clone();
-            core.ports.runtime.spawn_boxed(async move {
-                tokio::time::sleep(RESERVATION_WAIT).await;
-                if let Some(core) = Self::running(&this) {
-                    core.adoption_ended();
-                }
-            });
+            core.after(RESERVATION_WAIT, Self::adoption_ended);
         });
         if let Some(runs) = self.ports.journal.runs() {
             runs.adopt_woken(wanted, reply);
@@ -338,7 +315,9 @@ impl Core {
         if self.runs.wakes_again.load(Ordering::SeqCst) {
             self.adopt_woken();
         }
-        self.post(Message::Runs(RunRequest::AdoptionEnded));
+        self.post_work(|_, core| {
+            core.runs.adoptions.fetch_sub(1, Ordering::SeqCst);
+        });
     }
 
     pub(super) fn run_reply<T: crate::base::reply::Lost>(
@@ -486,28 +465,6 @@ impl EngineState {
         }
     }
 
-    pub(super) fn run_request(&mut self, core: &Core, request: RunRequest) {
-        match request {
-            RunRequest::Input(id, input) => self.step_run(core, &id, input),
-            RunRequest::Woken(id) => self.followers.woke(&id),
-            RunRequest::Disown(id, epoch) => self.disown(core, id, epoch),
-            RunRequest::RelieveStewards(roster) => self.relieve_stewards(core, &roster),
-            RunRequest::Broadcast(input) => self.step_all_runs(core, &input),
-            RunRequest::AdoptionEnded => drop(core.runs.adoptions.fetch_sub(1, Ordering::SeqCst)),
-            RunRequest::ReadRest(reply) => reply.send(Ok(self.runs_at_rest(core))),
-            RunRequest::ReadCommitTime(id, reply) => {
-                let decided_at =
-                    self.table.recorded(&id).and_then(|it| self.table.get(it)?.decided_at);
-                let age = decided_at.map_or(Duration::ZERO, |at| core.clock.now().since(at));
-                reply.send(Ok(core.run_time() - age));
-            }
-            RunRequest::AfterRecords(then) => {
-                self.flush(core);
-                then(core);
-            }
-        }
-    }
-
     pub(super) fn step_all_runs(&mut self, core: &Core, input: &RunInput) {
         let runs = self.table.entries().filter(|entry| entry.machine.run().is_some());
         for id in runs.map(|entry| entry.id().clone()).collect::<Vec<_>>() {
@@ -562,8 +519,12 @@ impl Coordinator {
         });
     }
 
+    /// Calls `then` once the queued records have gone to the journal.
     pub(super) fn after_records(&self, then: impl FnOnce(&Core) + Send + 'static) {
-        self.core.post(Message::Runs(RunRequest::AfterRecords(Box::new(then))));
+        self.core.post_work(|state, core| {
+            state.flush(core);
+            then(core);
+        });
     }
 
     /// Activates a run's function, because something outside the run has woken it.
@@ -584,12 +545,17 @@ impl Coordinator {
     /// When a transaction that this process is committing was decided, in the time of runs. Such
     /// times order transactions like their changes to the same data.
     pub fn commit_time(&self, id: CoordinationId, reply: Reply<Result<Timestamp, EngineError>>) {
-        self.core.post(Message::Runs(RunRequest::ReadCommitTime(id, reply)));
+        self.core.post_work(move |state, core| {
+            let decided_at =
+                state.table.recorded(&id).and_then(|it| state.table.get(it)?.decided_at);
+            let age = decided_at.map_or(Duration::ZERO, |at| core.clock.now().since(at));
+            reply.send(Ok(core.run_time() - age));
+        });
     }
 
     /// Whether all runs in this process are waiting. For tests that skip time.
     pub fn runs_at_rest(&self, reply: Reply<Result<RunsAtRest, EngineError>>) {
-        self.core.post(Message::Runs(RunRequest::ReadRest(reply)));
+        self.core.post_work(|state, core| reply.send(Ok(state.runs_at_rest(core))));
     }
 
     /// Advances the time of runs. For tests. Runs are no longer suspended afterwards, because no

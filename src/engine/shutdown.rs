@@ -110,7 +110,10 @@ impl Coordinator {
         self.core.signals.appended.notify_waiters();
         self.core.unsubscribe_from_sagas();
         self.core.ports.journal.close();
-        self.core.post(Message::ShutDown);
+        self.core.post_work(|state, core| {
+            state.release_at_shutdown(core);
+            state.fail_callers(&EngineError::Closed);
+        });
         self.core.close_own_bus();
         for (_, store, _) in &self.core.ports.stores {
             store.close();

@@ -16,7 +16,7 @@ use crate::model::ids::CoordinationId;
 use crate::protocol::whole_reads::{Conflict, OwnDelivery, ReadSet};
 
 use super::Coordinator;
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 
@@ -69,7 +69,9 @@ impl WholeRead {
         let Some(core) = core else { return reply.send(Err(EngineError::Closed)) };
         let answered = core.reply(move |core, found: Result<Vec<Conflict>, _>| match found {
             Ok(conflicts) if conflicts.is_empty() => reply.send(Ok(None)),
-            Ok(conflicts) => core.post(Message::ChooseConflict { conflicts, mark, reply }),
+            Ok(conflicts) => core.post_request(reply, move |state, _, reply| {
+                reply.send(Ok(state.choose_conflict(conflicts, mark)));
+            }),
             Err(error) => reply.send(Err(EngineError::Journal(error))),
         });
         self.journal.conflicts(read, answered);

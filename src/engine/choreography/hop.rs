@@ -125,7 +125,7 @@ impl Core {
             Ok(_) => hop.reply.send(failed(message)),
             Err(error) => hop.reply.send(failed(error)),
         });
-        self.post(Message::Find { id, reply });
+        self.describe(id, reply);
     }
 
     fn hop_failed(
@@ -157,7 +157,7 @@ impl Core {
             let next = hop.slip.clone().done(&hop.route, &operation, result);
             core.forward(hop, next, Some(event));
         });
-        self.post(Message::Find { id, reply });
+        self.describe(id, reply);
     }
 
     /// Publishes the next message, then acknowledges the slip.

@@ -29,7 +29,7 @@ use crate::protocol::choreography::Route;
 
 pub(super) use self::hop::operation_with_compensation;
 use self::slip::{ENDED, RoutingSlip};
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::table::SlotKey;
 
@@ -83,7 +83,7 @@ impl EventHandler for EndHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let Some(core) = self.0.upgrade() else { return };
         match slip::read_end(&delivery.event) {
-            Ok((id, end)) => core.post(Message::RouteEnded { id, end }),
+            Ok((id, end)) => core.post_work(move |state, core| state.route_ended(core, &id, end)),
             Err(error) => {
                 tracing::warn!(
                     error,
@@ -211,7 +211,7 @@ async fn send(core: Weak<Core>, bus: Arc<dyn EventBus>, event: BusEvent) {
 }
 
 impl EngineState {
-    /// Sends a saga's first slip. The result arrives as [`Message::RouteEnded`].
+    /// Sends a saga's first slip. The result goes to [`Self::route_ended`].
     pub(super) fn send_slip(&mut self, core: &Core, key: SlotKey, attempt: u32) {
         let (Some(entry), Some(bus)) = (self.table.get_mut(key), &core.ports.event_bus) else {
             return;

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::base::reply::Reply;
 use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
@@ -31,7 +30,7 @@ use crate::model::ids::StoreName;
 use crate::model::request::CoordinationType;
 use crate::protocol::Input;
 
-use super::core::{Core, Message};
+use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
 use super::table::SlotKey;
@@ -102,15 +101,6 @@ pub struct ProjectionStatus {
     pub trouble: Option<String>,
 }
 
-/// Notifications from projections to the engine's state.
-pub(super) enum ProjectionEvent {
-    /// The position of the last event, for resumed coordinations. `None` means that it must be read
-    /// again.
-    LastPosition(Option<u64>),
-    /// A store's projection is at this position, which may be lower than before.
-    Reached { store: StoreName, position: u64, is_parked: bool },
-}
-
 /// The coordinations that are waiting for projections.
 #[derive(Default)]
 pub(super) struct ProjectionWaits {
@@ -132,24 +122,19 @@ struct StoreWaits {
 }
 
 impl EngineState {
-    pub(super) fn projection_event(&mut self, core: &Core, event: ProjectionEvent) {
-        match event {
-            ProjectionEvent::LastPosition(through) => {
-                let asked = std::mem::take(&mut self.projection_waits.asked);
-                match through {
-                    Some(through) => {
-                        for key in asked {
-                            self.wait_for_position(core, key, through);
-                        }
-                    }
-                    None => self.projection_waits.resumed.extend(asked),
+    /// Gives resumed coordinations the position of the last event. `None` means that it must be
+    /// read again.
+    fn last_position_read(&mut self, core: &Core, through: Option<u64>) {
+        let asked = std::mem::take(&mut self.projection_waits.asked);
+        match through {
+            Some(through) => {
+                for key in asked {
+                    self.wait_for_position(core, key, through);
                 }
-                self.ask_last_position(core);
             }
-            ProjectionEvent::Reached { store, position, is_parked } => {
-                self.store_reached(core, store, position, is_parked);
-            }
+            None => self.projection_waits.resumed.extend(asked),
         }
+        self.ask_last_position(core);
     }
 
     /// Notifies the state machine once its stores have applied its events.
@@ -171,17 +156,16 @@ impl EngineState {
             return;
         }
         waits.asked = std::mem::take(&mut waits.resumed);
-        let (this, runtime) = (core.this.clone(), core.ports.runtime.clone());
-        streams.last_position(Reply::new(move |last: Result<u64, JournalError>| match last {
-            Ok(through) => Core::post_event(&this, ProjectionEvent::LastPosition(Some(through))),
-            Err(JournalError::Closed) => {}
-            Err(_) => {
-                runtime.spawn_boxed(async move {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                    Core::post_event(&this, ProjectionEvent::LastPosition(None));
-                });
-            }
-        }));
+        let report = |core: &Core, through: Option<u64>| {
+            core.post_work(move |state, core| state.last_position_read(core, through));
+        };
+        streams.last_position(core.reply(
+            move |core, last: Result<u64, JournalError>| match last {
+                Ok(through) => report(core, Some(through)),
+                Err(JournalError::Closed) => {}
+                Err(_) => core.after(RETRY_INTERVAL, move |core| report(core, None)),
+            },
+        ));
     }
 
     fn wait_for_position(&mut self, core: &Core, key: SlotKey, through: u64) {
@@ -199,6 +183,7 @@ impl EngineState {
         }
     }
 
+    /// Notes that a store's projection is at this position, which may be lower than before.
     fn store_reached(&mut self, core: &Core, store: StoreName, position: u64, is_parked: bool) {
         let waits = self.projection_waits.stores.entry(store).or_default();
         waits.position = position;
@@ -225,12 +210,6 @@ impl EngineState {
 }
 
 impl Core {
-    fn post_event(this: &std::sync::Weak<Self>, event: ProjectionEvent) {
-        if let Some(core) = this.upgrade() {
-            core.post(Message::Projection(event));
-        }
-    }
-
     /// The journal's event streams, if it supports them.
     fn streams(&self) -> Result<&dyn Streams, EngineError> {
         self.ports.journal.streams().ok_or_else(|| EngineError::CannotProject {

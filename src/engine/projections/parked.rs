@@ -12,7 +12,7 @@ use crate::journal::{Journal, JournalError};
 use crate::model::step::Work;
 
 use super::super::Coordinator;
-use super::super::core::{Core, Message};
+use super::super::core::Core;
 use super::super::dead_letters::DeadLetter;
 use super::super::error::EngineError;
 use super::handle::EngineReply;
@@ -96,20 +96,19 @@ impl Coordinator {
         reason: Option<String>,
         reply: EngineReply<bool>,
     ) {
-        let command = move |operation_id, reply| Message::Redrive {
-            operation_id,
-            coordination,
-            reason,
-            reply,
+        let redrive_step = move |core: &Core, operation_id: String, reply: EngineReply<bool>| {
+            core.post_request(reply, move |state, core, reply| {
+                state.redrive(core, operation_id, (coordination, reason), reply);
+            });
         };
         if !operation_id.starts_with(PREFIX) {
-            return self.core.post(command(operation_id, reply));
+            return redrive_step(&self.core, operation_id, reply);
         }
         let core = Arc::clone(&self.core);
         self.core.ports.runtime.spawn_boxed(async move {
             match core.redrive_projection(&operation_id).await {
                 // An ordinary operation may also have such an id.
-                Ok(false) => core.post(command(operation_id, reply)),
+                Ok(false) => redrive_step(&core, operation_id, reply),
                 answer => reply.send(answer),
             }
         });

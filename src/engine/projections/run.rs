@@ -20,8 +20,8 @@ use crate::protocol::event_sourcing::{EventDelivery, NextDelivery};
 use crate::protocol::retry::Backoff;
 
 use super::super::core::Core;
+use super::Signals;
 use super::parked::PREFIX;
-use super::{ProjectionEvent, Signals};
 
 /// The number of events read per query.
 const PAGE: usize = 256;
@@ -200,7 +200,11 @@ impl Projector {
     /// Reports a projection's progress to the coordinations that are waiting for it.
     fn report(&self, at: &Projection) {
         let (store, position, is_parked) = (at.store.clone(), at.position, at.parked.is_some());
-        Core::post_event(&self.core, ProjectionEvent::Reached { store, position, is_parked });
+        if let Some(core) = self.core.upgrade() {
+            core.post_work(move |state, core| {
+                state.store_reached(core, store, position, is_parked);
+            });
+        }
     }
 
     async fn apply_all(&mut self, events: Vec<StreamEvent>) -> Result<(), JournalError> {
