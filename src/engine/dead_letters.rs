@@ -3,6 +3,7 @@
 //! Invariant: dead letters are derived from the records of open coordinations. No separate list is
 //! stored.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use crate::base::reply::Reply;
@@ -22,8 +23,11 @@ use super::commands::Command;
 use super::core::Core;
 use super::drive::EngineState;
 use super::error::EngineError;
-use super::projections::with_projections;
+use super::projections::list_parked;
 use super::table::Entry;
+
+/// The response to a query for dead letters.
+pub type Letters = Result<Vec<DeadLetter>, EngineError>;
 
 /// A parked step.
 #[derive(Clone, Debug, PartialEq)]
@@ -97,51 +101,32 @@ fn letters_of(stored: &StoredCoordination) -> impl Iterator<Item = DeadLetter> {
     steps.chain(calls)
 }
 
-/// Extends a reply with the parked steps of the latest workflow runs.
-fn with_runs(
-    journal: &dyn Journal,
-    runs_max: usize,
-    reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
-) -> Reply<Result<Vec<DeadLetter>, EngineError>> {
-    let Some(runs) = journal.runs() else { return reply };
-    // Whichever list arrives second completes the reply.
-    let pending = Arc::new(Mutex::new((Some(reply), None)));
-    let add = move |letters: Result<Vec<DeadLetter>, EngineError>| {
-        let mut pending = lock(&pending);
-        let Some(first): Option<Result<Vec<DeadLetter>, EngineError>> = pending.1.take() else {
-            pending.1 = Some(letters);
-            return;
-        };
-        let reply = pending.0.take();
-        drop(pending);
-        let both = first.and_then(|first| Ok([first, letters?].concat())).map(|mut all| {
-            all.sort_by_key(|letter| letter.call.is_some());
-            all
-        });
-        if let Some(reply) = reply {
-            reply.send(both);
-        }
-    };
-    let filter =
-        RunFilter { states: vec![RunState::Parked], limit: runs_max, ..RunFilter::default() };
-    let letters = |found: Result<Vec<StoredCoordination>, JournalError>| {
-        Ok(found?.iter().flat_map(letters_of).collect())
-    };
-    runs.list_runs(filter, Reply::new(add.clone()).from_answer(letters));
-    Reply::new(add)
+/// Splits a reply into three, for concurrent queries. The last response completes the reply, with
+/// all dead letters or with a single error. The calls of workflow runs come last.
+fn in_parts(reply: Reply<Letters>) -> [Reply<Letters>; 3] {
+    let shared = Arc::new(Mutex::new((reply, BTreeMap::<u8, Letters>::new())));
+    [(0, Arc::clone(&shared)), (1, Arc::clone(&shared)), (2, shared)].map(|(part, shared)| {
+        Reply::new(move |letters: Letters| {
+            lock(&shared).1.insert(part, letters);
+            let Some(Ok((reply, parts))) = Arc::into_inner(shared).map(Mutex::into_inner) else {
+                return;
+            };
+            reply.send(parts.into_values().collect::<Result<Vec<_>, _>>().map(|parts| {
+                let mut all = parts.concat();
+                all.sort_by_key(|letter| letter.call.is_some());
+                all
+            }));
+        })
+    })
 }
 
 /// Lists all of a journal's parked steps and projections, newest coordination first.
-pub fn dead_letters(journal: &dyn Journal, reply: Reply<Result<Vec<DeadLetter>, EngineError>>) {
+pub fn dead_letters(journal: &dyn Journal, reply: Reply<Letters>) {
     latest_dead_letters(journal, usize::MAX, reply);
 }
 
 /// Lists the parked steps of one coordination.
-pub fn dead_letters_of(
-    journal: &dyn Journal,
-    id: CoordinationId,
-    reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
-) {
+pub fn dead_letters_of(journal: &dyn Journal, id: CoordinationId, reply: Reply<Letters>) {
     // The id may be that of a step of a workflow.
     let run = id.as_str().rsplit_once("//").and_then(|(run, _)| CoordinationId::new(run).ok());
     let ids = run.into_iter().chain([id.clone()]).collect();
@@ -155,23 +140,22 @@ pub fn dead_letters_of(
 
 /// Lists the parked projections, and the parked steps of the most recent coordinations that have
 /// any.
-pub fn latest_dead_letters(
-    journal: &dyn Journal,
-    coordinations_max: usize,
-    reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
-) {
-    let reply = with_projections(journal, with_runs(journal, coordinations_max, reply));
-    let filter = HistoryFilter {
-        states: vec![TransactionState::Failed],
-        open: true,
-        limit: coordinations_max,
-        outline: true,
-        ..HistoryFilter::default()
-    };
+pub fn latest_dead_letters(journal: &dyn Journal, coordinations_max: usize, reply: Reply<Letters>) {
+    let [of_steps, of_projections, of_runs] = in_parts(reply);
     let letters = |found: Result<Vec<StoredCoordination>, JournalError>| {
         Ok(found?.iter().flat_map(letters_of).collect())
     };
-    journal.history(filter, reply.from_answer(letters));
+    let (states, limit) = (vec![RunState::Parked], coordinations_max);
+    let filter = RunFilter { states, limit, ..RunFilter::default() };
+    match journal.runs() {
+        Some(runs) => runs.list_runs(filter, of_runs.from_answer(letters)),
+        None => of_runs.send(Ok(Vec::new())),
+    }
+    list_parked(journal, of_projections);
+    let states = vec![TransactionState::Failed];
+    let filter =
+        HistoryFilter { states, open: true, limit, outline: true, ..HistoryFilter::default() };
+    journal.history(filter, of_steps.from_answer(letters));
 }
 
 /// Finds the single dead letter for an operation. If there are several, the error lists them.
@@ -237,7 +221,7 @@ impl Core {
         reply: Reply<Result<bool, EngineError>>,
     ) {
         let (operation, coordination) = (operation_id.to_owned(), coordination.cloned());
-        let found = self.reply(move |core, letters: Result<Vec<DeadLetter>, EngineError>| {
+        let found = self.reply(move |core, letters: Letters| {
             let chosen =
                 letters.and_then(|letters| choose(letters, &operation, coordination.as_ref()));
             if let Ok(Some(DeadLetter { call: Some((run, call)), .. })) = chosen {
@@ -264,7 +248,7 @@ impl Core {
 
 impl Coordinator {
     /// Lists the steps that are waiting for an operator.
-    pub fn dead_letters(&self, reply: Reply<Result<Vec<DeadLetter>, EngineError>>) {
+    pub fn dead_letters(&self, reply: Reply<Letters>) {
         dead_letters(&*self.core.ports.journal, reply);
     }
 
@@ -273,7 +257,7 @@ impl Coordinator {
         &self,
         coordination: Option<CoordinationId>,
         coordinations_max: usize,
-        reply: Reply<Result<Vec<DeadLetter>, EngineError>>,
+        reply: Reply<Letters>,
     ) {
         let journal = &*self.core.ports.journal;
         match coordination {

@@ -13,7 +13,7 @@ mod parked;
 mod run;
 mod watch;
 
-pub(super) use parked::{is_projection, with_projections};
+pub(super) use parked::{is_projection, list_parked};
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

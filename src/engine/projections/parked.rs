@@ -1,12 +1,10 @@
 //! Lists parked projections among the dead letters and restarts them.
-//!
-//! Invariant: a caller receives both kinds of dead letters together, or a single error.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::base::reply::{Reply, answer_of};
-use crate::base::sync::lock;
 use crate::base::tasks::SpawnBoxed;
+use crate::engine::dead_letters::Letters;
 use crate::journal::streams::Projection;
 use crate::journal::{Journal, JournalError};
 use crate::model::step::Work;
@@ -19,8 +17,6 @@ use super::handle::EngineReply;
 
 /// A parked projection's operation id is this prefix followed by the store's name.
 pub(super) const PREFIX: &str = "projection:";
-
-type Letters = Result<Vec<DeadLetter>, EngineError>;
 
 /// The dead letter for a parked projection.
 fn letter_of(projection: Projection) -> Option<DeadLetter> {
@@ -43,45 +39,12 @@ pub(in crate::engine) fn is_projection(letter: &DeadLetter) -> bool {
     letter.operation_id.strip_prefix(PREFIX) == Some(letter.store.as_str())
 }
 
-/// Wraps a reply for the dead letters of steps, adding those of parked projections.
-pub(in crate::engine) fn with_projections(
-    journal: &dyn Journal,
-    reply: Reply<Letters>,
-) -> Reply<Letters> {
-    let Some(streams) = journal.streams() else { return reply };
-    // The two queries run concurrently, and the later response completes the reply.
-    let joined = Arc::new(JoinedReply { first: Mutex::new(None), reply: Mutex::new(Some(reply)) });
-    let steps_part = Arc::clone(&joined);
-    streams.projections(Reply::new(move |rows: Result<Vec<Projection>, JournalError>| {
-        let letters = rows.map(|rows| rows.into_iter().filter_map(letter_of).collect());
-        joined.add(letters.map_err(EngineError::from));
+/// Lists the dead letters of parked projections.
+pub(in crate::engine) fn list_parked(journal: &dyn Journal, reply: Reply<Letters>) {
+    let Some(streams) = journal.streams() else { return reply.send(Ok(Vec::new())) };
+    streams.projections(reply.from_answer(|rows: Result<Vec<Projection>, JournalError>| {
+        Ok(rows?.into_iter().filter_map(letter_of).collect())
     }));
-    Reply::new(move |letters: Letters| steps_part.add(letters))
-}
-
-/// Merges two responses into one.
-struct JoinedReply {
-    /// The response that arrived first.
-    first: Mutex<Option<Letters>>,
-    reply: Mutex<Option<Reply<Letters>>>,
-}
-
-impl JoinedReply {
-    fn add(&self, letters: Letters) {
-        let mut waiting = lock(&self.first);
-        let Some(first) = waiting.take() else {
-            *waiting = Some(letters);
-            return;
-        };
-        drop(waiting);
-        let reply = lock(&self.reply).take();
-        if let Some(reply) = reply {
-            reply.send(letters.and_then(|mut letters| {
-                letters.append(&mut first?);
-                Ok(letters)
-            }));
-        }
-    }
 }
 
 impl Coordinator {
