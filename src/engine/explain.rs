@@ -13,7 +13,9 @@ use crate::protocol::{eventual, saga};
 
 use super::Coordinator;
 use super::core::Core;
-use super::plan::Refusal;
+use super::plan::invalid;
+
+pub use super::plan::Refusal;
 
 /// The plan for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,24 +41,8 @@ pub struct StorePart {
     pub operations: usize,
 }
 
-/// Why a request would be rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct WouldReject {
-    /// A stable, documented error code.
-    pub code: &'static str,
-    /// What is wrong, where, and how to fix it.
-    pub message: String,
-}
-
-impl From<Refusal> for WouldReject {
-    fn from(refusal: Refusal) -> Self {
-        Self { code: refusal.code, message: refusal.message }
-    }
-}
-
 /// Rejects a request that every service would reject. No store is consulted.
-pub fn check(parts: RequestParts) -> Result<(), WouldReject> {
+pub fn check(parts: RequestParts) -> Result<(), Refusal> {
     let request = CoordinationRequest::check(parts).map_err(invalid)?;
     let is_known_to_store = |_: &Operation| true;
     match request.kind {
@@ -73,15 +59,11 @@ pub fn check(parts: RequestParts) -> Result<(), WouldReject> {
     }
 }
 
-fn invalid(error: impl std::fmt::Display) -> WouldReject {
-    WouldReject { code: "request.invalid", message: error.to_string() }
-}
-
 impl Coordinator {
     /// Explains how a request would be coordinated, without calling any store.
-    pub fn explain(&self, parts: RequestParts) -> Result<Explanation, WouldReject> {
+    pub fn explain(&self, parts: RequestParts) -> Result<Explanation, Refusal> {
         let request = CoordinationRequest::check(parts).map_err(invalid)?;
-        Ok(self.core.explain(&Arc::new(request))?)
+        self.core.explain(&Arc::new(request))
     }
 }
 

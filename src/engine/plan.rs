@@ -30,9 +30,13 @@ use super::core::Core;
 const SAGA_ID_MAX: usize = 110;
 
 /// The reason why a request is rejected.
-pub(super) struct Refusal {
-    pub(super) code: &'static str,
-    pub(super) message: String,
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Refusal {
+    /// A stable, documented error code.
+    pub code: &'static str,
+    /// What is wrong, where, and how to fix it.
+    pub message: String,
 }
 
 fn is_not_pivot(operation: &Operation) -> bool {
@@ -125,9 +129,8 @@ impl Core {
         assignment: Assignment,
         workflow: impl FnOnce(Assignment, Settings, u64) -> Workflow,
     ) -> Result<Coordination, Refusal> {
-        let refusal = |message| Refusal { code: "request.invalid", message };
         let request = &assignment.request;
-        let (settings, seed) = (self.run_settings(request).map_err(refusal)?, seed_of(&request.id));
+        let (settings, seed) = (self.run_settings(request).map_err(invalid)?, seed_of(&request.id));
         if request.is_dispatcher() {
             let machine = Dispatcher::new(
                 assignment,
@@ -137,9 +140,9 @@ impl Core {
             );
             return Ok(Coordination::Dispatcher(Box::new(machine)));
         }
-        let invalid = |error| refusal(format!("the options of the run are invalid: {error}"));
-        let options = request.run_options().map_err(invalid)?;
-        let unreadable = |error| refusal(format!("the inherited results are invalid: {error}"));
+        let bad_options = |error| invalid(format!("the options of the run are invalid: {error}"));
+        let options = request.run_options().map_err(bad_options)?;
+        let unreadable = |error| invalid(format!("the inherited results are invalid: {error}"));
         let inheritance = request.inheritance().map_err(unreadable)?;
         let (queue, request) = (self.declared_queue(request, &options), Arc::clone(request));
         let machine = workflow(assignment, settings, seed).with_options(options, queue);
@@ -204,7 +207,7 @@ impl Core {
                  bytes long, because the ids of its steps are derived from it; got {} bytes",
                 request.id.as_str().len()
             );
-            return Err(Refusal { code: "request.invalid", message });
+            return Err(invalid(message));
         }
         let checked = Route::check(request, |operation| self.can_compensate(operation));
         checked.map_err(invalid)?;
@@ -215,14 +218,11 @@ impl Core {
         };
         match request.operations.iter().find(lacks_compensation) {
             None => Ok(()),
-            Some(Operation { id, store, .. }) => Err(Refusal {
-                code: "request.invalid",
-                message: format!(
-                    "operation '{id}' has \"compensation\": True, but its store '{store}' \
-                     cannot undo it; set 'compensation' to {{\"type\": ..., ...}}, or to None \
-                     if there is nothing to undo"
-                ),
-            }),
+            Some(Operation { id, store, .. }) => Err(invalid(format!(
+                "operation '{id}' has \"compensation\": True, but its store '{store}' cannot undo \
+                 it; set 'compensation' to {{\"type\": ..., ...}}, or to None if there is nothing \
+                 to undo"
+            ))),
         }
     }
 
@@ -297,7 +297,7 @@ fn resend_backoff(request: &CoordinationRequest) -> Backoff {
     Backoff { base, cap, seed: seed_of(&request.id) }
 }
 
-fn invalid(error: impl std::fmt::Display) -> Refusal {
+pub(super) fn invalid(error: impl std::fmt::Display) -> Refusal {
     Refusal { code: "request.invalid", message: error.to_string() }
 }
 
