@@ -17,7 +17,7 @@ use crate::model::step::{StepAnswer, StepResults, TransientCause, Work};
 use crate::model::value::Value;
 use crate::observe::{Alert, Severity};
 use crate::participants::{DeliveryCall, ExecuteCall, PrepareCall};
-use crate::protocol::{DecisionStatus, Effect, Input, TwoPhaseCall};
+use crate::protocol::{Effect, Input, TwoPhaseCall};
 
 use super::core::Core;
 use super::drive::EngineState;
@@ -155,18 +155,6 @@ impl EngineState {
         }
         let last = self.table.get_mut(key).and_then(|entry| entry.machine.last_resource());
         if let Some((participant, until)) = last {
-            let doubted = self.table.get_mut(key).is_some_and(|entry| {
-                let store = entry.machine.request().stores[participant].clone();
-                core.store_mismatch(entry, &store).is_some()
-            });
-            if doubted {
-                // The decision row is in another database.
-                let input = match effect {
-                    Effect::Propose { .. } => Input::Proposed { taken: false },
-                    _ => Input::DecisionRead(DecisionStatus::Unknown),
-                };
-                return core.post_input(key, input);
-            }
             return self.call_last_resource(core, key, (participant, until), &effect);
         }
         let (Some(entry), Some(consensus)) = (self.table.get_mut(key), &core.ports.consensus)

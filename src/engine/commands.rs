@@ -6,7 +6,7 @@
 
 use crate::base::reply::Reply;
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::Decision;
+use crate::model::outcome::{Decision, Outcome};
 use crate::protocol::{Input, ProtocolError};
 
 use super::Waiter;
@@ -194,6 +194,10 @@ impl Core {
 
 pub(super) fn cannot_resolve(id: &CoordinationId, reason: &impl ToString) -> EngineError {
     EngineError::CannotResolve { id: id.to_string(), reason: reason.to_string() }
+}
+
+pub(super) fn already_finished(id: &CoordinationId, outcome: &Outcome) -> EngineError {
+    cannot_resolve(id, &format!("it has already finished as {}", outcome.state.as_str()))
 }
 
 /// Explains why a state machine has rejected an operator's decision.

@@ -13,7 +13,7 @@ use crate::model::outcome::{CoordinationResult, Decision, TransactionState};
 use crate::model::record::{Durability, Reason, Record};
 use crate::model::request::CoordinationType;
 
-use super::commands::{Command, cannot_resolve};
+use super::commands::{Command, already_finished, cannot_resolve};
 use super::core::Core;
 use super::error::EngineError;
 use super::queries::found_result;
@@ -74,11 +74,11 @@ impl Core {
             if stored.decision == Some(decision) && !is_parked {
                 return waiter.send(Ok(found_result(&stored)));
             }
-            let reason = match stored.outcome {
-                Some(outcome) => format!("it has already finished as {}", outcome.state.as_str()),
-                None => "another live process is running it; resolve it in that process".to_owned(),
-            };
-            waiter.send(Err(cannot_resolve(&same_id, &reason)));
+            let reason = "another live process is running it; resolve it in that process";
+            waiter.send(Err(match &stored.outcome {
+                Some(outcome) => already_finished(&same_id, outcome),
+                None => cannot_resolve(&same_id, &reason),
+            }));
         });
         self.find_stored(&id, reply);
     }

@@ -244,7 +244,9 @@ impl EngineState {
         let store = request.stores[participant].clone();
         let stopwatch = core.stopwatch(&request);
         let adapter = core.ports.store(&store).and_then(|found| found.last_resource());
-        let Some(last) = adapter else {
+        // If the store is not the one that the coordination began with, the decision row is in
+        // another database.
+        let Some(last) = adapter.filter(|_| core.store_mismatch(entry, &store).is_none()) else {
             let input = match effect {
                 Effect::Propose { .. } => Input::Proposed { taken: false },
                 _ => Input::DecisionRead(DecisionStatus::Unknown),

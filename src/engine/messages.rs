@@ -19,7 +19,7 @@ use crate::model::run::{Message as RunMessage, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
-use super::commands::{Command, cannot_resolve};
+use super::commands::{Command, already_finished, cannot_resolve};
 use super::core::{Core, Message};
 use super::drive::EngineState;
 use super::elsewhere::{NO_TOKEN, is_aborting};
@@ -165,10 +165,7 @@ impl Core {
             match command {
                 Command::Resolve { decision, waiter, .. } => waiter.send(match &stored.outcome {
                     _ if stored.decision == Some(decision) => Ok(found_result(&stored)),
-                    Some(end) => Err(cannot_resolve(
-                        &run,
-                        &format!("it has already finished as {}", end.state.as_str()),
-                    )),
+                    Some(end) => Err(already_finished(&run, end)),
                     None => Err(cannot_resolve(&run, &ONLY_ABORT)),
                 }),
                 Command::Abort { reply, .. } | Command::Redrive { reply, .. } => {

@@ -24,7 +24,8 @@ use crate::model::step::{StepState, StepSummary};
 use crate::model::value::Text;
 use crate::protocol::two_phase::{contradicted_outcome, is_held};
 
-use super::dead_letters::{DeadLetter, choose, dead_letters, dead_letters_of, work_of};
+use super::commands::{already_finished, cannot_resolve};
+use super::dead_letters::{choose, dead_letters, dead_letters_of, work_of};
 use super::error::EngineError;
 use super::messages::{ONLY_ABORT, append_of, unavailable};
 use super::projections::is_projection;
@@ -44,30 +45,28 @@ pub fn resolve(
     reason: &str,
 ) -> Result<StoredCoordination, EngineError> {
     let stored = find(journal, id)?;
-    let refuse = |reason: String| Err(EngineError::CannotResolve { id: id.to_string(), reason });
+    let refuse = |reason: &str| cannot_resolve(id, &reason);
     if let Some(outcome) = stored.outcome.as_ref().filter(|_| stored.completed_at.is_some()) {
         if stored.decision == Some(decision) {
             return Ok(stored);
         }
-        return refuse(format!("it has already finished as {}", outcome.state.as_str()));
+        return Err(already_finished(id, outcome));
     }
     if stored.run.is_some() {
         let body = MessageBody::Abort { reason: format!("resolved by an operator: {reason}") };
         if decision == Decision::Commit || !send(journal, id, Text::default(), body)? {
-            return refuse(ONLY_ABORT.to_owned());
+            return Err(refuse(ONLY_ABORT));
         }
         return find(journal, id);
     }
     let status: JournalStatus = query(|reply| journal.status(reply))?;
     if status.instances_alive.contains(&stored.owner) {
-        return refuse(
-            "a live process is running it; resolve it there with service.resolve()".into(),
-        );
+        return Err(refuse(
+            "a live process is running it; resolve it there with service.resolve()",
+        ));
     }
-    match records_of(&stored, decision, reason) {
-        Ok(records) => append(journal, &stored, records)?,
-        Err(reason) => return refuse(reason),
-    }
+    let records = records_of(&stored, decision, reason).map_err(|reason| refuse(&reason))?;
+    append(journal, &stored, records)?;
     find(journal, id)
 }
 
@@ -101,16 +100,11 @@ pub fn preview(
 ) -> Result<Vec<String>, EngineError> {
     let stored = find(journal, id)?;
     let records = match stored.outcome.as_ref().filter(|_| stored.completed_at.is_some()) {
-        Some(_) if stored.decision == Some(decision) => Ok(Vec::new()),
-        Some(outcome) => Err(format!("it has already finished as {}", outcome.state.as_str())),
-        None => records_of(&stored, decision, ""),
+        Some(_) if stored.decision == Some(decision) => Vec::new(),
+        Some(outcome) => return Err(already_finished(id, outcome)),
+        None => records_of(&stored, decision, "").map_err(|reason| cannot_resolve(id, &reason))?,
     };
-    match records {
-        Ok(records) => {
-            Ok(records.iter().filter_map(|record| describe(&stored.steps, record)).collect())
-        }
-        Err(reason) => Err(EngineError::CannotResolve { id: id.to_string(), reason }),
-    }
+    Ok(records.iter().filter_map(|record| describe(&stored.steps, record)).collect())
 }
 
 /// A human-readable description of a record that an operator's decision produces.
@@ -262,7 +256,7 @@ pub fn redrive(
     coordination: Option<&CoordinationId>,
     reason: Option<String>,
 ) -> Result<bool, EngineError> {
-    let letters = query_engine(|reply| dead_letters(&**journal, reply))?;
+    let letters = query(|reply| dead_letters(&**journal, reply))?;
     let Some(letter) = choose(letters, operation_id, coordination)? else { return Ok(false) };
     if let Some((run, call)) = &letter.call {
         return send(
@@ -308,7 +302,7 @@ pub fn redrive_all(
         for (operation_id, id) in chunk {
             let found: Option<StoredCoordination> = query(|reply| journal.find(id.clone(), reply))?;
             if found.is_none() {
-                let letters = query_engine(|reply| dead_letters_of(&**journal, id.clone(), reply))?;
+                let letters = query(|reply| dead_letters_of(&**journal, id.clone(), reply))?;
                 let letters = letters.into_iter().filter(|it| it.operation_id == *operation_id);
                 batch.extend(letters.filter_map(|letter| letter.call).map(|(run, call)| {
                     let (call, reason) = (Some(call), reason.map(str::to_owned));
@@ -371,24 +365,13 @@ pub(super) fn find(
     found.ok_or_else(|| EngineError::NotFound { id: id.to_string() })
 }
 
-pub(super) fn query<T>(send: impl FnOnce(Reply<Result<T, JournalError>>)) -> Result<T, EngineError>
+pub(super) fn query<T, E>(send: impl FnOnce(Reply<Result<T, E>>)) -> Result<T, E>
 where
-    T: Send + 'static,
-    Result<T, JournalError>: Lost,
+    Result<T, E>: Lost + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel();
-    send(Reply::new(move |answer| {
-        let _ = sender.send(answer);
-    }));
-    Ok(receiver.recv().unwrap_or(Err(JournalError::Closed))?)
-}
-
-fn query_engine(
-    send: impl FnOnce(Reply<Result<Vec<DeadLetter>, EngineError>>),
-) -> Result<Vec<DeadLetter>, EngineError> {
-    let (sender, letters) = mpsc::channel();
-    send(Reply::new(move |found| drop(sender.send(found))));
-    letters.recv().unwrap_or(Err(EngineError::Closed))
+    send(Reply::new(move |answer| drop(sender.send(answer))));
+    receiver.recv().unwrap_or_else(|_| Lost::lost())
 }
 
 /// Forwards the journal's responses to a [`Writer`].
@@ -421,10 +404,8 @@ fn append(
     let batch = records.into_iter().map(|record| forced(stored, record)).collect();
     for answer in Writer::attach(journal).write(batch)? {
         if !matches!(answer, Answer::Recorded) {
-            return Err(EngineError::CannotResolve {
-                id: stored.request.id.to_string(),
-                reason: "another process decided it or took it over in the meantime".to_owned(),
-            });
+            let reason = "another process decided it or took it over in the meantime";
+            return Err(cannot_resolve(&stored.request.id, &reason));
         }
     }
     Ok(())

@@ -10,9 +10,9 @@ use std::collections::{HashMap, HashSet};
 use crate::base::reply::Reply;
 use crate::journal::StoredCoordination;
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::{Acknowledgement, Decision, TransactionState};
+use crate::model::outcome::{Decision, TransactionState};
 use crate::model::time::Timestamp;
-use crate::participants::DeliveryCall;
+use crate::participants::{DeliveryCall, Participant};
 
 use super::Found;
 use super::core::Core;
@@ -122,7 +122,7 @@ impl Core {
                 _ => return,
             };
             core.post_work(move |state, core| {
-                core.end_orphan(&state.table, store, &same_id, decision);
+                core.end_orphan(&state.table, store, same_id, decision);
             });
         });
         self.find_stored(&id, reply);
@@ -130,24 +130,25 @@ impl Core {
 
     /// Resolves a prepared transaction that no other process will finish, unless this process has
     /// started driving it.
-    pub(super) fn end_orphan(
+    fn end_orphan(&self, table: &Table, store: usize, id: CoordinationId, decision: Decision) {
+        if table.slot_of(&id).is_none() {
+            // If this fails, the next sweep retries it.
+            self.deliver_unawaited(&*self.ports.stores[store].1, id, decision);
+        }
+    }
+
+    /// Delivers a decision to a store, and ignores the response.
+    pub(super) fn deliver_unawaited(
         &self,
-        table: &Table,
-        store: usize,
-        id: &CoordinationId,
+        store: &dyn Participant,
+        id: CoordinationId,
         decision: Decision,
     ) {
-        if table.slot_of(id).is_some() {
-            return;
-        }
-        let (_, participant, _) = &self.ports.stores[store];
         let timeout = self.ports.options.commit_timeout;
-        let call = DeliveryCall { id: id.clone(), timeout, attachment: None, receipt: None };
-        // If this fails, the next sweep retries it.
-        let reply = Reply::new(|_: Acknowledgement| {});
+        let call = DeliveryCall { id, timeout, attachment: None, receipt: None };
         match decision {
-            Decision::Commit => participant.commit(call, reply),
-            Decision::Abort => participant.abort(call, reply),
+            Decision::Commit => store.commit(call, Reply::new(drop)),
+            Decision::Abort => store.abort(call, Reply::new(drop)),
         }
     }
 }

@@ -10,12 +10,11 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::base::reply::{Reply, answer_of};
+use crate::base::reply::answer_of;
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::StoredCoordination;
-use crate::model::outcome::{Acknowledgement, Decision, TransactionState};
+use crate::model::outcome::{Decision, TransactionState};
 use crate::model::request::CoordinationRequest;
-use crate::participants::DeliveryCall;
 use crate::protocol::retry::{Backoff, Delays};
 
 use super::core::Core;
@@ -39,14 +38,8 @@ impl Core {
         let prepared = prepared.filter(|(index, _)| request.last_resource() != Some(*index));
         for (_, name) in prepared.filter(|(_, name)| self.pauses.of(name).is_none()) {
             let Some(store) = self.ports.store(name) else { continue };
-            let (id, timeout) = (request.id.clone(), self.ports.options.commit_timeout);
-            let call = DeliveryCall { id, timeout, attachment: None, receipt: None };
-            // Ignore the response: only the new owner's deliveries count.
-            let reply = Reply::new(|_: Acknowledgement| {});
-            match decision {
-                Decision::Commit => store.commit(call, reply),
-                Decision::Abort => store.abort(call, reply),
-            }
+            // Only the new owner's deliveries count.
+            self.deliver_unawaited(&**store, request.id.clone(), decision);
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::reply::{Lost, Reply, answer_of};
+use crate::base::reply::{Reply, answer_of};
 use crate::base::tasks::SpawnBoxed;
 use crate::journal::JournalError;
 use crate::journal::JournalReply;
@@ -144,17 +144,10 @@ impl Coordinator {
         &self,
         reply: EngineReply<T>,
         call: impl FnOnce(&dyn Streams, Reply<Result<T, JournalError>>),
-    ) where
-        Result<T, EngineError>: Lost,
-        Result<T, JournalError>: Lost,
-    {
+    ) {
+        let convert = |answer: Result<T, JournalError>| answer.map_err(from_journal);
         match self.core.streams() {
-            Ok(streams) => {
-                call(
-                    streams,
-                    reply.from_answer(|answer: Result<T, _>| answer.map_err(from_journal)),
-                );
-            }
+            Ok(streams) => call(streams, reply.from_answer(convert)),
             Err(error) => reply.send(Err(error)),
         }
     }
