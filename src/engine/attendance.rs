@@ -17,7 +17,7 @@ use crate::journal::runs::{RunFilter, Runs};
 use crate::journal::{Append, StoredCoordination};
 use crate::model::dispatcher::{self, workflow_of};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
-use crate::model::record::{Durability, Record};
+use crate::model::record::Record;
 use crate::model::run::{MessageBody, RunState};
 use crate::model::value::Text;
 use crate::protocol::workflow::dispatch::{Progress, Remedy, Roster, Watchdog};
@@ -25,7 +25,6 @@ use crate::protocol::workflow::{Role, RunMachine};
 
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::elsewhere::NO_TOKEN;
 use super::error::EngineError;
 use super::reports::Collector;
 
@@ -191,9 +190,8 @@ impl EngineState {
     /// Offers a coordination for adoption, unless it is driven here or has changed its owner.
     pub(super) fn disown(&mut self, core: &Core, id: CoordinationId, epoch: u32) {
         if self.table.slot_of(&id).is_none() {
-            let (epoch, at, durability) = (epoch + 1, core.clock.now(), Durability::Forced);
-            let record = Record::Adopted { owner: InstanceId::nobody(), epoch };
-            self.outgoing.push(Append { token: NO_TOKEN, id, epoch, at, record, durability });
+            let record = Record::Adopted { owner: InstanceId::nobody(), epoch: epoch + 1 };
+            self.outgoing.push(Append::forced(id, epoch + 1, core.clock.now(), record));
         }
     }
 

@@ -10,7 +10,7 @@ use crate::base::reply::Reply;
 use crate::journal::{Append, StoredCoordination};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{CoordinationResult, Decision, TransactionState};
-use crate::model::record::{Durability, Reason, Record};
+use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
 
 use super::commands::{Command, already_finished, cannot_resolve};
@@ -18,9 +18,6 @@ use super::core::Core;
 use super::error::EngineError;
 use super::queries::found_result;
 use super::{Found, Waiter};
-
-/// A token that belongs to no state machine, so the journal's response is ignored.
-pub(super) const NO_TOKEN: u64 = u64::MAX;
 
 impl Core {
     /// Requests an abort. Responds with whether the decision is abort, or with `if_unknown` if the
@@ -102,19 +99,9 @@ impl Core {
     ) {
         let message = format!("aborted on request: {reason}");
         let recorded = Some(Reason::new("transaction.aborted.requested", message));
-        let append = Append {
-            token: NO_TOKEN,
-            id: stored.request.id.clone(),
-            epoch: stored.epoch,
-            at: self.clock.now(),
-            record: Record::Decision {
-                decision: Decision::Abort,
-                reason: recorded,
-                read_only: Vec::new(),
-                receipts: Vec::new(),
-            },
-            durability: Durability::Forced,
-        };
+        let record = Record::decision(Decision::Abort, recorded);
+        let append =
+            Append::forced(stored.request.id.clone(), stored.epoch, self.clock.now(), record);
         self.ports.journal.append(&mut vec![append]);
         let is_abort = |found: Found| found.stored.decision == Some(Decision::Abort);
         let reply = reply.from_answer(move |found: Result<Option<Found>, EngineError>| {

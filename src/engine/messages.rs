@@ -14,7 +14,7 @@ use crate::model::dispatcher;
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::notes::SCHEDULE_KEY;
 use crate::model::outcome::Decision;
-use crate::model::record::{Durability, Record};
+use crate::model::record::Record;
 use crate::model::run::{Message as RunMessage, MessageBody};
 use crate::model::time::Timestamp;
 use crate::model::value::Text;
@@ -22,7 +22,7 @@ use crate::model::value::Text;
 use super::commands::{Command, already_finished, cannot_resolve};
 use super::core::{Core, Message};
 use super::drive::EngineState;
-use super::elsewhere::{NO_TOKEN, is_aborting};
+use super::elsewhere::is_aborting;
 use super::error::EngineError;
 use super::queries::found_result;
 use super::runs::no_runs;
@@ -90,14 +90,8 @@ pub(super) fn unavailable(reason: String) -> EngineError {
 }
 
 /// The append for a message.
-pub(super) fn append_of(
-    token: u64,
-    run: CoordinationId,
-    at: Timestamp,
-    message: Arc<RunMessage>,
-) -> Append {
-    let record = Record::Message { number: 0, message };
-    Append { token, id: run, epoch: 0, at, record, durability: Durability::Forced }
+pub(super) fn append_of(run: CoordinationId, at: Timestamp, message: Arc<RunMessage>) -> Append {
+    Append::forced(run, 0, at, Record::Message { number: 0, message })
 }
 
 impl EngineState {
@@ -116,7 +110,7 @@ impl Core {
     /// Sends a message. Responds with false if there is no open run with this id.
     pub(super) fn send(&self, run: CoordinationId, id: Text, body: MessageBody, reply: SendReply) {
         let message = Arc::new(RunMessage { id, sent_at: self.run_time(), body });
-        let append = append_of(0, run, self.clock.now(), message);
+        let append = append_of(run, self.clock.now(), message);
         let reply = self.redirected(&append, reply);
         let runs = match self.runs_port() {
             Ok(runs) if runs.is_enabled() => return self.post(Message::Send(append, reply)),
@@ -213,8 +207,7 @@ impl Coordinator {
             Ok(Some(Found { stored, .. })) if stored.is_asleep() && stored.run.is_none() => {
                 let (epoch, at) = (stored.epoch + 1, this.core.clock.now());
                 let record = Record::Adopted { owner: InstanceId::nobody(), epoch };
-                let (token, durability) = (NO_TOKEN, Durability::Forced);
-                let append = Append { token, id: run.clone(), epoch, at, record, durability };
+                let append = Append::forced(run.clone(), epoch, at, record);
                 this.core.ports.journal.append(&mut vec![append]);
                 // Check again, because its suspension may have been extended concurrently.
                 this.wake_for_older_release(run, reply);

@@ -17,7 +17,7 @@ use crate::journal::{
 };
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::outcome::{Decision, Outcome, OutcomeKind, TransactionState};
-use crate::model::record::{Durability, Reason, Record};
+use crate::model::record::{Reason, Record};
 use crate::model::request::CoordinationType;
 use crate::model::run::{Message, MessageBody};
 use crate::model::step::{StepState, StepSummary};
@@ -88,7 +88,7 @@ pub fn send(
 }
 
 fn message_for(run: &CoordinationId, id: Text, body: MessageBody) -> Append {
-    append_of(0, run.clone(), now(), Arc::new(Message { id, sent_at: now(), body }))
+    append_of(run.clone(), now(), Arc::new(Message { id, sent_at: now(), body }))
 }
 
 /// Describes what [`resolve`], or the process that drives the coordination, would record. This call
@@ -334,12 +334,7 @@ fn operator_record(stored: &StoredCoordination, decision: Decision, stated_reaso
     let message = format!("resolved by an operator: {stated_reason}");
     let reason = Reason::new("transaction.resolved", message.clone());
     let Some(standing) = stored.decision else {
-        return Record::Decision {
-            decision,
-            reason: Some(reason),
-            read_only: Vec::new(),
-            receipts: Vec::new(),
-        };
+        return Record::decision(decision, Some(reason));
     };
     let (kind, state) = match decision {
         Decision::Commit => (OutcomeKind::Committed, TransactionState::Committed),
@@ -412,14 +407,7 @@ fn append(
 }
 
 fn forced(stored: &StoredCoordination, record: Record) -> Append {
-    Append {
-        token: 0,
-        id: stored.request.id.clone(),
-        epoch: stored.epoch,
-        at: now(),
-        record,
-        durability: Durability::Forced,
-    }
+    Append::forced(stored.request.id.clone(), stored.epoch, now(), record)
 }
 
 /// Writes records and waits for the responses.

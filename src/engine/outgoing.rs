@@ -67,7 +67,7 @@ impl EngineState {
             });
             match item {
                 Outgoing::Message(to, message) => {
-                    let append = append_of(0, to, core.clock.now(), message);
+                    let append = append_of(to, core.clock.now(), message);
                     let append = Append { durability: Durability::Accepted, ..append };
                     let reply = core.redirected(&append, reply);
                     self.send(core, append, reply);
@@ -84,15 +84,9 @@ impl Core {
     pub(super) fn start_run(&self, request: Arc<CoordinationRequest>, reply: SendReply) {
         if self.worker_of(&request).is_none() && !request.is_dispatcher() {
             // A process that has the workflow adopts the run.
-            let (id, epoch, at) = (request.id.clone(), 1, self.clock.now());
-            let record = Record::Begin {
-                request,
-                owner: InstanceId::nobody(),
-                epoch,
-                locks: Vec::new(),
-                stores: Vec::new(),
-            };
-            let append = Append { token: 0, id, epoch, at, record, durability: Durability::Forced };
+            let id = request.id.clone();
+            let record = Record::begin(request, InstanceId::nobody(), 1, Vec::new());
+            let append = Append::forced(id, 1, self.clock.now(), record);
             return self.post(Message::Send(append, reply));
         }
         let waiter = reply.from_answer(|result: Result<CoordinationResult, EngineError>| {

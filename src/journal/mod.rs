@@ -107,6 +107,11 @@ pub struct Append {
 }
 
 impl Append {
+    /// A forced append whose token belongs to no caller, so that the engine ignores the response.
+    pub fn forced(id: CoordinationId, epoch: u32, at: Timestamp, record: Record) -> Self {
+        Self { token: u64::MAX, id, epoch, at, record, durability: Durability::Forced }
+    }
+
     /// Whether a stored record is the result of this append. The journal numbers messages, so their
     /// numbers are ignored.
     fn is_stored_as(&self, at: Timestamp, record: &Record) -> bool {

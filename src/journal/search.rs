@@ -378,10 +378,8 @@ fn records_of(stored: StoredCoordination, log: RunLog) -> Vec<Record> {
     } = stored;
     let RunLog { batches, messages, summary, abort_reason: _ } = log;
     let decision = decision.unwrap_or(Decision::Abort);
-    let mut records = vec![
-        Record::Begin { request, owner, epoch, locks, stores: Vec::new() },
-        Record::Decision { decision, reason, read_only: Vec::new(), receipts: Vec::new() },
-    ];
+    let mut records =
+        vec![Record::begin(request, owner, epoch, locks), Record::decision(decision, reason)];
     records.extend(outcome.map(|outcome| Record::End { outcome, stores, steps: Vec::new() }));
     records.extend((0..).zip(batches).map(|(number, entries)| Record::History {
         number,

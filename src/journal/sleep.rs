@@ -25,13 +25,12 @@ impl StoredCoordination {
 
 /// Rebuilds a coordination's begin record from its row.
 pub(super) fn begin_record_of(stored: &StoredCoordination) -> Record {
-    Record::Begin {
-        request: Arc::clone(&stored.request),
-        owner: stored.owner.clone(),
-        epoch: stored.epoch,
-        locks: stored.locks.clone(),
-        stores: Vec::new(),
-    }
+    Record::begin(
+        Arc::clone(&stored.request),
+        stored.owner.clone(),
+        stored.epoch,
+        stored.locks.clone(),
+    )
 }
 
 /// The records from which a coordination is resumed.

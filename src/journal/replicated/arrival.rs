@@ -189,8 +189,7 @@ fn records_of(stored: StoredCoordination) -> Vec<(Timestamp, Record)> {
     // A begin record that appends events is also the decision to commit.
     let decision = stored.decision.filter(|_| request.kind != CoordinationType::EventSourcing);
     if let Some(decision) = decision {
-        let (read_only, receipts) = (Vec::new(), Vec::new());
-        records.push((last_at, Record::Decision { decision, reason, read_only, receipts }));
+        records.push((last_at, Record::decision(decision, reason)));
     }
     if let Some(outcome) = stored.outcome {
         records.push((last_at, Record::End { outcome, stores, steps }));

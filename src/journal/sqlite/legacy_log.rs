@@ -20,7 +20,7 @@ use crate::db::identity;
 use crate::db::instance;
 use crate::db::segments::{Batch, LogError, SegmentLog};
 use crate::journal::queue::Pending;
-use crate::journal::{Answer, Append, Durability};
+use crate::journal::{Answer, Append};
 use crate::model::ids::{CoordinationId, InstanceId};
 use crate::model::record::Record;
 
@@ -123,14 +123,8 @@ impl Import<'_> {
     fn write(&mut self, entries: &[LogEntry], log: &mut SegmentLog, view: &mut View) -> Result<()> {
         let mut frames = Batch::default();
         for entry in entries {
-            let append = Append {
-                token: 0,
-                id: entry.id.clone(),
-                epoch: entry.epoch,
-                at: entry.at,
-                record: entry.record.clone(),
-                durability: Durability::Lazy,
-            };
+            let append =
+                Append::forced(entry.id.clone(), entry.epoch, entry.at, entry.record.clone());
             let mut pending = Pending { has_response: true, ..Pending::new(append) };
             let Verdict::Write(versions) = self.validate(view, entry, &mut pending)? else {
                 continue;

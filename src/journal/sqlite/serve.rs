@@ -24,8 +24,8 @@ use crate::db::segments::{Batch, LogError};
 use crate::journal::queue::Request as _;
 use crate::journal::sleep::records_to_resume;
 use crate::journal::{
-    Append, Durability, JournalError, JournalReply, OpenCoordination, Removable,
-    StoredCoordination, WatchedRead,
+    Append, JournalError, JournalReply, OpenCoordination, Removable, StoredCoordination,
+    WatchedRead,
 };
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
@@ -432,12 +432,11 @@ impl Writer {
         for (_, id, epoch) in &orphans {
             let position = self.view.tail() + 1;
             let record = Record::Adopted { owner: own.clone(), epoch: *epoch };
-            let (id, epoch) = (id.clone(), *epoch);
-            let append = Append { token: 0, id, epoch, at, record, durability: Durability::Forced };
+            let append = Append::forced(id.clone(), *epoch, at, record);
             let before = frames.bytes().len();
             frames.push(position, |bytes| log::encode(&append, bytes))?;
             let bytes = frames.bytes().len() - before;
-            self.view.add_record((position, bytes), &append.id, epoch, at, &append.record);
+            self.view.add_record((position, bytes), &append.id, *epoch, at, &append.record);
         }
         if let Some(log) = self.log.as_mut().filter(|_| !frames.is_empty()) {
             failpoint::hit("before_record", "adopted");

@@ -191,6 +191,21 @@ fn is_false(flag: &bool) -> bool {
 }
 
 impl Record {
+    /// A begin record without the identities of the stores.
+    pub fn begin(
+        request: Arc<CoordinationRequest>,
+        owner: InstanceId,
+        epoch: u32,
+        locks: Vec<u64>,
+    ) -> Self {
+        Self::Begin { request, owner, epoch, locks, stores: Vec::new() }
+    }
+
+    /// A decision record without read-only stores.
+    pub fn decision(decision: Decision, reason: Option<Reason>) -> Self {
+        Self::Decision { decision, reason, read_only: Vec::new(), receipts: Vec::new() }
+    }
+
     /// The stable name of the record kind, used in columns and failpoints.
     pub fn kind(&self) -> &'static str {
         match self {

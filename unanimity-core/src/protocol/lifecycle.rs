@@ -153,13 +153,7 @@ impl<R: MachineRule> Lifecycle<R> {
         durability: Durability,
     ) -> Vec<Effect> {
         let Assignment { request, owner, epoch, .. } = &self.assignment;
-        let record = Record::Begin {
-            request: Arc::clone(request),
-            owner: owner.clone(),
-            epoch: *epoch,
-            locks: tokens,
-            stores: Vec::new(),
-        };
+        let record = Record::begin(Arc::clone(request), owner.clone(), *epoch, tokens);
         let started = CoordinationEvent::Started {
             id: request.id.clone(),
             kind: request.kind,
