@@ -44,7 +44,7 @@ pub(super) fn check(text: &str, allowed: usize) -> Result<(), IdError> {
 }
 
 macro_rules! id_type {
-    ($(#[$docs:meta])* $name:ident) => {
+    ($(#[$docs:meta])* $name:ident, $characters:expr) => {
         $(#[$docs])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(transparent)]
@@ -53,13 +53,19 @@ macro_rules! id_type {
         impl $name {
             /// Validates the string and wraps it.
             pub fn new(text: &str) -> Result<Self, IdError> {
-                check(text, ID_CHARACTERS_MAX)?;
+                $crate::model::ids::check(text, $characters)?;
                 Ok(Self(text.into()))
             }
 
             /// The id as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
+            }
+
+            /// Wraps a string that is known to be valid.
+            #[allow(dead_code, reason = "only some id types are converted from others")]
+            pub(super) fn from_checked(text: Arc<str>) -> Self {
+                Self(text)
             }
 
             /// The shared string, for conversion to a name type whose rules are no stricter.
@@ -83,28 +89,30 @@ macro_rules! id_type {
     };
 }
 
+pub(super) use id_type;
+
 id_type! {
     /// The id of a coordination, the unit that commits or aborts atomically. Stores see it as the
     /// transaction id.
-    CoordinationId
+    CoordinationId, ID_CHARACTERS_MAX
 }
 id_type! {
     /// The name of a store within a service.
-    StoreName
+    StoreName, ID_CHARACTERS_MAX
 }
 id_type! {
     /// The id of a running process that uses a journal. A process owns the coordinations that it
     /// started.
-    InstanceId
+    InstanceId, ID_CHARACTERS_MAX
 }
 id_type! {
     /// The id of an event stream.
-    StreamId
+    StreamId, ID_CHARACTERS_MAX
 }
 id_type! {
     /// The id of a journal. Stores tag their prepared transactions with it, so that two services
     /// with different journals can share a database without resolving each other's transactions.
-    ClusterId
+    ClusterId, ID_CHARACTERS_MAX
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ids::{ClusterId, CoordinationId, IdError};
+use super::ids::{ClusterId, CoordinationId, IdError, id_type};
 use super::time::Timestamp;
 
 /// The maximum length of a resource name, in characters.
@@ -81,51 +81,12 @@ impl fmt::Display for LockMode {
     }
 }
 
-macro_rules! name_type {
-    ($(#[$docs:meta])* $name:ident, $characters:expr) => {
-        $(#[$docs])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(transparent)]
-        pub struct $name(Arc<str>);
-
-        impl $name {
-            /// Validates the string and wraps it.
-            pub fn new(text: &str) -> Result<Self, IdError> {
-                super::ids::check(text, $characters)?;
-                Ok(Self(text.into()))
-            }
-
-            /// The name as a string slice.
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-
-            /// Wraps a string that is known to be valid.
-            pub(super) fn from_checked(text: Arc<str>) -> Self {
-                Self(text)
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str(&self.0)
-            }
-        }
-
-        impl Borrow<str> for $name {
-            fn borrow(&self) -> &str {
-                &self.0
-            }
-        }
-    };
-}
-
-name_type! {
+id_type! {
     /// The name of a lockable resource. Names are conventionally `store` or `store/key`, but this
     /// is not enforced.
     ResourceId, RESOURCE_CHARACTERS_MAX
 }
-name_type! {
+id_type! {
     /// The requester of a lock. A requester's locks never conflict with each other. A coordination
     /// uses its own id.
     RequesterId, super::ids::ID_CHARACTERS_MAX
