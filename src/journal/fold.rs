@@ -156,18 +156,7 @@ fn new_steps(request: &CoordinationRequest) -> Vec<StepSummary> {
     }
     let pending = |operation: &Operation| StepSummary {
         operation_id: operation.id.clone(),
-        state: StepState::Pending,
-        attempts: 0,
-        compensation_attempts: 0,
-        result: None,
-        note: None,
-        started_at: None,
-        completed_at: None,
-        compensation_started_at: None,
-        compensated_at: None,
-        parked_at: None,
-        redrives: Vec::new(),
-        tracebacks: Vec::new(),
+        ..StepSummary::default()
     };
     request.operations.iter().map(pending).collect()
 }

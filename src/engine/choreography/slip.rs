@@ -204,13 +204,8 @@ impl RoutingSlip {
             compensation_attempts: u32::from(state == StepState::Compensated),
             result: result.cloned(),
             note: failure.map(|failure| failure.message.clone()),
-            started_at: None,
-            completed_at: None,
-            compensation_started_at: None,
-            compensated_at: None,
-            parked_at: None,
-            redrives: Vec::new(),
             tracebacks: failure.and_then(|it| it.traceback.clone()).into_iter().collect(),
+            ..StepSummary::default()
         }
     }
 }

@@ -166,10 +166,11 @@ impl fmt::Debug for StepResults {
 }
 
 /// The state of an operation in a saga or an eventual coordination.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepState {
     /// Not started.
+    #[default]
     Pending,
     /// Running, or waiting for a retry.
     Executing,
@@ -201,7 +202,7 @@ impl StepState {
 }
 
 /// One operation of a step-based coordination, for histories and timelines.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StepSummary {
     /// The operation's id.
     pub operation_id: String,

@@ -27,9 +27,10 @@ use super::Effect;
 use super::retry::Backoff;
 
 /// The phase of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum StepPhase {
     /// Not started.
+    #[default]
     Waiting,
     /// An attempt is in flight.
     InFlight(Work),
@@ -181,7 +182,7 @@ const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 const TRACEBACKS_UNLIMITED: u32 = 20;
 
 /// The progress of one operation in a coordination.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct StepProgress {
     pub(super) phase: StepPhase,
     /// The number of counted failures since the step was started, compensated or redriven.
@@ -209,27 +210,6 @@ pub(super) struct StepProgress {
 }
 
 impl StepProgress {
-    pub(super) fn new() -> Self {
-        Self {
-            phase: StepPhase::Waiting,
-            failures: 0,
-            transient_failures: 0,
-            repeats_attempt: false,
-            is_held: false,
-            may_have_run: false,
-            result: None,
-            note: None,
-            attempts: 0,
-            compensation_attempts: 0,
-            started_at: None,
-            completed_at: None,
-            compensation_started_at: None,
-            compensated_at: None,
-            redrives: Vec::new(),
-            tracebacks: Vec::new(),
-        }
-    }
-
     /// Resets the attempt budget at an operator's request. The reason, if any, replaces the last
     /// failure.
     pub(super) fn redriven(&mut self, reason: Option<&String>) {
@@ -470,7 +450,7 @@ impl StepProgress {
 /// these sets, handling each response would take time linear in the number of steps.
 ///
 /// The sets are up to date only after [`Self::sort`]. Reading them earlier is a bug in the caller.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     steps: Vec<StepProgress>,
     /// The phase of each step, as reflected in the sets.
@@ -490,17 +470,8 @@ pub(super) struct Progress {
 impl Progress {
     /// Creates `count` steps that have not started.
     pub(super) fn new(count: usize) -> Self {
-        Self {
-            steps: (0..count).map(|_| StepProgress::new()).collect(),
-            sorted: vec![StepPhase::Waiting; count],
-            changed: Vec::new(),
-            retries: BTreeSet::new(),
-            parked: BTreeSet::new(),
-            in_flight: BTreeSet::new(),
-            compensating: 0,
-            done: 0,
-            failed: 0,
-        }
+        let steps = (0..count).map(|_| StepProgress::default()).collect();
+        Self { steps, sorted: vec![StepPhase::Waiting; count], ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -43,7 +43,7 @@ pub enum NextDelivery {
 impl EventDelivery {
     /// Creates a delivery with no attempts yet.
     pub fn new(attempts_max: u32, backoff: Backoff) -> Self {
-        Self { progress: StepProgress::new(), attempts_max: attempts_max.max(1), backoff }
+        Self { progress: StepProgress::default(), attempts_max: attempts_max.max(1), backoff }
     }
 
     /// Handles the store's response.
