@@ -305,7 +305,7 @@ impl StepProgress {
     }
 
     /// Keeps the traceback of the current attempt.
-    pub(super) fn keep_traceback(&mut self, work: Work, traceback: Option<&Traceback>) {
+    fn keep_traceback(&mut self, work: Work, traceback: Option<&Traceback>) {
         if let Some(text) = traceback {
             let attempt = self.attempts_of(work).max(1);
             StepTraceback { work, attempt, text: text.to_string() }.add_to(&mut self.tracebacks);
@@ -492,8 +492,44 @@ impl Progress {
         self.steps.iter_mut()
     }
 
-    pub(super) fn get_mut(&mut self, step: usize) -> Option<&mut StepProgress> {
+    fn get_mut(&mut self, step: usize) -> Option<&mut StepProgress> {
         (step < self.steps.len()).then(|| &mut self[step])
+    }
+
+    /// Applies the record of a step during recovery, as far as all machines agree. Returns the
+    /// step, unless this is another kind of record or the step is not in the request.
+    pub(super) fn replay(&mut self, at: Timestamp, record: &Record) -> Option<usize> {
+        let (Record::StepStarted { step, .. }
+        | Record::StepDone { step, .. }
+        | Record::StepFailed { step, .. }
+        | Record::Parked { step, .. }
+        | Record::Redriven { step, .. }) = record
+        else {
+            return None;
+        };
+        let progress = self.get_mut(*step as usize)?;
+        match record {
+            Record::StepStarted { work, attempt, .. } => {
+                // The previous attempt has no recorded response, so its effect is unknown.
+                progress.response_lost();
+                progress.start_attempt_as(at, *work, *attempt);
+            }
+            Record::StepDone { work, result, .. } => {
+                progress.completed(at, *work, Arc::clone(result));
+            }
+            Record::StepFailed { work, message, is_unknown, is_passing, traceback, .. } => {
+                progress.keep_traceback(*work, traceback.as_ref());
+                progress.failed(*work, &Failure::recorded(message, *is_unknown), !is_passing);
+                progress.phase = StepPhase::RetryAt(*work, at);
+            }
+            Record::Parked { work, message, .. } => {
+                progress.phase = StepPhase::Parked(*work);
+                progress.note = Some(message.clone());
+            }
+            Record::Redriven { reason, .. } => progress.redriven(reason.as_ref()),
+            _ => {}
+        }
+        Some(*step as usize)
     }
 
     /// Brings the sets up to date.

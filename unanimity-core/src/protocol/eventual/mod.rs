@@ -603,54 +603,15 @@ impl Eventual {
     }
 
     fn fold(&mut self, at: Timestamp, record: &Record) {
-        let step_of = |record: &Record| match record {
-            Record::StepStarted { step, .. }
-            | Record::StepDone { step, .. }
-            | Record::StepFailed { step, .. }
-            | Record::Parked { step, .. }
-            | Record::Redriven { step, .. } => Some(*step as usize),
-            _ => None,
-        };
         if matches!(record, Record::Begin { .. }) {
             for queue in &self.queues {
                 self.progress[queue.steps[0]].start_attempt_as(at, Work::Execute, 1);
             }
         }
-        let Some(progress) = step_of(record).and_then(|step| self.progress.get_mut(step)) else {
-            return;
-        };
+        let Some(step) = self.progress.replay(at, record) else { return };
         match record {
-            Record::StepStarted { work, attempt, .. } => {
-                progress.response_lost();
-                progress.start_attempt_as(at, *work, *attempt);
-            }
-            Record::StepDone { work, result, .. } => {
-                progress.completed(at, *work, Arc::clone(result));
-            }
-            Record::StepFailed {
-                work,
-                message,
-                is_unknown,
-                is_final,
-                is_passing,
-                traceback,
-                ..
-            } => {
-                progress.keep_traceback(*work, traceback.as_ref());
-                progress.failed(*work, &Failure::recorded(message, *is_unknown), !is_passing);
-                progress.phase = StepPhase::RetryAt(*work, at);
-                if *is_final {
-                    progress.give_up(at);
-                }
-            }
-            Record::Parked { work, message, .. } => {
-                progress.phase = StepPhase::Parked(*work);
-                progress.note = Some(message.clone());
-            }
-            Record::Redriven { reason, .. } => {
-                progress.redriven(reason.as_ref());
-                progress.phase = StepPhase::Waiting;
-            }
+            Record::StepFailed { is_final: true, .. } => self.progress[step].give_up(at),
+            Record::Redriven { .. } => self.progress[step].phase = StepPhase::Waiting,
             _ => {}
         }
     }

@@ -64,7 +64,7 @@ use crate::model::value::Value;
 use super::lifecycle::{self, Assignment, Header, Lifecycle};
 use super::retry::Backoff;
 use super::steps;
-use super::steps::{AttemptEnd, Failure, Progress, Retries, StepPhase, StepProgress};
+use super::steps::{Progress, Retries, StepPhase, StepProgress};
 use super::{DecisionStatus, Effect, Input, Machine, ProtocolError, View};
 
 /// How a step is compensated.
@@ -668,7 +668,8 @@ impl Saga {
         match record {
             Record::Begin { .. } => {
                 for step in self.first_steps() {
-                    self.fold_started(at, step, Work::Execute, 1);
+                    self.steps.progress[step].start_attempt_as(at, Work::Execute, 1);
+                    self.steps.asked(step);
                 }
             }
             Record::Decision { decision, reason, .. } => {
@@ -676,75 +677,33 @@ impl Saga {
                 self.lifecycle.reason.clone_from(reason);
                 self.set_direction(at, *decision);
             }
-            Record::StepStarted { step, work, attempt } => {
-                self.fold_started(at, *step as usize, *work, *attempt);
+            _ => self.fold_step(at, record),
+        }
+    }
+
+    fn fold_step(&mut self, at: Timestamp, record: &Record) {
+        let Some(step) = self.steps.progress.replay(at, record) else { return };
+        let progress = &mut self.steps.progress[step];
+        match record {
+            Record::StepStarted { work: Work::Execute, .. } => self.steps.asked(step),
+            Record::StepDone { work: Work::Execute, result, .. }
+                if self.steps.results_through[step].is_empty() =>
+            {
+                self.steps.done(step, Arc::clone(result));
             }
-            Record::StepDone { step, work, result } => {
-                let step = *step as usize;
-                let Some(progress) = self.steps.progress.get_mut(step) else { return };
-                let is_first = !progress.is_done();
-                progress.completed(at, *work, Arc::clone(result));
-                if *work == Work::Execute && is_first {
-                    self.steps.done(step, Arc::clone(result));
+            Record::StepFailed { work, is_final, .. } => {
+                progress.phase = StepPhase::RetryAt(*work, at + progress.pause(&self.plan.backoff));
+                let is_committed = self.lifecycle.decision == Some(Decision::Commit);
+                if *is_final && *work == Work::Execute && !is_committed {
+                    progress.give_up(at);
                 }
             }
-            Record::StepFailed {
-                step,
-                work,
-                message,
-                is_unknown,
-                is_final,
-                is_passing,
-                traceback,
-            } => {
-                if let Some(progress) = self.steps.progress.get_mut(*step as usize) {
-                    progress.keep_traceback(*work, traceback.as_ref());
-                }
-                let failure = Failure::recorded(message, *is_unknown);
-                let ending = AttemptEnd::of(!is_passing, *is_final);
-                self.fold_failed(at, *step as usize, *work, (&failure, ending));
-            }
-            Record::Parked { step, work, message } => {
-                let Some(progress) = self.steps.progress.get_mut(*step as usize) else { return };
-                progress.phase = StepPhase::Parked(*work);
-                progress.note = Some(message.clone());
-            }
-            Record::Redriven { step, reason } => {
-                let Some(progress) = self.steps.progress.get_mut(*step as usize) else { return };
-                progress.redriven(reason.as_ref());
+            Record::Redriven { .. } => {
                 if let StepPhase::Parked(work) = progress.phase {
                     progress.phase = StepPhase::InFlight(work);
                 }
             }
             _ => {}
-        }
-    }
-
-    fn fold_started(&mut self, at: Timestamp, step: usize, work: Work, attempt: u32) {
-        let Some(progress) = self.steps.progress.get_mut(step) else { return };
-        // The previous attempt has no recorded response, so its effect is unknown.
-        progress.response_lost();
-        progress.start_attempt_as(at, work, attempt);
-        if work == Work::Execute {
-            self.steps.asked(step);
-        }
-    }
-
-    fn fold_failed(
-        &mut self,
-        at: Timestamp,
-        step: usize,
-        work: Work,
-        (failure, ending): (&Failure, AttemptEnd),
-    ) {
-        let Some(progress) = self.steps.progress.get_mut(step) else { return };
-        progress.failed(work, failure, ending != AttemptEnd::RetryUncounted);
-        progress.phase = StepPhase::RetryAt(work, at + progress.pause(&self.plan.backoff));
-        if ending == AttemptEnd::Final
-            && work == Work::Execute
-            && self.lifecycle.decision != Some(Decision::Commit)
-        {
-            progress.give_up(at);
         }
     }
 
