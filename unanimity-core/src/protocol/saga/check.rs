@@ -3,6 +3,8 @@
 //! Invariants: a valid saga has no dependency cycle and at most one pivot. Every step that may
 //! complete before the point of no return can be compensated.
 
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::model::operation::Operation;
@@ -114,10 +116,15 @@ fn steps_of(
     operations: &[Operation],
     can_compensate: impl Fn(&Operation) -> bool,
 ) -> Result<Vec<Step>, CheckError> {
+    // Most sagas name no dependencies.
+    let positions = LazyCell::new(|| {
+        let ids = operations.iter().enumerate().rev().map(|(at, it)| (it.id.as_str(), at));
+        ids.collect::<BTreeMap<_, _>>()
+    });
     let mut steps = Vec::with_capacity(operations.len());
     for (index, operation) in operations.iter().enumerate() {
         steps.push(Step {
-            depends_on: dependencies(operations, index)?,
+            depends_on: dependencies(operations, index, |id| positions.get(id).copied())?,
             is_pivot: is_pivot(operation)?,
             undo: undo(operation, &can_compensate)?,
             retries: retries(operation),
@@ -156,7 +163,11 @@ fn wrong_type(
     CheckError::WrongType { operation: operation.id.clone(), key, kind: value.kind(), expected }
 }
 
-fn dependencies(operations: &[Operation], index: usize) -> Result<Vec<usize>, CheckError> {
+fn dependencies(
+    operations: &[Operation],
+    index: usize,
+    position_of: impl Fn(&str) -> Option<usize>,
+) -> Result<Vec<usize>, CheckError> {
     let operation = &operations[index];
     let expected = "a list of operation_ids ([] for none)";
     let given = match operation.body.get("depends_on") {
@@ -164,12 +175,12 @@ fn dependencies(operations: &[Operation], index: usize) -> Result<Vec<usize>, Ch
         Some(Value::List(given)) => given,
         Some(other) => return Err(wrong_type(operation, "depends_on", other, expected)),
     };
-    let mut found = Vec::with_capacity(given.len());
+    let (mut found, mut seen) = (Vec::with_capacity(given.len()), BTreeSet::new());
     for value in given {
         let Some(id) = value.as_text() else {
             return Err(wrong_type(operation, "depends_on", value, expected));
         };
-        let Some(at) = operations.iter().position(|other| other.id == id) else {
+        let Some(at) = position_of(id) else {
             let known = operations.iter().map(|other| format!("'{}'", other.id));
             return Err(CheckError::UnknownDependency {
                 operation: operation.id.clone(),
@@ -177,7 +188,7 @@ fn dependencies(operations: &[Operation], index: usize) -> Result<Vec<usize>, Ch
                 known: known.collect::<Vec<_>>().join(", "),
             });
         };
-        if !found.contains(&at) {
+        if seen.insert(at) {
             found.push(at);
         }
     }
@@ -218,24 +229,24 @@ fn undo(
 /// Repeatedly removes operations that have no remaining dependencies. Anything left over contains a
 /// cycle.
 fn check_cycles(operations: &[Operation], steps: &[Step]) -> Result<(), CheckError> {
-    let mut is_left = vec![true; steps.len()];
-    loop {
-        let is_free =
-            |at: &usize| is_left[*at] && !steps[*at].depends_on.iter().any(|other| is_left[*other]);
-        let free: Vec<usize> = (0..steps.len()).filter(is_free).collect();
-        if free.is_empty() {
-            break;
-        }
-        for at in free {
-            is_left[at] = false;
+    if steps.iter().enumerate().all(|(at, step)| step.depends_on.iter().all(|other| *other < at)) {
+        return Ok(());
+    }
+    let followers = followers_of(steps);
+    let mut awaited: Vec<usize> = steps.iter().map(|step| step.depends_on.len()).collect();
+    let mut free: Vec<usize> = (0..steps.len()).filter(|at| awaited[*at] == 0).collect();
+    while let Some(at) = free.pop() {
+        for follower in &followers[at] {
+            awaited[*follower] -= 1;
+            free.extend((awaited[*follower] == 0).then_some(*follower));
         }
     }
-    let Some(first) = is_left.iter().position(|is_left| *is_left) else { return Ok(()) };
+    let Some(first) = awaited.iter().position(|count| *count > 0) else { return Ok(()) };
     // Every remaining operation depends on another remaining one, so this path must end in a cycle.
     let mut path = vec![first];
     loop {
         let last = path[path.len() - 1];
-        let next = steps[last].depends_on.iter().find(|other| is_left[**other]);
+        let next = steps[last].depends_on.iter().find(|other| awaited[**other] > 0);
         let next = *next.expect("every remaining operation has a remaining dependency");
         if let Some(begin) = path.iter().position(|at| *at == next) {
             let names = path[begin..].iter().chain([&next]);
@@ -249,7 +260,7 @@ fn check_cycles(operations: &[Operation], steps: &[Step]) -> Result<(), CheckErr
 /// Checks that every step that may complete before a late abort has a compensation.
 fn check_pivot(operations: &[Operation], steps: &mut [Step]) -> Result<(), CheckError> {
     let free = pivot_and_dependents(operations, steps)?;
-    let pivot = free.first().copied();
+    let (pivot, free) = (free.first().copied(), BTreeSet::from_iter(free));
     for (at, step) in steps.iter().enumerate() {
         if step.undo == Undo::Impossible && !free.contains(&at) {
             let until = match pivot {
@@ -280,12 +291,22 @@ fn pivot_and_dependents(
         let (first, second) = (operations[first].id.clone(), operations[second].id.clone());
         return Err(CheckError::TwoPivots { first, second });
     }
-    let mut at = 0;
-    while at < found.len() {
-        let next = (0..steps.len()).filter(|step| steps[*step].depends_on.contains(&found[at]));
-        let fresh: Vec<usize> = next.filter(|step| !found.contains(step)).collect();
-        found.extend(fresh);
+    if found.is_empty() {
+        return Ok(found);
+    }
+    let (followers, mut seen, mut at) = (followers_of(steps), BTreeSet::from([found[0]]), 0);
+    while let Some(step) = found.get(at).copied() {
+        found.extend(followers[step].iter().filter(|follower| seen.insert(**follower)));
         at += 1;
     }
     Ok(found)
+}
+
+/// The steps that depend directly on each step, in request order.
+pub(super) fn followers_of(steps: &[Step]) -> Vec<Vec<usize>> {
+    let mut followers = vec![Vec::new(); steps.len()];
+    for (at, step) in steps.iter().enumerate() {
+        step.depends_on.iter().for_each(|before| followers[*before].push(at));
+    }
+    followers
 }

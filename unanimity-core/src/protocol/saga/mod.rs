@@ -159,10 +159,7 @@ struct Order {
 
 impl Steps {
     fn new(plan: &[Step]) -> Self {
-        let mut followers = vec![Vec::new(); plan.len()];
-        for (at, step) in plan.iter().enumerate() {
-            step.depends_on.iter().for_each(|before| followers[*before].push(at));
-        }
+        let followers = check::followers_of(plan);
         let order = Order { pivot: plan.iter().position(|step| step.is_pivot), followers };
         Self {
             progress: Progress::new(plan.len()),
