@@ -10,11 +10,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use super::error::{Connection, Result, StorageError};
+use super::query::boxed;
 use super::queue::Request;
 use super::shared::Inner;
 use super::table::{COLUMNS, StoredRow, first, get};
 use crate::base::tasks::spawn_boxed;
-use crate::journal::{JournalError, JournalReply, WatchedRead};
+use crate::journal::{JournalReply, WatchedRead};
 use crate::model::ids::StoreName;
 use crate::protocol::whole_reads::{Conflict, ReadSet, changed, is_listed};
 
@@ -59,35 +60,40 @@ const INDEX: &str = "idx_coordination_transactions_position";
 const INDEX_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// The state of the journal when a read began.
-pub(super) struct ReadMark {
+struct ReadMark {
     snapshot: String,
     position: i64,
     open: Vec<String>,
 }
 
 /// A read in progress.
-pub(super) struct PostgresRead {
+struct PostgresRead {
     inner: Arc<Inner>,
     mark: Arc<ReadMark>,
 }
 
 impl WatchedRead for PostgresRead {
     fn conflicts(&self, read: Arc<ReadSet>, reply: JournalReply<Vec<Conflict>>) {
-        self.inner.send_to_reader(Request::ReadConflicts(Arc::clone(&self.mark), read, reply));
+        let mark = Arc::clone(&self.mark);
+        let list =
+            boxed(reply, async move |connection, _| conflicts(connection, &mark, &read).await);
+        self.inner.send_to_reader(Request::QueryByKey(list));
     }
 }
 
 /// Begins a read.
 pub(super) fn begin_read(inner: &Arc<Inner>, reply: JournalReply<Box<dyn WatchedRead>>) {
-    let for_read = Arc::clone(inner);
-    let begun = reply.from_answer(move |mark: Result<ReadMark, JournalError>| {
-        mark.map(|mark| Box::new(PostgresRead { inner: for_read, mark: Arc::new(mark) }) as _)
+    let shared = Arc::clone(inner);
+    let begin = boxed(reply, async move |connection, _| {
+        create_index(Arc::clone(&shared));
+        let (inner, mark) = (Arc::clone(&shared), Arc::new(mark(connection).await?));
+        Ok(Box::new(PostgresRead { inner, mark }) as Box<dyn WatchedRead>)
     });
-    inner.send_to_reader(Request::BeginRead(Arc::clone(inner), begun));
+    inner.send_to_reader(Request::QueryByKey(begin));
 }
 
 /// Records which coordinations are open.
-pub(super) async fn mark(connection: &Connection) -> Result<ReadMark> {
+async fn mark(connection: &Connection) -> Result<ReadMark> {
     let rows = connection.query_prepared(BEGIN, &[]).await?;
     let Some(row) = rows.first() else {
         return Err(StorageError::Unavailable("the query returned no row".to_owned()));
@@ -97,7 +103,7 @@ pub(super) async fn mark(connection: &Connection) -> Result<ReadMark> {
 }
 
 /// Lists the conflicting coordinations that were open at any time since the mark.
-pub(super) async fn conflicts(
+async fn conflicts(
     connection: &Connection,
     mark: &ReadMark,
     read: &ReadSet,
@@ -121,7 +127,7 @@ pub(super) async fn conflicts(
 }
 
 /// Creates the index in the background, unless it exists or this process has already tried.
-pub(super) fn create_index(inner: Arc<Inner>) {
+fn create_index(inner: Arc<Inner>) {
     if inner.has_tried_index.swap(true, Ordering::Relaxed) {
         return;
     }

@@ -31,6 +31,14 @@ pub(super) type Connection = postgres::Connection<StorageError>;
 pub(super) type Session = postgres::Session<StorageError>;
 
 impl StorageError {
+    /// Names the row in which a value is corrupt.
+    pub(super) fn in_row(self, table: &str, row: &str) -> Self {
+        match self {
+            Self::Corrupt(found) => Self::Corrupt(format!("row '{row}' of {table}: {found}")),
+            other => other,
+        }
+    }
+
     /// Converts the error for callers. `label` identifies the server and database.
     pub(super) fn at(&self, label: &str) -> JournalError {
         let path = label.to_owned();

@@ -1,4 +1,4 @@
-//! SQL for reading events, and for reading and updating snapshots and projection progress.
+//! Implements the `Streams` port: events, snapshots and projection progress.
 //!
 //! Invariants: events are read back exactly as appended; a projection's row is only changed, in a
 //! single statement, by its owner at the current generation, or by a process that takes over from a
@@ -8,13 +8,15 @@ use tokio_postgres::Row;
 
 use super::error::{Connection, Result, StorageError};
 use super::events::{signed, unsigned};
-use super::instances;
 use super::shared::Inner;
+use super::statement::Parameter;
 use super::table::{first, get};
 use super::values::{Timestamptz, without_nul};
+use super::{PostgresJournal, instances};
 use crate::base::clock::now;
+use crate::journal::JournalReply;
 use crate::journal::row::json;
-use crate::journal::streams::{ParkedProjection, Projection};
+use crate::journal::streams::{ParkedProjection, Projection, Streams};
 use crate::model::ids::{CoordinationId, IdError, InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
 
@@ -92,87 +94,105 @@ const REMOVE_DATA: &str = "WITH snapshots AS (DELETE FROM coordination_event_sna
          AND (data::text <> '{}' OR metadata::text <> '{}') RETURNING 1) \
      SELECT count(*) FROM emptied";
 
-/// Reads the events of a stream, starting at version `from`.
-pub(super) async fn read_stream(
-    connection: &Connection,
-    stream: &StreamId,
-    from: u64,
-    limit: usize,
-) -> Result<Vec<StreamEvent>> {
-    let (from, limit) = (signed(from), signed(limit as u64));
-    let rows = connection.query_prepared(READ_STREAM, &[&stream.as_str(), &from, &limit]).await?;
-    rows.iter().map(event).collect()
-}
+impl Streams for PostgresJournal {
+    fn read_stream(
+        &self,
+        stream: StreamId,
+        from: u64,
+        limit: usize,
+        reply: JournalReply<Vec<StreamEvent>>,
+    ) {
+        let (from, limit) = (signed(from), signed(limit as u64));
+        self.query_streams(reply, async move |connection, _| {
+            let parameters: [Parameter<'_>; 3] = [&stream.as_str(), &from, &limit];
+            connection.query_prepared(READ_STREAM, &parameters).await?.iter().map(event).collect()
+        });
+    }
 
-/// Reads the events of all streams after a global position.
-pub(super) async fn read_all(
-    connection: &Connection,
-    after: u64,
-    limit: usize,
-) -> Result<Vec<StreamEvent>> {
-    let (after, limit) = (signed(after), signed(limit as u64));
-    let rows = connection.query_prepared(READ_ALL, &[&after, &limit]).await?;
-    rows.iter().map(event).collect()
-}
+    fn read_all(&self, after: u64, limit: usize, reply: JournalReply<Vec<StreamEvent>>) {
+        let (after, limit) = (signed(after), signed(limit as u64));
+        self.query_streams(reply, async move |connection, _| {
+            let rows = connection.query_prepared(READ_ALL, &[&after, &limit]).await?;
+            rows.iter().map(event).collect()
+        });
+    }
 
-/// The version of a stream's last event, or 0.
-pub(super) async fn stream_version(connection: &Connection, stream: &StreamId) -> Result<u64> {
-    let rows = connection.query_prepared(VERSION, &[&stream.as_str()]).await?;
-    first(&rows).map(unsigned)
-}
+    fn stream_version(&self, stream: StreamId, reply: JournalReply<u64>) {
+        self.query_streams(reply, async move |connection, _| {
+            first(&connection.query_prepared(VERSION, &[&stream.as_str()]).await?).map(unsigned)
+        });
+    }
 
-/// The global position of the last event, or 0.
-pub(super) async fn last_position(connection: &Connection) -> Result<u64> {
-    first(&connection.query_prepared(LAST, &[]).await?).map(unsigned)
-}
+    fn last_position(&self, reply: JournalReply<u64>) {
+        self.query_streams(reply, async |connection, _| {
+            first(&connection.query_prepared(LAST, &[]).await?).map(unsigned)
+        });
+    }
 
-/// Saves a snapshot, unless the stream has not reached its version or already has a newer snapshot.
-pub(super) async fn save_snapshot(connection: &Connection, snapshot: &Snapshot) -> Result<bool> {
-    let (version, state) = (signed(snapshot.version), snapshot.state.to_json());
-    let taken_at = Timestamptz(snapshot.taken_at);
-    let stream = snapshot.stream.as_str();
-    let saved =
-        connection.query_prepared(SAVE_SNAPSHOT, &[&stream, &version, &state, &taken_at]).await?;
-    Ok(!saved.is_empty())
-}
+    fn save_snapshot(&self, snapshot: Snapshot, reply: JournalReply<bool>) {
+        self.query_streams(reply, async move |connection, _| {
+            let (version, state) = (signed(snapshot.version), snapshot.state.to_json());
+            let (stream, taken_at) = (snapshot.stream.as_str(), Timestamptz(snapshot.taken_at));
+            let parameters: [Parameter<'_>; 4] = [&stream, &version, &state, &taken_at];
+            Ok(!connection.query_prepared(SAVE_SNAPSHOT, &parameters).await?.is_empty())
+        });
+    }
 
-/// Loads the snapshot of a stream.
-pub(super) async fn load_snapshot(
-    connection: &Connection,
-    stream: &StreamId,
-) -> Result<Option<Snapshot>> {
-    let rows = connection.query_prepared(SNAPSHOT, &[&stream.as_str()]).await?;
-    let read = |row: &Row| {
-        Ok(Snapshot {
-            stream: stream.clone(),
-            version: get(row, 0).map(unsigned)?,
-            state: json("state", get(row, 1)?).map_err(StorageError::Corrupt)?,
-            taken_at: get::<Timestamptz>(row, 2)?.0,
-        })
-    };
-    let snapshot = rows.first().map(read).transpose();
-    snapshot.map_err(|error| in_row(error, "coordination_event_snapshots", stream.as_str()))
-}
+    fn load_snapshot(&self, stream: StreamId, reply: JournalReply<Option<Snapshot>>) {
+        self.query_streams(reply, async move |connection, _| {
+            let rows = connection.query_prepared(SNAPSHOT, &[&stream.as_str()]).await?;
+            let found = rows.first().map(|row| snapshot(row, &stream)).transpose();
+            found.map_err(|error| error.in_row("coordination_event_snapshots", stream.as_str()))
+        });
+    }
 
-/// Lists the streams that have a snapshot.
-pub(super) async fn streams_with_snapshots(connection: &Connection) -> Result<Vec<StreamId>> {
-    let rows = connection.query("SELECT stream_id FROM coordination_event_snapshots", &[]).await?;
-    rows.iter().map(|row| name("stream_id", row, 0, StreamId::new)).collect()
+    fn streams_with_snapshots(&self, reply: JournalReply<Vec<StreamId>>) {
+        self.query_streams(reply, async |connection, _| {
+            let rows =
+                connection.query("SELECT stream_id FROM coordination_event_snapshots", &[]).await?;
+            rows.iter().map(|row| name("stream_id", row, 0, StreamId::new)).collect()
+        });
+    }
+
+    fn progress(&self, reply: JournalReply<(u64, Vec<Projection>)>) {
+        self.query_streams(reply, async |connection, _| {
+            let rows = connection.query_prepared(PROGRESS, &[]).await?;
+            let last = rows.first().map_or(Ok(0), |row| get(row, 11)).map(unsigned)?;
+            // If there are no projections, the join returns one row with a NULL name.
+            let has_name = |row: &&Row| !matches!(row.try_get::<_, Option<&str>>(0), Ok(None));
+            Ok((last, rows.iter().filter(has_name).map(projection).collect::<Result<_>>()?))
+        });
+    }
+
+    fn projections(&self, reply: JournalReply<Vec<Projection>>) {
+        self.query_streams(reply, async |connection, _| projections(connection).await);
+    }
+
+    fn claim_projection(&self, store: StoreName, reply: JournalReply<Option<Projection>>) {
+        self.query_streams(reply, async move |it, inner| claim_projection(it, inner, &store).await);
+    }
+
+    fn advance_projection(&self, projection: Projection, reply: JournalReply<bool>) {
+        self.query_streams(reply, async move |it, _| advance_projection(it, &projection).await);
+    }
+
+    fn restart_projection(
+        &self,
+        store: StoreName,
+        position: Option<u64>,
+        reply: JournalReply<Option<Projection>>,
+    ) {
+        self.query_streams(reply, async move |connection, _| {
+            let (position, at) = (position.map(signed), Timestamptz(now()));
+            connection.query_prepared(RESTART, &[&store.as_str(), &position, &at]).await?;
+            find_projection(connection, &store).await
+        });
+    }
 }
 
 /// Lists all projections, ordered by name.
-pub(super) async fn projections(connection: &Connection) -> Result<Vec<Projection>> {
-    let rows = connection.query_prepared(PROJECTIONS, &[]).await?;
-    rows.iter().map(projection).collect()
-}
-
-/// Returns the last assigned event position, and all projections.
-pub(super) async fn progress(connection: &Connection) -> Result<(u64, Vec<Projection>)> {
-    let rows = connection.query_prepared(PROGRESS, &[]).await?;
-    let last = rows.first().map_or(Ok(0), |row| get(row, 11)).map(unsigned)?;
-    // If there are no projections, the join returns one row with a NULL name.
-    let has_name = |row: &&Row| !matches!(row.try_get::<_, Option<&str>>(0), Ok(None));
-    Ok((last, rows.iter().filter(has_name).map(projection).collect::<Result<_>>()?))
+async fn projections(connection: &Connection) -> Result<Vec<Projection>> {
+    connection.query_prepared(PROJECTIONS, &[]).await?.iter().map(projection).collect()
 }
 
 async fn find_projection(connection: &Connection, store: &StoreName) -> Result<Option<Projection>> {
@@ -180,7 +200,7 @@ async fn find_projection(connection: &Connection, store: &StoreName) -> Result<O
 }
 
 /// Makes this process the projection's owner, unless another live process owns it.
-pub(super) async fn claim_projection(
+async fn claim_projection(
     connection: &Connection,
     inner: &Inner,
     store: &StoreName,
@@ -229,10 +249,7 @@ pub(super) async fn insert_projection(
 }
 
 /// Saves a projection's progress, if its owner and generation are unchanged.
-pub(super) async fn advance_projection(
-    connection: &Connection,
-    projection: &Projection,
-) -> Result<bool> {
+async fn advance_projection(connection: &Connection, projection: &Projection) -> Result<bool> {
     let parked = projection.parked.as_ref();
     let advanced = connection
         .query_prepared(
@@ -253,17 +270,6 @@ pub(super) async fn advance_projection(
         )
         .await?;
     Ok(!advanced.is_empty())
-}
-
-/// Restarts a projection under a new generation.
-pub(super) async fn restart_projection(
-    connection: &Connection,
-    store: &StoreName,
-    position: Option<u64>,
-) -> Result<Option<Projection>> {
-    let (position, at) = (position.map(signed), Timestamptz(now()));
-    connection.query_prepared(RESTART, &[&store.as_str(), &position, &at]).await?;
-    find_projection(connection, store).await
 }
 
 /// Erases the data and metadata of events, and deletes the snapshots of their streams. Returns the
@@ -287,7 +293,16 @@ fn event(row: &Row) -> Result<StreamEvent> {
             coordination: name("coordination_id", row, 6, CoordinationId::new)?,
         })
     };
-    read().map_err(|error| in_row(error, "coordination_events", &position.to_string()))
+    read().map_err(|error| error.in_row("coordination_events", &position.to_string()))
+}
+
+fn snapshot(row: &Row, stream: &StreamId) -> Result<Snapshot> {
+    Ok(Snapshot {
+        stream: stream.clone(),
+        version: get(row, 0).map(unsigned)?,
+        state: json("state", get(row, 1)?).map_err(StorageError::Corrupt)?,
+        taken_at: get::<Timestamptz>(row, 2)?.0,
+    })
 }
 
 fn projection(row: &Row) -> Result<Projection> {
@@ -303,7 +318,7 @@ fn projection(row: &Row) -> Result<Projection> {
             updated_at: get::<Timestamptz>(row, 10)?.0,
         })
     };
-    read().map_err(|error| in_row(error, "coordination_projections", store.as_str()))
+    read().map_err(|error| error.in_row("coordination_projections", store.as_str()))
 }
 
 fn parked(row: &Row) -> Result<Option<ParkedProjection>> {
@@ -325,13 +340,4 @@ fn name<T>(
     new: impl Fn(&str) -> Result<T, IdError>,
 ) -> Result<T> {
     new(get(row, index)?).map_err(|error| StorageError::Corrupt(format!("{column}: {error}")))
-}
-
-fn in_row(error: StorageError, table: &str, row: &str) -> StorageError {
-    match error {
-        StorageError::Corrupt(found) => {
-            StorageError::Corrupt(format!("row '{row}' of {table}: {found}"))
-        }
-        other => other,
-    }
 }

@@ -6,8 +6,8 @@
 //! processes, `instances` sends heartbeats, `reader` runs queries on connections from `pool`, and
 //! `table` decodes rows. `deliveries` detects commits that overlap a read of the stores, `backup`
 //! dumps and restores the tables, and `arrival` receives a journal moved from a file. `events`
-//! appends the events of begin records, `streams` implements the port for event readers and
-//! projections, and `event_table` holds their SQL. `runs` and `run_table` store workflow runs.
+//! appends the events of begin records, `event_table` implements the port for event readers and
+//! projections, and `query` boxes their queries. `runs` and `run_table` store workflow runs.
 //! `statement` composes the SQL for a batch, `tails` appends to busy queues, `inboxes` reads the
 //! messages of this process's runs, and `notifications` announces those of others. `contention`
 //! locks rows that several processes write to, `unconfirmed` finds out what became of writes whose
@@ -34,13 +34,13 @@ mod instances;
 mod notifications;
 mod options;
 mod pool;
+mod query;
 mod queue;
 mod reader;
 mod run_table;
 mod runs;
 mod shared;
 mod statement;
-mod streams;
 mod table;
 mod tails;
 mod unconfirmed;
@@ -67,6 +67,7 @@ use self::pool::Pool;
 use self::queue::{Removal, Request};
 use self::reader::Reader;
 use self::shared::Inner;
+use self::values::Timestamptz;
 use self::writer::Writer;
 use super::runs::Runs;
 use super::streams::Streams;
@@ -191,7 +192,7 @@ fn run(runtime: &Runtime, inner: &Inner, opened: Opened) {
     };
     runtime.block_on(async {
         let heartbeats = instances::run(inner, opened.joined, opened.additions);
-        tokio::join!(writing, reader.run(received), streams::run(inner, asked), heartbeats);
+        tokio::join!(writing, reader.run(received), query::run_streams(inner, asked), heartbeats);
     });
     inner.queue.drain(&JournalError::Closed);
 }
@@ -292,7 +293,10 @@ impl Journal for PostgresJournal {
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        self.inner.queue.submit(Request::Find(ids, reply));
+        self.query(reply, async move |connection, _| {
+            let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
+            Ok(table::find(connection, &names).await?.into_iter().map(|it| it.stored).collect())
+        });
     }
 
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
@@ -312,7 +316,7 @@ impl Journal for PostgresJournal {
     }
 
     fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
-        self.inner.queue.submit(Request::UnknownOf(ids, reply));
+        self.query(reply, async move |connection, _| reader::find_unknown(connection, &ids).await);
     }
 
     /// Always false, because a process on any machine may open the journal at any time.
@@ -353,15 +357,15 @@ impl Journal for PostgresJournal {
     }
 
     fn status(&self, reply: JournalReply<JournalStatus>) {
-        self.inner.queue.submit(Request::Status(reply));
+        self.query(reply, async |connection, inner| reader::status(connection, inner).await);
     }
 
     fn server_facts(&self, reply: JournalReply<Vec<(String, String)>>) {
-        self.inner.queue.submit(Request::ServerFacts(reply));
+        self.query(reply, async |connection, _| reader::server_facts(connection).await);
     }
 
     fn backup(&self, file: PathBuf, reply: JournalReply<BackupSummary>) {
-        self.inner.queue.submit(Request::Backup(file, reply));
+        self.query(reply, async move |connection, _| backup::write(connection, &file).await);
     }
 
     fn retain_some(
@@ -376,7 +380,9 @@ impl Journal for PostgresJournal {
     }
 
     fn count_ended(&self, age: Duration, removable: Removable, reply: JournalReply<u64>) {
-        self.inner.queue.submit(Request::CountEnded(age, removable, reply));
+        self.query(reply, async move |connection, _| {
+            reader::count_ended(connection, Timestamptz(now() - age), &removable).await
+        });
     }
 
     fn close(&self) {

@@ -3,26 +3,22 @@
 //! `journal::queue` maintains the order. The queue is bounded because the engine limits the number
 //! of concurrent coordinations.
 
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::deliveries::ReadMark;
-use super::shared::Inner;
-use super::streams::StreamQuery;
+use super::query::Query;
 use crate::journal::queue::{self, Listener, QueuedWork};
-use crate::journal::runs::{RunFilter, RunQuery, RunSupport};
+use crate::journal::runs::RunQuery;
 use crate::journal::{
-    Append, BackupSummary, HistoryFilter, JournalError, JournalReply, JournalStatus, Meter,
-    OpenCoordination, Removable, StoredCoordination,
+    Append, HistoryFilter, JournalError, JournalReply, Meter, OpenCoordination, Removable,
+    StoredCoordination,
 };
 use crate::model::dispatcher;
-use crate::model::ids::{CoordinationId, InstanceId, StoreName};
+use crate::model::ids::{CoordinationId, StoreName};
 use crate::model::run::RunLog;
 use crate::model::time::Timestamp;
-use crate::protocol::whole_reads::{Conflict, ReadSet};
 
 /// How long a queue's bookkeeping waits for a commit that it can share.
 const BOOKKEEPING_WAIT: Duration = Duration::from_millis(50);
@@ -31,31 +27,22 @@ pub(super) type Work = queue::Work<Request>;
 
 /// A query, or any other work that is not an append.
 pub(super) enum Request {
-    Find(Vec<CoordinationId>, JournalReply<Vec<StoredCoordination>>),
-    UnknownOf(Vec<CoordinationId>, JournalReply<Vec<CoordinationId>>),
+    /// A query for one of the reader's general-purpose connections.
+    Query(Box<dyn Query>),
+    /// A query that selects by key.
+    QueryByKey(Box<dyn Query>),
     History(HistoryFilter, JournalReply<Vec<StoredCoordination>>),
-    Status(JournalReply<JournalStatus>),
-    Instances(JournalReply<Vec<InstanceId>>),
-    Unattended(JournalReply<Vec<StoreName>>),
     /// Adopts, and wakes the runs that are due by this time, or else by now.
     Adopt(Vec<StoreName>, Option<Timestamp>, JournalReply<Vec<OpenCoordination>>),
     AdoptWoken(Vec<(StoreName, usize)>, JournalReply<Vec<OpenCoordination>>),
     IsUnused(CoordinationId, JournalReply<bool>),
     /// Removes coordinations that finished before the given time.
     Retain(Timestamp, Removal, JournalReply<u64>),
-    CountEnded(Duration, Removable, JournalReply<u64>),
-    ServerFacts(JournalReply<Vec<(String, String)>>),
-    Backup(PathBuf, JournalReply<BackupSummary>),
     /// Checks whether records can be written.
     Probe(JournalReply<()>),
-    /// Records which coordinations are open when a read of the stores begins.
-    BeginRead(Arc<Inner>, JournalReply<ReadMark>),
-    ReadConflicts(Arc<ReadMark>, Arc<ReadSet>, JournalReply<Vec<Conflict>>),
-    EnableRuns(JournalReply<RunSupport>),
     ReadRun(CoordinationId, RunQuery, JournalReply<Option<RunLog>>),
-    ListRuns(RunFilter, JournalReply<Vec<StoredCoordination>>),
     /// A query from the `Streams` port.
-    Streams(Box<dyn StreamQuery>),
+    Streams(Box<dyn Query>),
 }
 
 /// The progress of a batched removal.
@@ -81,26 +68,15 @@ impl Request {
 impl queue::Request for Request {
     fn fail(self, error: JournalError) {
         match self {
-            Self::UnknownOf(_, reply) => reply.send(Err(error)),
-            Self::Find(_, reply) | Self::History(_, reply) | Self::ListRuns(_, reply) => {
-                reply.send(Err(error));
+            Self::Query(query) | Self::QueryByKey(query) | Self::Streams(query) => {
+                query.fail(error);
             }
-            Self::EnableRuns(reply) => reply.send(Err(error)),
+            Self::History(_, reply) => reply.send(Err(error)),
             Self::ReadRun(_, _, reply) => reply.send(Err(error)),
-            Self::Status(reply) => reply.send(Err(error)),
-            Self::Instances(reply) => reply.send(Err(error)),
-            Self::Unattended(reply) => reply.send(Err(error)),
             Self::Adopt(.., reply) | Self::AdoptWoken(_, reply) => reply.send(Err(error)),
             Self::IsUnused(_, reply) => reply.send(Err(error)),
             Self::Probe(reply) => reply.send(Err(error)),
-            Self::ServerFacts(reply) => reply.send(Err(error)),
-            Self::Backup(_, reply) => reply.send(Err(error)),
-            Self::BeginRead(_, reply) => reply.send(Err(error)),
-            Self::ReadConflicts(_, _, reply) => reply.send(Err(error)),
-            Self::Streams(query) => query.fail(error),
-            Self::Retain(_, _, reply) | Self::CountEnded(_, _, reply) => {
-                reply.send(Err(error));
-            }
+            Self::Retain(_, _, reply) => reply.send(Err(error)),
         }
     }
 }

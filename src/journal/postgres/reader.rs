@@ -14,14 +14,14 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::error::{Connection, Result, StorageError};
+use super::events::unsigned;
 use super::horizon::Holder;
 use super::pool::Pool;
 use super::queue::{Removal, Request};
 use super::shared::Inner;
 use super::table::{self, COLUMNS, StoredRow, first, get};
 use super::values::Timestamptz;
-use super::{backup, deliveries, event_table, instances, run_table, runs};
-use crate::base::clock::now;
+use super::{event_table, instances, run_table};
 use crate::journal::queue::Request as _;
 use crate::journal::{
     HistoryFilter, JournalError, JournalReply, JournalStatus, Removable, StoredCoordination,
@@ -109,81 +109,17 @@ impl Reader<'_> {
 
     async fn serve(&self, request: Request) {
         match request {
-            Request::Find(ids, reply) => {
-                let found =
-                    self.with_retries(async |connection, _| find(connection, &ids).await).await;
-                reply.send(found);
-            }
-            Request::UnknownOf(ids, reply) => {
-                let unknown = self
-                    .with_retries(async |connection, _| find_unknown(connection, &ids).await)
-                    .await;
-                reply.send(unknown);
-            }
+            Request::Query(query) => query.run(self.inner, &self.pool).await,
+            Request::QueryByKey(query) => query.run(self.inner, &self.by_key).await,
             Request::History(filter, reply) => {
-                let found = self
-                    .with_retries(async |connection, _| history(connection, &filter).await)
-                    .await;
-                reply.send(found);
-            }
-            Request::Status(reply) => {
-                reply.send(
-                    self.with_retries(async |connection, inner| status(connection, inner).await)
-                        .await,
-                );
-            }
-            Request::Retain(cutoff, removal, reply) => self.retain(cutoff, removal, reply).await,
-            Request::CountEnded(age, removable, reply) => {
-                let cutoff = Timestamptz(now() - age);
-                let count = self.with_retries(async |connection, _| {
-                    count_ended(connection, cutoff, &removable).await
-                });
-                reply.send(count.await);
-            }
-            Request::ServerFacts(reply) => {
-                reply.send(
-                    self.with_retries(async |connection, _| server_facts(connection).await).await,
-                );
-            }
-            Request::Backup(file, reply) => {
-                reply.send(
-                    self.with_retries(async |connection, _| backup::write(connection, &file).await)
-                        .await,
-                );
-            }
-            Request::BeginRead(inner, reply) => {
-                deliveries::create_index(inner);
-                let mark =
-                    async |connection: &Connection, _: &Inner| deliveries::mark(connection).await;
-                reply.send(with_retries(self.inner, &self.by_key, mark).await);
-            }
-            Request::ReadConflicts(mark, read, reply) => {
-                let conflicts = async |connection: &Connection, _: &Inner| {
-                    deliveries::conflicts(connection, &mark, &read).await
-                };
-                reply.send(with_retries(self.inner, &self.by_key, conflicts).await);
-            }
-            Request::EnableRuns(reply) => {
-                reply
-                    .send(self.with_retries(async |it, inner| runs::enable(it, inner).await).await);
+                let list = async |it: &Connection, _: &Inner| history(it, &filter).await;
+                reply.send(with_retries(self.inner, &self.pool, list).await);
             }
             Request::ReadRun(id, query, reply) => {
                 let read = async |it: &Connection, _: &Inner| run_table::read(it, &id, query).await;
-                reply.send(self.with_retries(read).await);
+                reply.send(with_retries(self.inner, &self.pool, read).await);
             }
-            Request::ListRuns(filter, reply) => {
-                let list =
-                    async |it: &Connection, inner: &Inner| runs::list(it, inner, &filter).await;
-                reply.send(self.with_retries(list).await);
-            }
-            Request::Instances(reply) => {
-                let list =
-                    async |it: &Connection, inner: &Inner| instances::list(it, inner, None).await;
-                reply.send(self.with_retries(list).await.map(|found| found.alive));
-            }
-            Request::Unattended(reply) => {
-                reply.send(self.with_retries(async |it, _| runs::unattended(it).await).await);
-            }
+            Request::Retain(cutoff, removal, reply) => self.retain(cutoff, removal, reply).await,
             // The writer handles these.
             request @ (Request::Adopt(..)
             | Request::AdoptWoken(..)
@@ -203,12 +139,10 @@ impl Reader<'_> {
     ) {
         let portion = u64::try_from(self.inner.options.portion).unwrap_or(u64::MAX);
         let portion = i64::try_from(portion.min(at_most - before)).unwrap_or(i64::MAX);
-        match self
-            .with_retries(async |connection, _| {
-                remove(connection, Timestamptz(cutoff), &removable, portion).await
-            })
-            .await
-        {
+        let batch = async |connection: &Connection, _: &Inner| {
+            remove(connection, Timestamptz(cutoff), &removable, portion).await
+        };
+        match with_retries(self.inner, &self.pool, batch).await {
             Ok(0) => reply.send(Ok(before)),
             Ok(removed) if before + removed >= at_most => reply.send(Ok(before + removed)),
             Ok(_) if self.inner.queue.is_shut() => reply.send(Err(JournalError::Closed)),
@@ -219,14 +153,6 @@ impl Reader<'_> {
             }
             Err(error) => reply.send(Err(error)),
         }
-    }
-
-    /// Calls [`with_retries`] with the general-purpose pool.
-    async fn with_retries<T>(
-        &self,
-        query: impl AsyncFn(&Connection, &Inner) -> Result<T>,
-    ) -> Result<T, JournalError> {
-        with_retries(self.inner, &self.pool, query).await
     }
 }
 
@@ -258,12 +184,6 @@ pub(super) async fn with_retries<T>(
         }
         tokio::time::sleep(RETRY_WAIT).await;
     }
-}
-
-async fn find(connection: &Connection, ids: &[CoordinationId]) -> Result<Vec<StoredCoordination>> {
-    let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
-    let found = table::find(connection, &names).await?;
-    Ok(found.into_iter().map(|found| found.stored).collect())
 }
 
 pub(super) async fn find_unknown(
@@ -344,7 +264,7 @@ pub(super) async fn history(
     }
 }
 
-async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus> {
+pub(super) async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus> {
     let sql =
         format!("SELECT state, count(*) FROM coordination_transactions WHERE {IS_WORK} GROUP BY 1");
     let mut states = HashMap::new();
@@ -368,7 +288,7 @@ async fn status(connection: &Connection, inner: &Inner) -> Result<JournalStatus>
     })
 }
 
-async fn server_facts(connection: &Connection) -> Result<Vec<(String, String)>> {
+pub(super) async fn server_facts(connection: &Connection) -> Result<Vec<(String, String)>> {
     let rows = connection.query(SERVER_FACTS, &[]).await?;
     let facts = rows.iter().map(|row| Ok((get(row, 0)?, get(row, 1)?)));
     let mut facts: Vec<(String, String)> = facts.collect::<Result<_>>()?;
@@ -378,16 +298,14 @@ async fn server_facts(connection: &Connection) -> Result<Vec<(String, String)>> 
     Ok(facts)
 }
 
-async fn count_ended(
+pub(super) async fn count_ended(
     connection: &Connection,
     cutoff: Timestamptz,
     removable: &Removable,
 ) -> Result<u64> {
     let sql =
         COUNT_ENDED.replace("{is_needed}", IS_NEEDED).replace("{kinds}", &removable.condition());
-    let rows = connection.query(&sql, &[&cutoff]).await?;
-    let count: i64 = first(&rows)?;
-    Ok(u64::try_from(count).unwrap_or(0))
+    first(&connection.query(&sql, &[&cutoff]).await?).map(unsigned)
 }
 
 async fn remove(
@@ -409,7 +327,5 @@ async fn remove(
     };
     let sql = REMOVE.replace("{runs}", &tables.iter().map(delete).collect::<String>());
     let sql = sql.replace("{is_needed}", IS_NEEDED).replace("{kinds}", &removable.condition());
-    let rows = connection.query(&sql, &[&cutoff, &portion]).await?;
-    let count: i64 = first(&rows)?;
-    Ok(u64::try_from(count).unwrap_or(0))
+    first(&connection.query(&sql, &[&cutoff, &portion]).await?).map(unsigned)
 }

@@ -32,7 +32,7 @@ impl Runs for PostgresJournal {
         if self.is_enabled() {
             return reply.send(Ok(RunSupport::Enabled));
         }
-        self.inner.queue.submit(Request::EnableRuns(reply));
+        self.query(reply, async |connection, inner| enable(connection, inner).await);
     }
 
     fn writes_chains(&self) -> bool {
@@ -60,15 +60,25 @@ impl Runs for PostgresJournal {
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
-        self.inner.queue.submit(Request::ListRuns(filter, reply));
+        self.query(reply, async move |connection, inner| {
+            if inner.are_runs_enabled.load(Ordering::Acquire)
+                || run_table::are_enabled(connection).await?
+            {
+                return run_table::list(connection, &filter).await;
+            }
+            match filter.without_index() {
+                Some(all) => Ok(filter.select(reader::history(connection, &all).await?)),
+                None => Ok(Vec::new()),
+            }
+        });
     }
 
     fn instances(&self, reply: JournalReply<Vec<InstanceId>>) {
-        self.inner.queue.submit(Request::Instances(reply));
+        self.query(reply, async |it, inner| Ok(instances::list(it, inner, None).await?.alive));
     }
 
     fn unattended(&self, reply: JournalReply<Vec<StoreName>>) {
-        self.inner.queue.submit(Request::Unattended(reply));
+        self.query(reply, async |connection, _| unattended(connection).await);
     }
 
     fn adopt_unattended(&self, stores: Vec<StoreName>, reply: JournalReply<Vec<OpenCoordination>>) {
@@ -76,7 +86,7 @@ impl Runs for PostgresJournal {
     }
 }
 
-pub(super) async fn unattended(connection: &Connection) -> Result<Vec<StoreName>> {
+async fn unattended(connection: &Connection) -> Result<Vec<StoreName>> {
     const OWNED: &str = "SELECT participating_stores[1] FROM coordination_transactions \
                          WHERE completed_at IS NULL";
     let sql = format!("{DUE_WORKFLOWS} UNION {OWNED} AND owner < $2 UNION {OWNED} AND owner >= $3");
@@ -86,7 +96,7 @@ pub(super) async fn unattended(connection: &Connection) -> Result<Vec<StoreName>
     names.into_iter().flatten().map(|name| StoreName::new(name).map_err(corrupt)).collect()
 }
 
-pub(super) async fn enable(connection: &Connection, inner: &Inner) -> Result<RunSupport> {
+async fn enable(connection: &Connection, inner: &Inner) -> Result<RunSupport> {
     if !inner.has_run_tables.load(Ordering::Acquire) {
         // The owner of the tables may have created them since the journal was opened.
         let created = create_run_tables(&connection.client, inner.label(), false).await;
@@ -115,18 +125,4 @@ async fn older_process(connection: &Connection, inner: &Inner) -> Result<Option<
     let mut all = instances::list(connection, inner, None).await?;
     let older = all.alive.into_iter().find(|id| !can_read_runs(id));
     Ok(older.map(|id| all.processes.remove(&id).unwrap_or_else(|| format!("instance {id}"))))
-}
-
-pub(super) async fn list(
-    connection: &Connection,
-    inner: &Inner,
-    filter: &RunFilter,
-) -> Result<Vec<StoredCoordination>> {
-    if inner.are_runs_enabled.load(Ordering::Acquire) || run_table::are_enabled(connection).await? {
-        return run_table::list(connection, filter).await;
-    }
-    match filter.without_index() {
-        Some(all) => Ok(filter.select(reader::history(connection, &all).await?)),
-        None => Ok(Vec::new()),
-    }
 }

@@ -44,12 +44,7 @@ impl StoredRow {
     /// Decodes a row selected with [`COLUMNS`].
     pub(super) fn read(row: &Row) -> Result<Self> {
         let id: &str = get(row, 0)?;
-        Self::columns(row, id).map_err(|error| match error {
-            StorageError::Corrupt(found) => {
-                StorageError::Corrupt(format!("row '{id}' of coordination_transactions: {found}"))
-            }
-            other => other,
-        })
+        Self::columns(row, id).map_err(|error| error.in_row("coordination_transactions", id))
     }
 
     fn columns(row: &Row, id: &str) -> Result<Self> {

@@ -17,9 +17,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use super::adopt::Wanted;
 use super::batch::{Statements, Written};
 use super::error::{Connection, Result, StorageError};
+use super::query::Query;
 use super::queue::{Request, Work};
 use super::shared::{HealthSource, Inner, TEST_ROW};
-use super::streams::StreamQuery;
 use super::tails::{self, RecentQueues};
 use super::unconfirmed::{self, Undriven};
 use super::validation::{CachedCoordination, RowChange, Validator, View};
@@ -55,7 +55,7 @@ pub(super) struct Writer<'a> {
     inner: &'a Inner,
     connection: Option<(Connection, Statements)>,
     reader: UnboundedSender<Request>,
-    streams: UnboundedSender<Box<dyn StreamQuery>>,
+    streams: UnboundedSender<Box<dyn Query>>,
     view: View,
     queues: RecentQueues,
     /// Coordinations that may have changed in the database. They are reloaded before the next
@@ -80,7 +80,7 @@ impl<'a> Writer<'a> {
         inner: &'a Inner,
         connection: (Connection, Statements),
         reader: UnboundedSender<Request>,
-        streams: UnboundedSender<Box<dyn StreamQuery>>,
+        streams: UnboundedSender<Box<dyn Query>>,
     ) -> Self {
         Self {
             inner,
