@@ -526,7 +526,10 @@ pub trait Journal: Send + Sync {
     fn write_inline(&self, _can_wait: bool) {}
 
     /// Finds a coordination, open or finished. The result reflects all earlier appends.
-    fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>);
+    fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
+        let only = |found: Result<Vec<_>, _>| found.map(|mut found| found.pop());
+        self.find_all(vec![id], reply.from_answer(only));
+    }
 
     /// Like [`Journal::find`], for several ids. Returns the coordinations that exist, in no
     /// particular order.

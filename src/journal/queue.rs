@@ -5,12 +5,12 @@
 //! of it; nothing can be queued once [`QueuedWork::shut`] is set.
 
 use std::collections::VecDeque;
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use super::{Answer, AnswerSink, Append, Durability, JournalError};
 use crate::db::segments::PreparedSegment;
-use crate::model::ids::CoordinationId;
 use crate::model::record::Record;
 use crate::model::request::CoordinationType;
 
@@ -192,7 +192,7 @@ impl<R> QueuedWork<R> {
     }
 }
 
-/// The journal's listener, once one is attached.
+/// The journal's listener. Until one is attached, notifications are dropped.
 #[derive(Clone, Default)]
 pub(super) struct Listener(Arc<OnceLock<Arc<dyn AnswerSink>>>);
 
@@ -202,31 +202,9 @@ impl Listener {
         let _ = self.0.set(sink);
     }
 
-    pub(super) fn get(&self) -> Option<&dyn AnswerSink> {
-        self.0.get().map(|sink| &**sink)
-    }
-
     pub(super) fn answer(&self, answers: Vec<(u64, Answer)>) {
-        if let Some(sink) = self.get().filter(|_| !answers.is_empty()) {
-            sink.answered(answers);
-        }
-    }
-
-    pub(super) fn events_appended(&self, through: u64) {
-        if let Some(sink) = self.get() {
-            sink.events_appended(through);
-        }
-    }
-
-    pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {
-        if let Some(sink) = self.get() {
-            sink.message_arrived(run, messages, is_suspended);
-        }
-    }
-
-    pub(super) fn published(&self, run: &CoordinationId) {
-        if let Some(sink) = self.get() {
-            sink.published(run);
+        if !answers.is_empty() {
+            self.answered(answers);
         }
     }
 
@@ -235,10 +213,23 @@ impl Listener {
         let awaited = appends.into_iter().filter(|append| append.durability != Durability::Lazy);
         self.answer(awaited.map(|a| (a.token, Answer::Failed(error.clone()))).collect());
     }
+}
 
-    pub(super) fn health_changed(&self, error: Option<JournalError>) {
-        if let Some(sink) = self.get() {
-            sink.health_changed(error);
+impl Deref for Listener {
+    type Target = dyn AnswerSink;
+
+    fn deref(&self) -> &Self::Target {
+        match self.0.get() {
+            Some(sink) => &**sink,
+            None => &NoListener,
         }
     }
+}
+
+struct NoListener;
+
+impl AnswerSink for NoListener {
+    fn answered(&self, _: Vec<(u64, Answer)>) {}
+
+    fn health_changed(&self, _: Option<JournalError>) {}
 }

@@ -287,11 +287,6 @@ impl Journal for PostgresJournal {
         self.inner.queue.append(batch, &[]);
     }
 
-    fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
-        let only = |found: Result<Vec<_>, _>| found.map(|mut found| found.pop());
-        self.find_all(vec![id], reply.from_answer(only));
-    }
-
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
         self.query(reply, async move |connection, _| {
             let names: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();

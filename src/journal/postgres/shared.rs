@@ -189,8 +189,6 @@ impl Inner {
 
     pub(super) fn set_reconnected(&self) {
         *lock(&self.reconnected_at) = Some(Instant::now());
-        if let Some(sink) = self.queue.listener.get() {
-            sink.notifications_lost();
-        }
+        self.queue.listener.notifications_lost();
     }
 }

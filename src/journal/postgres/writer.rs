@@ -396,10 +396,9 @@ impl<'a> Writer<'a> {
                 self.queues.note(&id, change.place);
             }
             let is_wanted = stored.owner == self.inner.own && !messages.is_empty();
-            if let Some((run, sink)) = stored.run.as_ref().zip(self.inner.queue.listener.get())
-                && is_wanted
-            {
-                sink.messages_written(&id, run.messages - messages.len() as u64, messages);
+            if let Some(run) = stored.run.as_ref().filter(|_| is_wanted) {
+                let first = run.messages - messages.len() as u64;
+                self.inner.queue.listener.messages_written(&id, first, messages);
             }
             self.view.insert(id, CachedCoordination { stored: Arc::new(stored), version });
         }

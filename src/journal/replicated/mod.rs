@@ -94,9 +94,7 @@ impl ReplicatedJournal {
         &self,
         reply: JournalReply<T>,
         answer: impl FnOnce(&Replica) -> T + Send + 'static,
-    ) where
-        Result<T, JournalError>: crate::base::reply::Lost,
-    {
+    ) {
         let copied = Reply::new(move |copy: Result<Replica, JournalError>| match copy {
             Ok(copy) => run_in_background(move || reply.send(Ok(answer(&copy)))),
             Err(error) => reply.send(Err(error)),
@@ -109,9 +107,7 @@ impl ReplicatedJournal {
         &self,
         reply: JournalReply<T>,
         answer: impl FnOnce(&Replica) -> T + Send + 'static,
-    ) where
-        Result<T, JournalError>: crate::base::reply::Lost,
-    {
+    ) {
         let inner = Arc::clone(&self.inner);
         self.inner.after_appends(Box::new(move |ready| match ready {
             Err(error) => reply.send(Err(error)),
@@ -285,12 +281,6 @@ impl Journal for ReplicatedJournal {
 
     fn append(&self, batch: &mut Vec<Append>) {
         self.inner.append(batch);
-    }
-
-    fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
-        self.query(reply, move |replica| {
-            replica.coordination(&id).and_then(|it| fold_records(&it))
-        });
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {

@@ -326,16 +326,6 @@ pub(super) async fn run_simulated(inner: Weak<Inner>) {
 /// Listens to the cluster for as long as the journal exists.
 struct ClusterListener(Weak<Inner>);
 
-impl ClusterListener {
-    fn owner_died(&self) {
-        if let Some(inner) = self.0.upgrade()
-            && let Some(sink) = inner.listener.get()
-        {
-            sink.owner_died();
-        }
-    }
-}
-
 impl ReplicaListener for ClusterListener {
     fn effects_applied(&self, effects: &[Effect]) {
         let Some(inner) = self.0.upgrade() else { return };
@@ -359,14 +349,14 @@ impl ReplicaListener for ClusterListener {
         let is_end =
             |it: &Effect| matches!(it, Effect::SessionEnded { instance } if instance != own);
         if effects.iter().any(is_end) {
-            self.owner_died();
+            inner.listener.owner_died();
         }
     }
 
     fn snapshot_installed(&self, replica: &Replica) {
         // The skipped changes may include the death of an owner, and appended events.
-        self.owner_died();
         if let Some(inner) = self.0.upgrade() {
+            inner.listener.owner_died();
             inner.listener.events_appended(replica.last_event());
         }
     }

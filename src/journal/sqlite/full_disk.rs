@@ -150,10 +150,6 @@ impl Journal for FullDiskJournal {
         self.listener.fail(batch.drain(..), &self.disk_full());
     }
 
-    fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
-        reply.send(self.reader.answer(|tables| table::find(tables, &id)));
-    }
-
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
         reply.send(self.reader.answer(|tables| table::find_all(tables, &ids)));
     }
