@@ -61,6 +61,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -213,13 +214,32 @@ impl SqliteJournal {
         self.queue.submit(queue::request(reply, serve));
     }
 
+    /// Like [`Self::submit`], but first reads the records of other processes.
+    fn submit_current<T: 'static>(
+        &self,
+        reply: JournalReply<T>,
+        serve: impl FnOnce(&mut Writer, JournalReply<T>) + Send + 'static,
+    ) {
+        self.submit(reply, move |writer, reply| match writer.catch_up() {
+            Ok(()) => serve(writer, reply),
+            Err(error) => reply.send(Err(error.at(&writer.path))),
+        });
+    }
+
     /// Runs a query on the tables and the overlay of unapplied records.
     fn query<T: 'static>(
         &self,
         reply: JournalReply<T>,
         answer: impl FnOnce(&Connection, &Overlay) -> Result<T> + Send + 'static,
     ) {
-        self.submit(reply, move |writer, reply| writer.query_with_overlay(reply, answer));
+        self.submit(reply, move |writer, reply| {
+            let checked = writer.tables.reading().map_or(Ok(()), table_writer::check_file);
+            if let Err(error) = checked.and_then(|()| writer.catch_up()) {
+                return reply.send(Err(error.at(&writer.path)));
+            }
+            let ahead = writer.view.ahead();
+            writer.query(reply, move |connection| answer(connection, &ahead));
+        });
     }
 
     /// Like [`Self::submit`], but waits until all earlier records have been applied to the tables.
@@ -419,11 +439,27 @@ impl Journal for SqliteJournal {
     }
 
     fn find(&self, id: CoordinationId, reply: JournalReply<Option<StoredCoordination>>) {
-        self.submit(reply, move |writer, reply| writer.find(id, reply));
+        self.submit_current(reply, move |writer, reply| match writer.view.get(&id) {
+            Some(cached) => reply.send(Ok(Some(cached.summary.get().into_owned()))),
+            None => writer.query(reply, move |connection| table::find(connection, &id)),
+        });
     }
 
     fn find_all(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<StoredCoordination>>) {
-        self.submit(reply, move |writer, reply| writer.find_all(ids, reply));
+        self.submit_current(reply, move |writer, reply| {
+            let (mut older, mut recent) = (Vec::new(), Vec::new());
+            for id in ids {
+                match writer.view.get(&id) {
+                    Some(cached) => recent.push(cached.summary.get().into_owned()),
+                    None => older.push(id),
+                }
+            }
+            writer.query(reply, move |connection| {
+                let mut found = table::find_all(connection, &older)?;
+                found.append(&mut recent);
+                Ok(found)
+            });
+        });
     }
 
     fn history(&self, filter: HistoryFilter, reply: JournalReply<Vec<StoredCoordination>>) {
@@ -437,7 +473,11 @@ impl Journal for SqliteJournal {
     }
 
     fn open_requests(&self, reply: JournalReply<Vec<Arc<CoordinationRequest>>>) {
-        self.submit(reply, |writer, reply| reply.send(writer.open_requests()));
+        self.submit_current(reply, |writer, reply| {
+            let mut open: Vec<_> = writer.view.open().map(|(_, cached)| cached).collect();
+            open.sort_unstable_by_key(|cached| Reverse(cached.positions.first()));
+            reply.send(Ok(open.iter().map(|it| Arc::clone(&it.summary.get().request)).collect()));
+        });
     }
 
     fn keeps_sleepers(&self) -> bool {
@@ -449,11 +489,18 @@ impl Journal for SqliteJournal {
         if let Some(read) = self.deliveries.begin_read() {
             return reply.send(Ok(Box::new(read)));
         }
-        self.submit(reply, |writer, reply| reply.send(writer.begin_read()));
+        self.submit_current(reply, |writer, reply| {
+            let read = writer.deliveries.begin_read_from(&writer.view, writer.log.as_ref());
+            let read = read.map_err(|error| error.at(&writer.path));
+            reply.send(read.map(|read| Box::new(read) as _));
+        });
     }
 
-    fn find_unknown(&self, ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
-        self.submit(reply, move |writer, reply| writer.find_unknown(ids, reply));
+    fn find_unknown(&self, mut ids: Vec<CoordinationId>, reply: JournalReply<Vec<CoordinationId>>) {
+        self.submit_current(reply, move |writer, reply| {
+            ids.retain(|id| writer.view.get(id).is_none());
+            writer.query(reply, move |connection| query::ids_without_row(connection, ids));
+        });
     }
 
     fn is_alone(&self) -> bool {

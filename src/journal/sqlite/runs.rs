@@ -85,7 +85,7 @@ impl Runs for SqliteJournal {
     }
 
     fn read_run(&self, id: CoordinationId, query: RunQuery, reply: JournalReply<Option<RunLog>>) {
-        self.submit(reply, move |writer, reply| writer.read_run(id, query, reply));
+        self.submit_current(reply, move |writer, reply| writer.read_run(id, query, reply));
     }
 
     fn list_runs(&self, filter: RunFilter, reply: JournalReply<Vec<StoredCoordination>>) {
@@ -190,9 +190,6 @@ impl Writer {
         query: RunQuery,
         reply: JournalReply<Option<RunLog>>,
     ) {
-        if let Err(error) = self.catch_up() {
-            return reply.send(Err(error.at(&self.path)));
-        }
         let recent = self.view.get(&id).map(|cached| {
             let records = cached.run_records.iter().map(|open| &open.record);
             let records: Vec<Record> = records.filter(|it| query.wants(it)).cloned().collect();

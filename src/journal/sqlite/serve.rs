@@ -3,33 +3,26 @@
 //! Invariants: a response reflects every record queued before its request; long tasks run in
 //! batches, interleaved with commits.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::ahead::Overlay;
 use super::error::Result;
 use super::portion::TableBatch;
 use super::queue::{self, TableResult};
-use super::table_writer::{self, Tables, Task};
+use super::table_writer::{Tables, Task};
 use super::writer::Writer;
-use super::{log, query, run_table, table};
+use super::{log, run_table};
 use crate::base::clock::now;
 use crate::base::failpoint;
 use crate::db::instance::Liveness;
 use crate::db::segments::{Batch, LogError};
 use crate::journal::queue::Request as _;
 use crate::journal::sleep::records_to_resume;
-use crate::journal::{
-    Append, JournalError, JournalReply, OpenCoordination, Removable, StoredCoordination,
-    WatchedRead,
-};
+use crate::journal::{Append, JournalError, JournalReply, OpenCoordination, Removable};
 use crate::model::ids::{CoordinationId, InstanceId, StoreName};
 use crate::model::record::Record;
-use crate::model::request::CoordinationRequest;
 use crate::model::sleep::WOKEN_MAX;
 use crate::model::time::Timestamp;
 
@@ -85,20 +78,6 @@ impl Writer {
         }
     }
 
-    /// Like [`Self::query`], with an overlay of the unapplied records.
-    pub(super) fn query_with_overlay<T: 'static>(
-        &mut self,
-        reply: JournalReply<T>,
-        answer: impl FnOnce(&Connection, &Overlay) -> Result<T> + Send + 'static,
-    ) {
-        let checked = self.tables.reading().map_or(Ok(()), table_writer::check_file);
-        if let Err(error) = checked.and_then(|()| self.catch_up()) {
-            return reply.send(Err(error.at(&self.path)));
-        }
-        let ahead = self.view.ahead();
-        self.query(reply, move |connection| answer(connection, &ahead));
-    }
-
     /// Runs a query on the tables, on the reader thread.
     pub(super) fn query<T: 'static>(
         &self,
@@ -111,67 +90,6 @@ impl Writer {
             reply.send(answer(connection).map_err(|error| error.at(&path)));
         };
         self.reader.run(tables, Box::new(job));
-    }
-
-    pub(super) fn find(
-        &mut self,
-        id: CoordinationId,
-        reply: JournalReply<Option<StoredCoordination>>,
-    ) {
-        if let Err(error) = self.catch_up() {
-            return reply.send(Err(error.at(&self.path)));
-        }
-        match self.view.get(&id) {
-            Some(cached) => reply.send(Ok(Some(cached.summary.get().into_owned()))),
-            None => self.query(reply, move |connection| table::find(connection, &id)),
-        }
-    }
-
-    pub(super) fn find_all(
-        &mut self,
-        mut ids: Vec<CoordinationId>,
-        reply: JournalReply<Vec<StoredCoordination>>,
-    ) {
-        if let Err(error) = self.catch_up() {
-            return reply.send(Err(error.at(&self.path)));
-        }
-        let mut recent = Vec::new();
-        ids.retain(|id| {
-            let cached = self.view.get(id);
-            recent.extend(cached.map(|cached| cached.summary.get().into_owned()));
-            cached.is_none()
-        });
-        self.query(reply, move |connection| {
-            let mut found = table::find_all(connection, &ids)?;
-            found.append(&mut recent);
-            Ok(found)
-        });
-    }
-
-    pub(super) fn open_requests(&mut self) -> Result<Vec<Arc<CoordinationRequest>>, JournalError> {
-        self.catch_up().map_err(|error| error.at(&self.path))?;
-        let mut open: Vec<_> = self.view.open().map(|(_, cached)| cached).collect();
-        open.sort_unstable_by_key(|cached| Reverse(cached.positions.first()));
-        Ok(open.iter().map(|cached| Arc::clone(&cached.summary.get().request)).collect())
-    }
-
-    pub(super) fn begin_read(&mut self) -> Result<Box<dyn WatchedRead>, JournalError> {
-        let read = self
-            .catch_up()
-            .and_then(|()| self.deliveries.begin_read_from(&self.view, self.log.as_ref()));
-        read.map(|read| Box::new(read) as _).map_err(|error| error.at(&self.path))
-    }
-
-    pub(super) fn find_unknown(
-        &mut self,
-        mut ids: Vec<CoordinationId>,
-        reply: JournalReply<Vec<CoordinationId>>,
-    ) {
-        if let Err(error) = self.catch_up() {
-            return reply.send(Err(error.at(&self.path)));
-        }
-        ids.retain(|id| self.view.get(id).is_none());
-        self.query(reply, move |connection| query::ids_without_row(connection, ids));
     }
 
     /// Removes at most `at_most` coordinations that finished more than `age` ago.

@@ -24,11 +24,9 @@ impl SqliteJournal {
         reply: JournalReply<T>,
         serve: impl FnOnce(&mut Writer, JournalReply<T>) + Send + 'static,
     ) {
-        self.submit(reply, move |writer, reply| {
-            match writer.catch_up().and_then(|()| writer.sync_events()) {
-                Ok(()) => serve(writer, reply),
-                Err(error) => reply.send(Err(error.at(&writer.path))),
-            }
+        self.submit_current(reply, move |writer, reply| match writer.sync_events() {
+            Ok(()) => serve(writer, reply),
+            Err(error) => reply.send(Err(error.at(&writer.path))),
         });
     }
 }
@@ -42,12 +40,39 @@ impl Streams for SqliteJournal {
         reply: JournalReply<Vec<StreamEvent>>,
     ) {
         self.submit_streams(reply, move |writer, reply| {
-            writer.read_stream(stream, from, limit, reply);
+            let events = writer.view.events();
+            let (unprojected, projected) = match events.read_stream(&stream, from, limit) {
+                Ok(read) => read,
+                Err(error) => return reply.send(Err(error.at(&writer.path))),
+            };
+            if projected.is_some_and(|projected| from > projected) {
+                return reply.send(Ok(unprojected));
+            }
+            // The tables may contain later events, which are not known to be durable.
+            let through = events.last_projected();
+            writer.query(reply, move |connection| {
+                let rows = event_table::read_stream(connection, &stream, (from, through), limit)?;
+                Ok(join(rows, unprojected, limit))
+            });
         });
     }
 
     fn read_all(&self, after: u64, limit: usize, reply: JournalReply<Vec<StreamEvent>>) {
-        self.submit_streams(reply, move |writer, reply| writer.read_all(after, limit, reply));
+        self.submit_streams(reply, move |writer, reply| {
+            let events = writer.view.events();
+            let unprojected = match events.read_all(after, limit) {
+                Ok(unprojected) => unprojected,
+                Err(error) => return reply.send(Err(error.at(&writer.path))),
+            };
+            let through = events.last_projected();
+            if after >= through {
+                return reply.send(Ok(unprojected));
+            }
+            writer.query(reply, move |connection| {
+                let rows = event_table::read_all(connection, (after, through), limit)?;
+                Ok(join(rows, unprojected, limit))
+            });
+        });
     }
 
     fn stream_version(&self, stream: StreamId, reply: JournalReply<u64>) {
@@ -63,7 +88,16 @@ impl Streams for SqliteJournal {
     }
 
     fn save_snapshot(&self, snapshot: Snapshot, reply: JournalReply<bool>) {
-        self.submit_streams(reply, move |writer, reply| writer.save_snapshot(snapshot, reply));
+        self.submit_streams(reply, move |writer, reply| {
+            match writer.stream_version(&snapshot.stream) {
+                Err(error) => reply.send(Err(error.at(&writer.path))),
+                Ok(version) if version < snapshot.version => reply.send(Ok(false)),
+                Ok(_) => {
+                    writer
+                        .change(reply, move |tables| event_table::save_snapshot(tables, &snapshot));
+                }
+            }
+        });
     }
 
     fn load_snapshot(&self, stream: StreamId, reply: JournalReply<Option<Snapshot>>) {
@@ -142,55 +176,6 @@ impl Writer {
             Some(tables) => {
                 let next = self.view.tail() + 1;
                 self.view.events().version(tables, stream.as_str(), next)
-            }
-        }
-    }
-
-    fn read_stream(
-        &self,
-        stream: StreamId,
-        from: u64,
-        limit: usize,
-        reply: JournalReply<Vec<StreamEvent>>,
-    ) {
-        let events = self.view.events();
-        let (unprojected, projected) = match events.read_stream(&stream, from, limit) {
-            Ok(read) => read,
-            Err(error) => return reply.send(Err(error.at(&self.path))),
-        };
-        if projected.is_some_and(|projected| from > projected) {
-            return reply.send(Ok(unprojected));
-        }
-        // The tables may contain later events, which are not known to be durable.
-        let through = events.last_projected();
-        self.query(reply, move |connection| {
-            let rows = event_table::read_stream(connection, &stream, (from, through), limit)?;
-            Ok(join(rows, unprojected, limit))
-        });
-    }
-
-    fn read_all(&self, after: u64, limit: usize, reply: JournalReply<Vec<StreamEvent>>) {
-        let events = self.view.events();
-        let unprojected = match events.read_all(after, limit) {
-            Ok(unprojected) => unprojected,
-            Err(error) => return reply.send(Err(error.at(&self.path))),
-        };
-        let through = events.last_projected();
-        if after >= through {
-            return reply.send(Ok(unprojected));
-        }
-        self.query(reply, move |connection| {
-            let rows = event_table::read_all(connection, (after, through), limit)?;
-            Ok(join(rows, unprojected, limit))
-        });
-    }
-
-    fn save_snapshot(&mut self, snapshot: Snapshot, reply: JournalReply<bool>) {
-        match self.stream_version(&snapshot.stream) {
-            Err(error) => reply.send(Err(error.at(&self.path))),
-            Ok(version) if version < snapshot.version => reply.send(Ok(false)),
-            Ok(_) => {
-                self.change(reply, move |tables| event_table::save_snapshot(tables, &snapshot));
             }
         }
     }
