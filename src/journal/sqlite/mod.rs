@@ -62,12 +62,13 @@ mod writer;
 mod tests;
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -83,9 +84,10 @@ use self::error::{LOG_FOLDER, Result, StorageError};
 use self::long_records::LongRecords;
 use self::queue::Queue;
 use self::reader::Reader;
+use self::serve::Maintenance;
 use self::table_writer::{TableWriter, Tables};
 use self::view::View;
-use self::writer::{Parts, Writer};
+use self::writer::Writer;
 use super::runs::Runs;
 use super::streams::Streams;
 use super::{
@@ -97,7 +99,7 @@ use crate::base::sync::lock;
 use crate::db::identity::{RealPath, beside};
 use crate::db::instance::{self, Instances};
 use crate::db::private;
-use crate::db::segments::{self, LogError, SegmentLog, Tag};
+use crate::db::segments::{self, Batch, LogError, SegmentLog, Tag};
 use crate::db::sqlite::{self as database, Location};
 use crate::model::ids::{ClusterId, CoordinationId, InstanceId, StoreName};
 use crate::model::request::CoordinationRequest;
@@ -312,7 +314,9 @@ impl Opening<'_> {
             Location::Memory => TableWriter::Inline(Box::new(tables)),
             Location::File(file) => TableWriter::spawn(tables, file, queue)?,
         };
-        Ok(Writer::new(Parts {
+        Ok(Writer {
+            notified_events: view.events().last_position(),
+            synced_events: 0,
             view,
             log,
             queue: queue.clone(),
@@ -323,7 +327,18 @@ impl Opening<'_> {
             reader,
             tables,
             partial_copy,
-        }))
+            maintenance: Maintenance::default(),
+            reads: VecDeque::new(),
+            removals: VecDeque::new(),
+            needs_erasure: false,
+            is_view_valid: true,
+            batch: Vec::new(),
+            frames: Batch::default(),
+            backoff: None,
+            worked_at: Instant::now(),
+            behind_since: Instant::now(),
+            upgrade_tried_at: None,
+        })
     }
 
     /// Loads the tables and reads the log. The tail of the log is read under its lock, so that no

@@ -66,7 +66,7 @@ pub(super) struct Writer {
     pub(super) is_view_valid: bool,
     /// The records that are being written or are waiting for a retry.
     pub(super) batch: Vec<Pending>,
-    frames: Batch,
+    pub(super) frames: Batch,
     pub(super) backoff: Option<Outage>,
     pub(super) worked_at: Instant,
     /// When the tables fell behind the log, or when the last table update started.
@@ -76,54 +76,12 @@ pub(super) struct Writer {
     /// The temporary log folder, if this is a copy of a journal without its log.
     pub(super) partial_copy: Option<PathBuf>,
     /// The position of the last event reported to the listener.
-    notified_events: u64,
+    pub(super) notified_events: u64,
     /// The position of the last event known to be on disk.
-    synced_events: u64,
-}
-
-/// The arguments of [`Writer::new`].
-pub(super) struct Parts {
-    pub(super) view: View,
-    pub(super) log: Option<SegmentLog>,
-    pub(super) queue: Arc<Queue>,
-    pub(super) options: JournalOptions,
-    pub(super) path: String,
-    pub(super) instances: Arc<Instances>,
-    pub(super) deliveries: Arc<Deliveries>,
-    pub(super) reader: Reader,
-    pub(super) tables: TableWriter,
-    pub(super) partial_copy: Option<PathBuf>,
+    pub(super) synced_events: u64,
 }
 
 impl Writer {
-    pub(super) fn new(parts: Parts) -> Self {
-        Self {
-            notified_events: parts.view.events().last_position(),
-            synced_events: 0,
-            view: parts.view,
-            log: parts.log,
-            queue: parts.queue,
-            options: parts.options,
-            path: parts.path,
-            instances: parts.instances,
-            deliveries: parts.deliveries,
-            reader: parts.reader,
-            tables: parts.tables,
-            partial_copy: parts.partial_copy,
-            maintenance: Maintenance::default(),
-            reads: VecDeque::new(),
-            removals: VecDeque::new(),
-            needs_erasure: false,
-            is_view_valid: true,
-            batch: Vec::new(),
-            frames: Batch::default(),
-            backoff: None,
-            worked_at: Instant::now(),
-            behind_since: Instant::now(),
-            upgrade_tried_at: None,
-        }
-    }
-
     /// Does the work that is due. Returns true once the queue is closed and all work is done.
     pub(super) fn run_once(&mut self) -> bool {
         let ((work, results), is_due) = self.next_work();
