@@ -27,7 +27,7 @@ pub(super) fn write(connection: &Connection, file: &Path) -> Result<BackupSummar
     connection.execute("VACUUM INTO ?1", [name]).map_err(|error| cannot_write(file, &error))?;
     let copy = database::connect(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     log::set_has_segments(&copy, false)?;
-    log::set_is_backup(&copy)?;
+    log::BACKUP.set(&copy, "1")?;
     let verdict: String = copy.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
     if verdict != "ok" {
         return Err(cannot_write(file, &format!("SQLite reports \"{verdict}\"")));
@@ -49,7 +49,7 @@ pub fn revive(file: &Path) -> std::result::Result<(), JournalError> {
 fn clear_backup_state(file: &Path) -> Result<()> {
     let mut connection = database::connect(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     let transaction = connection.transaction()?;
-    log::remove_backup_mark(&transaction)?;
+    log::BACKUP.remove(&transaction)?;
     let last = event_table::last_position(&transaction)?.max(log::event_floor(&transaction)?);
     log::set_event_floor(&transaction, last + POSITIONS_GAP)?;
     for mut entry in log::read_rows(&transaction)? {

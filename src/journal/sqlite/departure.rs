@@ -93,7 +93,7 @@ impl Departure {
         let (file, options) = (file.clone(), JournalOptions::default());
         let connection = database::open_writer(&location, &options.open_options())?;
         let cluster = log::cluster(&connection).and_then(|cluster| {
-            if log::is_backup(&connection)? {
+            if log::BACKUP.get(&connection)?.is_some() {
                 return Err(StorageError::IsBackup);
             }
             cluster.ok_or_else(|| StorageError::Corrupt("no service has used it yet".to_owned()))
@@ -352,7 +352,7 @@ impl Departure {
         let folder = beside(&self.file, LOG_FOLDER);
         let (sizes, patience) = (self.options.segments, self.options.busy_timeout);
         let tag = tag_of(&self.cluster);
-        let mut has_ended = log::moved_to(&transaction)?.is_some();
+        let mut has_ended = log::MOVED_TO.get(&transaction)?.is_some();
         if let Some(mut log) = SegmentLog::open_to_read(&folder, tag, sizes, patience, view.tail())?
         {
             let read = catch_up::read_new_records(&mut log, &mut view, &transaction);
@@ -370,7 +370,7 @@ impl Departure {
             view.projected(&portion.apply(&transaction)?);
         }
         if let Some(to) = moved_to {
-            log::set_moved_to(&transaction, to)?;
+            log::MOVED_TO.set(&transaction, to)?;
         }
         transaction.commit()?;
         Ok(())
@@ -467,7 +467,7 @@ impl Departure {
             log.unlock();
             removed?;
         }
-        log::remove_moved_to(&self.connection)?;
+        log::MOVED_TO.remove(&self.connection)?;
         self.sync()
     }
 }

@@ -5,7 +5,7 @@
 //! positions while it holds the log lock; rows are never updated.
 
 use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{Connection, Row as SqlRow};
+use rusqlite::{Connection, OptionalExtension, Row as SqlRow};
 
 use super::error::{Result, StorageError};
 use super::outline::{Outline, outline};
@@ -202,19 +202,19 @@ pub(super) fn delete_rows(connection: &Connection, positions: &[i64]) -> Result<
 
 /// The log position up to which the tables are complete.
 pub(super) fn watermark(connection: &Connection) -> Result<i64> {
-    let text = meta(connection, "watermark")?.unwrap_or_default();
+    let text = Meta("watermark").get(connection)?.unwrap_or_default();
     text.parse()
         .map_err(|error| StorageError::Corrupt(format!("invalid watermark {text:?}: {error}")))
 }
 
 /// Stores the log position up to which the tables are complete.
 pub(super) fn set_watermark(connection: &Connection, position: i64) -> Result<()> {
-    set_meta(connection, "watermark", &position.to_string())
+    Meta("watermark").set(connection, &position.to_string())
 }
 
 /// Whether the journal has log segments, and is incomplete without them.
 pub(super) fn has_segments(connection: &Connection) -> Result<bool> {
-    Ok(meta(connection, "segments")?.is_some_and(|value| value == "1"))
+    Ok(Meta("segments").get(connection)?.is_some_and(|value| value == "1"))
 }
 
 /// Records that there are segments, and checkpoints that fact into the main file. A copy of only
@@ -231,75 +231,23 @@ pub(super) fn mark_with_segments(connection: &Connection) -> Result<()> {
 
 /// Records whether there are segments.
 pub(super) fn set_has_segments(connection: &Connection, has: bool) -> Result<()> {
-    set_meta(connection, "segments", if has { "1" } else { "0" })
-}
-
-/// Whether this file is a backup, whose open coordinations are still running elsewhere.
-pub(super) fn is_backup(connection: &Connection) -> Result<bool> {
-    Ok(meta(connection, "backup")?.is_some())
-}
-
-/// Marks the file as a backup.
-pub(super) fn set_is_backup(connection: &Connection) -> Result<()> {
-    set_meta(connection, "backup", "1")
-}
-
-/// Undoes [`set_is_backup`].
-pub(super) fn remove_backup_mark(connection: &Connection) -> Result<()> {
-    connection.execute("DELETE FROM journal_meta WHERE key = 'backup'", [])?;
-    Ok(())
+    Meta("segments").set(connection, if has { "1" } else { "0" })
 }
 
 /// A lower bound for event positions: the next event gets a higher one. Set when a backup is
 /// restored.
 pub(super) fn event_floor(connection: &Connection) -> Result<u64> {
-    Ok(meta(connection, "event_floor")?.and_then(|value| value.parse().ok()).unwrap_or(0))
+    Ok(Meta("event_floor").get(connection)?.and_then(|value| value.parse().ok()).unwrap_or(0))
 }
 
 /// Sets the [`event_floor`].
 pub(super) fn set_event_floor(connection: &Connection, position: u64) -> Result<()> {
-    set_meta(connection, "event_floor", &position.to_string())
-}
-
-/// The file number and path of this journal's file, as recorded by `origin`.
-pub(super) fn origin(connection: &Connection) -> Result<Option<String>> {
-    meta(connection, "origin")
-}
-
-/// Records the [`origin`].
-pub(super) fn set_origin(connection: &Connection, file: &str) -> Result<()> {
-    set_meta(connection, "origin", file)
-}
-
-/// The journal's new address, if it has moved.
-pub(super) fn moved_to(connection: &Connection) -> Result<Option<String>> {
-    meta(connection, "moved_to")
-}
-
-/// Records the journal's new address.
-pub(super) fn set_moved_to(connection: &Connection, to: &str) -> Result<()> {
-    set_meta(connection, "moved_to", to)
-}
-
-/// Undoes [`set_moved_to`].
-pub(super) fn remove_moved_to(connection: &Connection) -> Result<()> {
-    connection.execute("DELETE FROM journal_meta WHERE key = 'moved_to'", [])?;
-    Ok(())
-}
-
-/// Whether the file's free space is known to contain no data from deleted rows.
-pub(super) fn is_overwritten(connection: &Connection) -> Result<bool> {
-    Ok(meta(connection, "overwritten")?.is_some())
-}
-
-/// Marks a new journal or a rewritten file as [`is_overwritten`].
-pub(super) fn set_overwritten(connection: &Connection) -> Result<()> {
-    set_meta(connection, "overwritten", "1")
+    Meta("event_floor").set(connection, &position.to_string())
 }
 
 /// The journal's id, if it has been created.
 pub(super) fn cluster(connection: &Connection) -> Result<Option<ClusterId>> {
-    let stored = meta(connection, "cluster")?;
+    let stored = Meta("cluster").get(connection)?;
     let parse = |text: String| {
         ClusterId::new(&text)
             .map_err(|error| StorageError::Corrupt(format!("invalid cluster id {text:?}: {error}")))
@@ -309,21 +257,36 @@ pub(super) fn cluster(connection: &Connection) -> Result<Option<ClusterId>> {
 
 /// Records the id of a new journal.
 pub(super) fn set_cluster(connection: &Connection, cluster: &ClusterId) -> Result<()> {
-    set_meta(connection, "cluster", cluster.as_str())
+    Meta("cluster").set(connection, cluster.as_str())
 }
 
-fn meta(connection: &Connection, key: &str) -> Result<Option<String>> {
-    let mut statement =
-        connection.prepare_cached("SELECT value FROM journal_meta WHERE key = ?1")?;
-    let mut rows = statement.query([key])?;
-    Ok(rows.next()?.map(|row| row.get(0)).transpose()?)
-}
+/// An entry of `journal_meta`.
+#[derive(Clone, Copy)]
+pub(super) struct Meta(&'static str);
 
-fn set_meta(connection: &Connection, key: &str, value: &str) -> Result<()> {
-    connection
-        .prepare_cached("INSERT OR REPLACE INTO journal_meta (key, value) VALUES (?1, ?2)")?
-        .execute([key, value])?;
-    Ok(())
+/// Set if this file is a backup, whose open coordinations are still running elsewhere.
+pub(super) const BACKUP: Meta = Meta("backup");
+/// The file number and path of this journal's file, as recorded by `origin`.
+pub(super) const ORIGIN: Meta = Meta("origin");
+/// The journal's new address, if it has moved.
+pub(super) const MOVED_TO: Meta = Meta("moved_to");
+/// Set for a new journal or a rewritten file, whose free space has no data from deleted rows.
+pub(super) const OVERWRITTEN: Meta = Meta("overwritten");
+
+impl Meta {
+    pub(super) fn get(self, connection: &Connection) -> Result<Option<String>> {
+        let sql = "SELECT value FROM journal_meta WHERE key = ?1";
+        Ok(connection.prepare_cached(sql)?.query_row([self.0], |row| row.get(0)).optional()?)
+    }
+
+    pub(super) fn set(self, connection: &Connection, value: &str) -> Result<()> {
+        let sql = "INSERT OR REPLACE INTO journal_meta (key, value) VALUES (?1, ?2)";
+        Ok(connection.prepare_cached(sql)?.execute([self.0, value]).map(drop)?)
+    }
+
+    pub(super) fn remove(self, connection: &Connection) -> Result<()> {
+        Ok(connection.execute("DELETE FROM journal_meta WHERE key = ?1", [self.0]).map(drop)?)
+    }
 }
 
 #[cfg(test)]

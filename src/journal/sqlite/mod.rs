@@ -139,7 +139,7 @@ impl SqliteJournal {
         let ResolvedLocation { location, path, links } = ResolvedLocation::of(location)?;
         let mut connection = database::open_writer(&location, &options.open_options())?;
         let cluster = cluster_id(&mut connection).map_err(|error| error.at(&path))?;
-        let is_backup = log::is_backup(&connection).map_err(|error| error.at(&path))?;
+        let is_backup = log::BACKUP.get(&connection).map_err(|error| error.at(&path))?.is_some();
         if is_backup && !options.opens_partial_copies {
             return Err(StorageError::IsBackup.at(&path));
         }
@@ -147,7 +147,7 @@ impl SqliteJournal {
             Location::Memory => None,
             Location::File(file) => Some(file.as_path()),
         };
-        if let Some(to) = log::moved_to(&connection).map_err(|error| error.at(&path))? {
+        if let Some(to) = log::MOVED_TO.get(&connection).map_err(|error| error.at(&path))? {
             return Err(JournalError::Moved { path, to });
         }
         let instances =
@@ -419,7 +419,7 @@ fn cluster_id(connection: &mut Connection) -> Result<ClusterId> {
         stored
     } else {
         log::set_cluster(&transaction, &minted)?;
-        log::set_overwritten(&transaction)?;
+        log::OVERWRITTEN.set(&transaction, "1")?;
         minted
     };
     transaction.commit()?;

@@ -16,14 +16,14 @@ use crate::base::system;
 /// file.
 pub(super) fn check(connection: &Connection, file: &Path, is_read_only: bool) -> Result<()> {
     let Some(own) = Origin::of(file) else { return Ok(()) };
-    let recorded = log::origin(connection)?;
+    let recorded = log::ORIGIN.get(connection)?;
     if let Some(original) = own.original(connection, recorded.as_deref())? {
         return if is_read_only { Ok(()) } else { Err(StorageError::IsCopy(original)) };
     }
     let text = format!("{} {}", own.number, own.path);
     if recorded.as_ref() != Some(&text) {
         // This fails on a full disk, which must not prevent opening the journal.
-        let _ = log::set_origin(connection, &text);
+        let _ = log::ORIGIN.set(connection, &text);
     }
     Ok(())
 }
@@ -31,7 +31,7 @@ pub(super) fn check(connection: &Connection, file: &Path, is_read_only: bool) ->
 /// If `file` is a copy, returns the path of the original journal.
 pub(super) fn original_of(connection: &Connection, file: &Path) -> Result<Option<String>> {
     let Some(own) = Origin::of(file) else { return Ok(None) };
-    own.original(connection, log::origin(connection)?.as_deref())
+    own.original(connection, log::ORIGIN.get(connection)?.as_deref())
 }
 
 /// The identity of a journal's file.

@@ -153,7 +153,7 @@ impl Tables {
     /// version 0.1.0 left in the file's free space. Returns whether the former are all gone.
     fn erase(&mut self) -> Result<bool> {
         let Location::File(file) = &self.location else { return Ok(true) };
-        if !log::is_overwritten(&self.connection)? {
+        if log::OVERWRITTEN.get(&self.connection)?.is_none() {
             let bytes = query::space(&self.connection)?.bytes;
             if bytes > AUTO_VACUUM_BYTES_MAX {
                 tracing::warn!(
@@ -165,7 +165,7 @@ impl Tables {
                 );
             } else {
                 self.connection.execute_batch("VACUUM")?;
-                log::set_overwritten(&self.connection)?;
+                log::OVERWRITTEN.set(&self.connection, "1")?;
             }
         }
         // If another process is reading old pages right now, they survive until the next erasure.
@@ -184,7 +184,7 @@ impl Tables {
             let done = tables.connection.execute_batch("VACUUM");
             tables.connection.execute_batch("PRAGMA temp_store=MEMORY")?;
             done?;
-            log::set_overwritten(&tables.connection)?;
+            log::OVERWRITTEN.set(&tables.connection, "1")?;
             // If other processes are reading old pages, the file shrinks a little later.
             tables.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))?;
             let after = query::space(&tables.connection)?;
