@@ -281,7 +281,7 @@ pub(super) async fn remove_data(connection: &Connection, positions: &[u64]) -> R
 
 fn event(row: &Row) -> Result<StreamEvent> {
     let position = get(row, 0).map(unsigned)?;
-    let read = || {
+    let read = || -> Result<_> {
         Ok(StreamEvent {
             stream: name("stream_id", row, 1, StreamId::new)?,
             version: get(row, 2).map(unsigned)?,
@@ -307,7 +307,7 @@ fn snapshot(row: &Row, stream: &StreamId) -> Result<Snapshot> {
 
 fn projection(row: &Row) -> Result<Projection> {
     let store = name("store_name", row, 0, StoreName::new)?;
-    let read = || {
+    let read = || -> Result<_> {
         let owner = get::<Option<&str>>(row, 3)?.map(InstanceId::new).transpose();
         Ok(Projection {
             store: store.clone(),

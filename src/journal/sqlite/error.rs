@@ -77,6 +77,14 @@ impl StorageError {
         }
     }
 
+    /// Names the row in which a value is corrupt.
+    pub(super) fn in_row(self, table: &str, row: &str) -> Self {
+        match self {
+            Self::Corrupt(found) => Self::Corrupt(format!("row '{row}' of {table}: {found}")),
+            other => other,
+        }
+    }
+
     /// Whether another process has locked the tables.
     pub(super) fn is_locked(&self) -> bool {
         matches!(self, Self::Sqlite(error) if matches!(

@@ -8,9 +8,9 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use super::error::{Result, StorageError};
 use super::streams::AppendedEvents;
-use super::table;
+use super::table::{self, name};
 use crate::journal::streams::{ParkedProjection, Projection};
-use crate::model::ids::{CoordinationId, IdError, InstanceId, StoreName, StreamId};
+use crate::model::ids::{CoordinationId, InstanceId, StoreName, StreamId};
 use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
@@ -86,8 +86,8 @@ pub(super) fn read_all(
         "{EVENT} WHERE global_position > ?1 AND global_position <= ?2 \
          ORDER BY global_position LIMIT ?3"
     );
-    let mut statement = connection.prepare_cached(&sql)?;
-    read(statement.query(params![signed(after), signed(last), limit_of(limit)])?)
+    let range = params![signed(after), signed(last), limit_of(limit)];
+    connection.prepare_cached(&sql)?.query_and_then(range, read_event)?.collect()
 }
 
 /// A stream's events in order, from version `from` up to global position `last`.
@@ -101,55 +101,29 @@ pub(super) fn read_stream(
         "{EVENT} WHERE stream_id = ?1 AND version >= ?2 AND global_position <= ?3 \
          ORDER BY version LIMIT ?4"
     );
-    let mut statement = connection.prepare_cached(&sql)?;
     let range = params![stream.as_str(), signed(from), signed(last), limit_of(limit)];
-    read(statement.query(range)?)
+    connection.prepare_cached(&sql)?.query_and_then(range, read_event)?.collect()
 }
 
 fn limit_of(limit: usize) -> i64 {
     i64::try_from(limit).unwrap_or(i64::MAX)
 }
 
-fn read(mut rows: rusqlite::Rows<'_>) -> Result<Vec<StreamEvent>> {
-    let mut events = Vec::new();
-    while let Some(row) = rows.next()? {
-        let position = number(row, 0)?;
-        let event = read_event(row, position);
-        events.push(event.map_err(|error| in_row(error, "events", &position.to_string()))?);
-    }
-    Ok(events)
-}
-
-fn read_event(row: &Row<'_>, position: u64) -> Result<StreamEvent> {
-    Ok(StreamEvent {
-        stream: name("stream_id", row, 1, StreamId::new)?,
-        version: number(row, 2)?,
-        kind: row.get(3)?,
-        data: table::json("data", &row.get::<_, String>(4)?)?,
-        metadata: table::json("metadata", &row.get::<_, String>(5)?)?,
-        position,
-        recorded_at: table::timestamp("recorded_at", &row.get::<_, String>(7)?)?,
-        coordination: name("coordination_id", row, 6, CoordinationId::new)?,
-    })
-}
-
-fn name<T>(
-    column: &str,
-    row: &Row<'_>,
-    index: usize,
-    new: impl Fn(&str) -> Result<T, IdError>,
-) -> Result<T> {
-    let text = row.get_ref(index)?.as_str().map_err(rusqlite::Error::from)?;
-    new(text).map_err(|error| StorageError::Corrupt(format!("{column}: {error}")))
-}
-
-fn in_row(error: StorageError, table: &str, row: &str) -> StorageError {
-    match error {
-        StorageError::Corrupt(found) => {
-            StorageError::Corrupt(format!("row '{row}' of {table}: {found}"))
-        }
-        other => other,
-    }
+fn read_event(row: &Row<'_>) -> Result<StreamEvent> {
+    let position = number(row, 0)?;
+    let read = || -> Result<_> {
+        Ok(StreamEvent {
+            stream: name("stream_id", row, 1, StreamId::new)?,
+            version: number(row, 2)?,
+            kind: row.get(3)?,
+            data: table::json("data", &row.get::<_, String>(4)?)?,
+            metadata: table::json("metadata", &row.get::<_, String>(5)?)?,
+            position,
+            recorded_at: table::timestamp("recorded_at", &row.get::<_, String>(7)?)?,
+            coordination: name("coordination_id", row, 6, CoordinationId::new)?,
+        })
+    };
+    read().map_err(|error| error.in_row("events", &position.to_string()))
 }
 
 /// Erases the data and metadata of events, and deletes the snapshots of their streams. Returns the
@@ -200,7 +174,7 @@ pub(super) fn load_snapshot(
     let mut statement = connection.prepare_cached(sql)?;
     let mut rows = statement.query([stream.as_str()])?;
     let Some(row) = rows.next()? else { return Ok(None) };
-    let read = || {
+    let read = || -> Result<_> {
         Ok(Snapshot {
             stream: stream.clone(),
             version: number(row, 0)?,
@@ -208,15 +182,16 @@ pub(super) fn load_snapshot(
             taken_at: table::timestamp("taken_at", &row.get::<_, String>(2)?)?,
         })
     };
-    read().map(Some).map_err(|error| in_row(error, "event_snapshots", stream.as_str()))
+    read().map(Some).map_err(|error| error.in_row("event_snapshots", stream.as_str()))
 }
 
 /// Lists the streams that have a snapshot.
 pub(super) fn streams_with_snapshots(connection: &Connection) -> Result<Vec<StreamId>> {
-    let mut statement = connection.prepare_cached("SELECT stream_id FROM event_snapshots")?;
-    let names = statement.query_map([], |row| row.get::<_, String>(0))?;
-    let corrupt = |error| StorageError::Corrupt(format!("event_snapshots.stream_id: {error}"));
-    names.map(|name| StreamId::new(&name?).map_err(corrupt)).collect()
+    let read = |row: &Row<'_>| name("event_snapshots.stream_id", row, 0, StreamId::new);
+    connection
+        .prepare_cached("SELECT stream_id FROM event_snapshots")?
+        .query_and_then([], read)?
+        .collect()
 }
 
 const PROJECTION: &str = "SELECT store_name, position, generation, owner, parked_position, \
@@ -226,13 +201,7 @@ const PROJECTION: &str = "SELECT store_name, position, generation, owner, parked
 /// Lists all projections, ordered by name.
 pub(super) fn projections(connection: &Connection) -> Result<Vec<Projection>> {
     let sql = format!("{PROJECTION} ORDER BY store_name");
-    let mut statement = connection.prepare_cached(&sql)?;
-    let mut rows = statement.query([])?;
-    let mut found = Vec::new();
-    while let Some(row) = rows.next()? {
-        found.push(read_projection(row)?);
-    }
-    Ok(found)
+    connection.prepare_cached(&sql)?.query_and_then([], read_projection)?.collect()
 }
 
 /// Loads the projection of a store.
@@ -245,7 +214,7 @@ pub(super) fn projection(connection: &Connection, store: &StoreName) -> Result<O
 
 fn read_projection(row: &Row<'_>) -> Result<Projection> {
     let store = name("store_name", row, 0, StoreName::new)?;
-    let read = || {
+    let read = || -> Result<_> {
         let owner: Option<String> = row.get(3)?;
         let owner = owner.map(|text| InstanceId::new(&text)).transpose();
         Ok(Projection {
@@ -257,7 +226,7 @@ fn read_projection(row: &Row<'_>) -> Result<Projection> {
             updated_at: table::timestamp("updated_at", &row.get::<_, String>(8)?)?,
         })
     };
-    read().map_err(|error| in_row(error, "projections", store.as_str()))
+    read().map_err(|error| error.in_row("projections", store.as_str()))
 }
 
 fn read_parked(row: &Row<'_>) -> Result<Option<ParkedProjection>> {

@@ -170,24 +170,17 @@ pub(super) fn read_rows(connection: &Connection) -> Result<Vec<LogEntry>> {
         "SELECT position, coordination_id, epoch, recorded_at, body FROM journal_log \
          ORDER BY position",
     )?;
-    let mut rows = statement.query([])?;
-    let mut entries = Vec::new();
-    while let Some(row) = rows.next()? {
-        entries.push(read_row(row)?);
-    }
-    Ok(entries)
+    statement.query_and_then([], read_row)?.collect()
 }
 
 fn read_row(row: &SqlRow<'_>) -> Result<LogEntry> {
     let position: i64 = row.get(0)?;
-    let id = CoordinationId::new(row.get_ref(1)?.as_str().map_err(rusqlite::Error::from)?)
-        .map_err(|error| {
-            StorageError::Corrupt(format!("row {position} of journal_log: {error}"))
-        })?;
+    let corrupt =
+        |error: String| StorageError::Corrupt(format!("row {position} of journal_log: {error}"));
+    let id =
+        CoordinationId::new(super::table::text(row, 1)?).map_err(|it| corrupt(it.to_string()))?;
     let body = row.get_ref(4)?.as_bytes().map_err(rusqlite::Error::from)?;
-    let record = record(body).map_err(|error| {
-        StorageError::Corrupt(format!("row {position} of journal_log: {error}"))
-    })?;
+    let record = record(body).map_err(corrupt)?;
     Ok(LogEntry { position, id, epoch: row.get(2)?, at: Timestamp(row.get(3)?), record })
 }
 

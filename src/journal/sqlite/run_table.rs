@@ -145,16 +145,13 @@ pub(super) fn due_workflows(connection: &Connection) -> Result<Vec<StoreName>> {
     let sql = runs::DUE_WORKFLOWS
         .replace("runs r ", "runs r INDEXED BY idx_workflow_runs_due ")
         .replace("runs WHERE", "runs INDEXED BY idx_workflow_runs_due WHERE");
-    let name_in = |row: &rusqlite::Row<'_>| {
-        StoreName::new(table::text(row, 0)?)
-            .map_err(|error| StorageError::Corrupt(format!("workflow_runs.workflow: {error}")))
-    };
+    let name_in =
+        |row: &rusqlite::Row<'_>| table::name("workflow_runs.workflow", row, 0, StoreName::new);
     connection.prepare_cached(&sql)?.query_and_then([READY.to_rfc3339()], name_in)?.collect()
 }
 
 fn id_in(row: &rusqlite::Row<'_>) -> Result<CoordinationId> {
-    CoordinationId::new(table::text(row, 0)?)
-        .map_err(|error| StorageError::Corrupt(format!("workflow_runs.run_id: {error}")))
+    table::name("workflow_runs.run_id", row, 0, CoordinationId::new)
 }
 
 /// Lists runs, newest first.

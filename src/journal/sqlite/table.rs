@@ -9,7 +9,7 @@ use super::error::{Result, StorageError};
 use crate::journal::row::{self, CoordinationRow};
 use crate::journal::texts::SEARCHED_COLUMNS;
 use crate::journal::{HistoryFilter, StoredCoordination};
-use crate::model::ids::CoordinationId;
+use crate::model::ids::{CoordinationId, IdError};
 use crate::model::time::Timestamp;
 
 /// The columns that [`read`] needs.
@@ -86,12 +86,7 @@ pub(super) fn has_sleepers(connection: &Connection) -> Result<bool> {
 /// Decodes a row selected with [`COLUMNS`].
 pub(super) fn read(row: &Row<'_>) -> Result<StoredCoordination> {
     let id: String = row.get(0)?;
-    read_columns(row, &id).map_err(|error| match error {
-        StorageError::Corrupt(found) => {
-            StorageError::Corrupt(format!("row '{id}' of coordination_transactions: {found}"))
-        }
-        other => other,
-    })
+    read_columns(row, &id).map_err(|error| error.in_row("coordination_transactions", &id))
 }
 
 /// Whether a row selected with [`COLUMNS`] may contain the filter's search strings.
@@ -137,6 +132,16 @@ fn read_columns(row: &Row<'_>, id: &str) -> Result<StoredCoordination> {
 
 pub(super) fn text<'a>(row: &'a Row<'_>, index: usize) -> Result<&'a str> {
     Ok(row.get_ref(index)?.as_str().map_err(rusqlite::Error::from)?)
+}
+
+/// Reads and validates an id or a name.
+pub(super) fn name<T>(
+    column: &str,
+    row: &Row<'_>,
+    index: usize,
+    new: impl Fn(&str) -> Result<T, IdError>,
+) -> Result<T> {
+    new(text(row, index)?).map_err(|error| StorageError::Corrupt(row::invalid(column, &error)))
 }
 
 fn optional_text<'a>(row: &'a Row<'_>, index: usize) -> Result<Option<&'a str>> {
