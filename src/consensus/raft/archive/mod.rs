@@ -30,13 +30,7 @@ use crate::base::failpoint;
 use crate::base::sync::lock;
 use crate::db::sqlite::migration::ARCHIVE;
 use crate::db::sqlite::{self, Location, OpenOptions};
-use crate::model::ids::{CoordinationId, StreamId};
-use crate::model::outcome::TransactionState;
-use crate::model::stream::{Snapshot, StreamEvent};
-use crate::model::time::Timestamp;
-use crate::protocol::replica::{
-    Archive, Changes, Coordination, Ended, Owners, Replica, RunKey, Sleeper, StandingDecision,
-};
+use crate::protocol::replica::{Changes, Replica};
 
 const NAME: &str = "archive.db";
 /// The busy timeout. There is no other writer, but a SQLite WAL checkpoint may block a reader.
@@ -247,73 +241,4 @@ fn write(
     transaction.commit()?;
     failpoint::hit("raft_snapshot", "named");
     Ok(())
-}
-
-impl Archive for NodeArchive {
-    fn failure(&self) -> Option<&str> {
-        self.failure.get().map(String::as_str)
-    }
-
-    fn coordination(&self, id: &CoordinationId) -> Option<Arc<Coordination>> {
-        self.read(&self.rows, |tables| rows::coordination(tables, id))
-    }
-
-    fn decision(&self, id: &CoordinationId) -> Option<Arc<StandingDecision>> {
-        self.read(&self.rows, |tables| rows::decision(tables, id))
-    }
-
-    fn ended(&self, after: Option<&Ended>, before: Timestamp, limit: usize) -> Vec<Ended> {
-        self.read(&self.rows, |tables| rows::ended(tables, after, before, limit))
-    }
-
-    fn sleepers(&self, after: Option<&Sleeper>, owners: &Owners, limit: usize) -> Vec<Sleeper> {
-        self.read(&self.rows, |tables| rows::sleepers(tables, after, owners, limit))
-    }
-
-    fn visit_latest(
-        &self,
-        key: Option<RunKey<'_>>,
-        until: Option<Timestamp>,
-        visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
-    ) {
-        self.read(&self.lists, |tables| rows::visit_latest(tables, (key, until), visit));
-    }
-
-    fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>)) {
-        self.read(&self.lists, |tables| rows::visit_since(tables, order, visit));
-    }
-
-    fn count_states(&self) -> Vec<(TransactionState, u64)> {
-        self.read(&self.lists, rows::count_states)
-    }
-
-    fn visit_decisions(&self, visit: &mut dyn FnMut(CoordinationId, StandingDecision)) {
-        self.read(&self.lists, |tables| rows::visit_decisions(tables, visit));
-    }
-
-    fn stream_version(&self, stream: &StreamId) -> u64 {
-        self.read(&self.rows, |tables| rows::stream_version(tables, stream))
-    }
-
-    fn events(&self, after: u64, through: u64, limit: usize) -> Vec<StreamEvent> {
-        self.read(&self.rows, |tables| rows::events(tables, (after, through), limit))
-    }
-
-    fn events_of(
-        &self,
-        stream: &StreamId,
-        from: u64,
-        through: u64,
-        limit: usize,
-    ) -> Vec<StreamEvent> {
-        self.read(&self.rows, |tables| rows::events_of(tables, stream, (from, through), limit))
-    }
-
-    fn stream_snapshot(&self, stream: &StreamId) -> Option<Arc<Snapshot>> {
-        self.read(&self.rows, |tables| rows::stream_snapshot(tables, stream))
-    }
-
-    fn visit_stream_snapshots(&self, visit: &mut dyn FnMut(Snapshot)) {
-        self.read(&self.lists, |tables| rows::visit_stream_snapshots(tables, visit));
-    }
 }

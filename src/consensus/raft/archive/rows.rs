@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use rusqlite::types::Type;
-use rusqlite::{Connection, OptionalExtension, Row, Transaction, params};
+use rusqlite::{Connection, OptionalExtension, Params, Row, Transaction, params};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Checkpoint, run_index};
+use super::{Checkpoint, NodeArchive, run_index};
 use crate::model::ids::{CoordinationId, InstanceId, StreamId};
 use crate::model::outcome::TransactionState;
 use crate::model::record::Record;
@@ -18,7 +18,7 @@ use crate::model::stream::{Snapshot, StreamEvent};
 use crate::model::time::Timestamp;
 use crate::model::value::Value;
 use crate::protocol::replica::{
-    Changes, Coordination, Ended, Owners, RunKey, Sleeper, StandingDecision,
+    Archive, Changes, Coordination, Ended, Owners, RunKey, Sleeper, StandingDecision,
 };
 
 type Result<T> = rusqlite::Result<T>;
@@ -238,121 +238,8 @@ pub(super) fn coordination_in(row: &Row<'_>) -> Result<Arc<Coordination>> {
     Ok(Arc::new(Coordination { request, owner, epoch, order, records, events_through }))
 }
 
-pub(super) fn coordination(
-    tables: &Connection,
-    id: &CoordinationId,
-) -> Result<Option<Arc<Coordination>>> {
-    let sql = "SELECT body FROM coordinations WHERE id = ?1";
-    tables.prepare_cached(sql)?.query_row([id.as_str()], coordination_in).optional()
-}
-
-pub(super) fn decision(
-    tables: &Connection,
-    id: &CoordinationId,
-) -> Result<Option<Arc<StandingDecision>>> {
-    let sql = "SELECT body FROM decisions WHERE id = ?1";
-    let found = tables.prepare_cached(sql)?.query_row([id.as_str()], |row| read(row, 0));
-    Ok(found.optional()?.map(Arc::new))
-}
-
-pub(super) fn ended(
-    tables: &Connection,
-    after: Option<&Ended>,
-    before: Timestamp,
-    limit: usize,
-) -> Result<Vec<Ended>> {
-    let sql = "SELECT ended, id FROM coordinations WHERE (ended, id) > (?1, ?2) AND ended < ?3 \
-               ORDER BY ended, id LIMIT ?4";
-    let (at, id_before) = after.map_or((i64::MIN, ""), |(at, id)| (at.0, id.as_str()));
-    let mut statement = tables.prepare_cached(sql)?;
-    let found = statement.query_map(params![at, id_before, before.0, limit_of(limit)], |row| {
-        Ok((Timestamp(row.get(0)?), id(row, 1)?))
-    })?;
-    found.collect()
-}
-
-pub(super) fn sleepers(
-    tables: &Connection,
-    after: Option<&Sleeper>,
-    [first, last]: &Owners,
-    limit: usize,
-) -> Result<Vec<Sleeper>> {
-    let sql = "SELECT asleep, id FROM coordinations INDEXED BY coordinations_asleep \
-               WHERE asleep != '' AND (asleep, id) > (?1, ?2) AND asleep <= ?3 \
-               ORDER BY asleep, id LIMIT ?4";
-    let (owner, id_before) = after.map_or((first, ""), |(owner, id)| (owner, id.as_str()));
-    let mut statement = tables.prepare_cached(sql)?;
-    let range = params![owner, id_before, last, limit_of(limit)];
-    let found = statement.query_map(range, |row| Ok((row.get(0)?, id(row, 1)?)))?;
-    found.collect()
-}
-
-/// Visits the coordinations, or the runs with a key, that started by `until`, newest first.
-pub(super) fn visit_latest(
-    tables: &Connection,
-    (key, until): (Option<RunKey<'_>>, Option<Timestamp>),
-    visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
-) -> Result<()> {
-    let all = "SELECT body FROM coordinations WHERE began <= ?1 ORDER BY began DESC, number DESC";
-    let by_key = "SELECT c.body FROM run_keys k CROSS JOIN coordinations c \
-                  WHERE k.checksum = ?2 AND k.began <= ?1 AND c.number = k.number \
-                  AND c.began = k.began ORDER BY k.began DESC, k.number DESC";
-    let mut statement = tables.prepare_cached(if key.is_some() { by_key } else { all })?;
-    let until = until.map_or(i64::MAX, |until| until.0);
-    let mut rows = match key {
-        Some(key) => statement.query(params![until, run_index::checksum(key)])?,
-        None => statement.query([until])?,
-    };
-    while let Some(row) = rows.next()?
-        && visit(coordination_in(row)?)
-    {}
-    Ok(())
-}
-
-pub(super) fn visit_since(
-    tables: &Connection,
-    order: u64,
-    visit: &mut dyn FnMut(Arc<Coordination>),
-) -> Result<()> {
-    let sql = "SELECT body FROM coordinations WHERE number > ?1";
-    let mut statement = tables.prepare_cached(sql)?;
-    let mut rows = statement.query([signed(order)])?;
-    while let Some(row) = rows.next()? {
-        visit(coordination_in(row)?);
-    }
-    Ok(())
-}
-
-pub(super) fn count_states(tables: &Connection) -> Result<Vec<(TransactionState, u64)>> {
-    let sql = "SELECT state, count(*) FROM coordinations GROUP BY state";
-    let mut statement = tables.prepare_cached(sql)?;
-    let counts = statement.query_map([], |row| Ok((row.get::<_, String>(0)?, row.get(1)?)))?;
-    let counts: Vec<(String, i64)> = counts.collect::<Result<_>>()?;
-    let state = |name: &str| TransactionState::ALL.into_iter().find(|it| it.as_str() == name);
-    Ok(counts.iter().filter_map(|(name, count)| Some((state(name)?, unsigned(*count)))).collect())
-}
-
-pub(super) fn visit_decisions(
-    tables: &Connection,
-    visit: &mut dyn FnMut(CoordinationId, StandingDecision),
-) -> Result<()> {
-    let mut statement = tables.prepare_cached("SELECT id, body FROM decisions")?;
-    let mut rows = statement.query([])?;
-    while let Some(row) = rows.next()? {
-        visit(id(row, 0)?, read(row, 1)?);
-    }
-    Ok(())
-}
-
-pub(super) fn stream_version(tables: &Connection, stream: &StreamId) -> Result<u64> {
-    let sql = "SELECT max(version) FROM events WHERE stream = ?1";
-    let found: Option<i64> =
-        tables.prepare_cached(sql)?.query_row([stream.as_str()], |row| row.get(0))?;
-    Ok(found.map_or(0, unsigned))
-}
-
 /// Events with `after < position <= through`.
-pub(super) fn events(
+fn events(
     tables: &Connection,
     (after, through): (u64, u64),
     limit: usize,
@@ -365,38 +252,142 @@ pub(super) fn events(
     found.collect()
 }
 
-/// A stream's events from version `from`, up to position `through`.
-pub(super) fn events_of(
-    tables: &Connection,
-    stream: &StreamId,
-    (from, through): (u64, u64),
-    limit: usize,
-) -> Result<Vec<StreamEvent>> {
-    let sql = "SELECT body FROM events WHERE stream = ?1 AND version >= ?2 AND position <= ?3 \
-               ORDER BY version LIMIT ?4";
-    let mut statement = tables.prepare_cached(sql)?;
-    let range = params![stream.as_str(), signed(from), signed(through), limit_of(limit)];
-    let found = statement.query_map(range, |row| read(row, 0))?;
-    found.collect()
-}
-
-pub(super) fn stream_snapshot(
-    tables: &Connection,
-    stream: &StreamId,
-) -> Result<Option<Arc<Snapshot>>> {
-    let sql = "SELECT body FROM stream_snapshots WHERE stream = ?1";
-    let found = tables.prepare_cached(sql)?.query_row([stream.as_str()], |row| read(row, 0));
-    Ok(found.optional()?.map(Arc::new))
-}
-
-pub(super) fn visit_stream_snapshots(
-    tables: &Connection,
-    visit: &mut dyn FnMut(Snapshot),
-) -> Result<()> {
-    let mut statement = tables.prepare_cached("SELECT body FROM stream_snapshots")?;
-    let mut rows = statement.query([])?;
-    while let Some(row) = rows.next()? {
-        visit(read(row, 0)?);
+impl NodeArchive {
+    /// Looks up a single row.
+    fn find<T>(&self, sql: &str, key: &str, read: impl FnOnce(&Row<'_>) -> Result<T>) -> Option<T> {
+        self.read(&self.rows, |tables| {
+            tables.prepare_cached(sql)?.query_row([key], read).optional()
+        })
     }
-    Ok(())
+
+    /// Reads a limited number of rows.
+    fn list<T>(&self, sql: &str, range: impl Params, read: fn(&Row<'_>) -> Result<T>) -> Vec<T> {
+        self.read(&self.rows, |tables| {
+            tables.prepare_cached(sql)?.query_map(range, read)?.collect()
+        })
+    }
+
+    /// Visits the rows of a slow query, until `visit` returns false.
+    fn scan(&self, sql: &str, range: impl Params, mut visit: impl FnMut(&Row<'_>) -> Result<bool>) {
+        self.read(&self.lists, |tables| {
+            let mut statement = tables.prepare_cached(sql)?;
+            let mut rows = statement.query(range)?;
+            while let Some(row) = rows.next()?
+                && visit(row)?
+            {}
+            Ok(())
+        });
+    }
+}
+
+impl Archive for NodeArchive {
+    fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+
+    fn coordination(&self, id: &CoordinationId) -> Option<Arc<Coordination>> {
+        self.find("SELECT body FROM coordinations WHERE id = ?1", id.as_str(), coordination_in)
+    }
+
+    fn decision(&self, id: &CoordinationId) -> Option<Arc<StandingDecision>> {
+        let sql = "SELECT body FROM decisions WHERE id = ?1";
+        self.find(sql, id.as_str(), |row| read(row, 0)).map(Arc::new)
+    }
+
+    fn ended(&self, after: Option<&Ended>, before: Timestamp, limit: usize) -> Vec<Ended> {
+        let sql = "SELECT ended, id FROM coordinations WHERE (ended, id) > (?1, ?2) \
+                   AND ended < ?3 ORDER BY ended, id LIMIT ?4";
+        let (at, id_before) = after.map_or((i64::MIN, ""), |(at, id)| (at.0, id.as_str()));
+        let range = params![at, id_before, before.0, limit_of(limit)];
+        self.list(sql, range, |row| Ok((Timestamp(row.get(0)?), id(row, 1)?)))
+    }
+
+    fn sleepers(&self, after: Option<&Sleeper>, owners: &Owners, limit: usize) -> Vec<Sleeper> {
+        let sql = "SELECT asleep, id FROM coordinations INDEXED BY coordinations_asleep \
+                   WHERE asleep != '' AND (asleep, id) > (?1, ?2) AND asleep <= ?3 \
+                   ORDER BY asleep, id LIMIT ?4";
+        let [first, last] = owners;
+        let (owner, id_before) = after.map_or((first, ""), |(owner, id)| (owner, id.as_str()));
+        let range = params![owner, id_before, last, limit_of(limit)];
+        self.list(sql, range, |row| Ok((row.get(0)?, id(row, 1)?)))
+    }
+
+    fn visit_latest(
+        &self,
+        key: Option<RunKey<'_>>,
+        until: Option<Timestamp>,
+        visit: &mut dyn FnMut(Arc<Coordination>) -> bool,
+    ) {
+        let all =
+            "SELECT body FROM coordinations WHERE began <= ?1 ORDER BY began DESC, number DESC";
+        let by_key = "SELECT c.body FROM run_keys k CROSS JOIN coordinations c \
+                      WHERE k.checksum = ?2 AND k.began <= ?1 AND c.number = k.number \
+                      AND c.began = k.began ORDER BY k.began DESC, k.number DESC";
+        let until = until.map_or(i64::MAX, |until| until.0);
+        let visit = |row: &Row<'_>| Ok(visit(coordination_in(row)?));
+        match key {
+            Some(key) => self.scan(by_key, params![until, run_index::checksum(key)], visit),
+            None => self.scan(all, [until], visit),
+        }
+    }
+
+    fn visit_since(&self, order: u64, visit: &mut dyn FnMut(Arc<Coordination>)) {
+        self.scan("SELECT body FROM coordinations WHERE number > ?1", [signed(order)], |row| {
+            visit(coordination_in(row)?);
+            Ok(true)
+        });
+    }
+
+    fn count_states(&self) -> Vec<(TransactionState, u64)> {
+        let mut counts = Vec::new();
+        self.scan("SELECT state, count(*) FROM coordinations GROUP BY state", [], |row| {
+            let state = TransactionState::parse(&row.get::<_, String>(0)?);
+            counts.extend(state.zip(Some(unsigned(row.get(1)?))));
+            Ok(true)
+        });
+        counts
+    }
+
+    fn visit_decisions(&self, visit: &mut dyn FnMut(CoordinationId, StandingDecision)) {
+        self.scan("SELECT id, body FROM decisions", [], |row| {
+            visit(id(row, 0)?, read(row, 1)?);
+            Ok(true)
+        });
+    }
+
+    fn stream_version(&self, stream: &StreamId) -> u64 {
+        let sql = "SELECT max(version) FROM events WHERE stream = ?1";
+        self.find(sql, stream.as_str(), |row| row.get::<_, Option<i64>>(0))
+            .flatten()
+            .map_or(0, unsigned)
+    }
+
+    fn events(&self, after: u64, through: u64, limit: usize) -> Vec<StreamEvent> {
+        self.read(&self.rows, |tables| events(tables, (after, through), limit))
+    }
+
+    fn events_of(
+        &self,
+        stream: &StreamId,
+        from: u64,
+        through: u64,
+        limit: usize,
+    ) -> Vec<StreamEvent> {
+        let sql = "SELECT body FROM events WHERE stream = ?1 AND version >= ?2 AND position <= ?3 \
+                   ORDER BY version LIMIT ?4";
+        let range = params![stream.as_str(), signed(from), signed(through), limit_of(limit)];
+        self.list(sql, range, |row| read(row, 0))
+    }
+
+    fn stream_snapshot(&self, stream: &StreamId) -> Option<Arc<Snapshot>> {
+        let sql = "SELECT body FROM stream_snapshots WHERE stream = ?1";
+        self.find(sql, stream.as_str(), |row| read(row, 0)).map(Arc::new)
+    }
+
+    fn visit_stream_snapshots(&self, visit: &mut dyn FnMut(Snapshot)) {
+        self.scan("SELECT body FROM stream_snapshots", [], |row| {
+            visit(read(row, 0)?);
+            Ok(true)
+        });
+    }
 }

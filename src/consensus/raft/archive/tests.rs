@@ -7,8 +7,9 @@ use openraft::testing::log_id;
 use openraft::{SnapshotMeta as Meta, StoredMembership};
 
 use super::*;
+use crate::model::ids::CoordinationId;
 use crate::protocol::replica::test_kit::RandomHistory;
-use crate::protocol::replica::{Answered, Effect, Entry, Position};
+use crate::protocol::replica::{Answered, Archive, Effect, Entry, Position, RunKey};
 
 /// A replica with an archive, and the entries since its last checkpoint.
 struct Node {
