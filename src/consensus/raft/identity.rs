@@ -92,38 +92,29 @@ impl Identity {
 
     fn compare(&self, path: &Path, text: &str) -> Result<Self, RaftError> {
         let wrong = |message| Err(RaftError::data(path, message));
-        match serde_json::from_str::<FormatOnly>(text) {
-            Err(error) => {
-                return wrong(format!(
-                    "could not parse the file ({error}); {}",
-                    super::error::REPLACE_NODE_HINT
-                ));
-            }
-            Ok(found) if found.format > FORMAT => {
-                return wrong(format!(
-                    "format {} is newer than this version of unanimity supports; install a \
-                     newer release",
-                    found.format
-                ));
-            }
-            Ok(_) => {}
+        let unreadable = |error: serde_json::Error| {
+            let hint = super::error::REPLACE_NODE_HINT;
+            RaftError::data(path, format!("could not parse the file ({error}); {hint}"))
+        };
+        let FormatOnly { format } = serde_json::from_str(text).map_err(unreadable)?;
+        if format > FORMAT {
+            return wrong(format!(
+                "format {format} is newer than this version of unanimity supports; install a newer \
+                 release"
+            ));
         }
-        match serde_json::from_str::<Self>(text) {
-            Err(error) => wrong(format!(
-                "could not parse the file ({error}); {}",
-                super::error::REPLACE_NODE_HINT
-            )),
-            Ok(found) if found.cluster != self.cluster => wrong(format!(
+        match serde_json::from_str::<Self>(text).map_err(unreadable)? {
+            found if found.cluster != self.cluster => wrong(format!(
                 "the data belongs to cluster {}, but this node is in cluster {}; use a \
                  different data_dir",
                 found.cluster, self.cluster
             )),
-            Ok(found) if found.node != self.node => wrong(format!(
+            found if found.node != self.node => wrong(format!(
                 "the data belongs to node {}, but this is node {}; each node needs a separate \
                  data_dir",
                 found.node, self.node
             )),
-            Ok(found) => Ok(found),
+            found => Ok(found),
         }
     }
 

@@ -17,7 +17,7 @@ use super::client::{ClientError, RaftClient};
 use super::node::Inner;
 use super::state_machine::run_blocking;
 use super::transport::{PeerAddress, TransportError};
-use crate::base::reply::Reply;
+use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::cluster::{ClusterError, RemoteCluster};
 use crate::protocol::replica::{Answer, Command, MoveState, MoveStep, Replica, Rules};
@@ -187,9 +187,7 @@ async fn propose(inner: &Inner, step: MoveStep) -> Result<PartResponse, ClusterE
     }
     // In a new cluster, the leader may not have written the upgrade yet.
     let commands = vec![Command::Upgrade { rules }, Command::Move { step }];
-    let (sender, answered) = oneshot::channel();
-    inner.propose(commands, Reply::new(move |answers| drop(sender.send(answers))));
-    Ok(match answered.await.unwrap_or(Err(ClusterError::Closed))?.pop() {
+    Ok(match answer_of(|reply| inner.propose(commands, reply)).await?.pop() {
         Some(Answer::Moved(state)) => PartResponse::Taken(state),
         other => PartResponse::Refused(format!(
             "unexpected response to a step of the journal move: {other:?}"

@@ -79,7 +79,10 @@ impl LogStore {
             identity.check(data_dir, first.is_none()).map_err(OpenError::Raft)?;
             Ok(first.map_or(0, |first| first - 1))
         });
-        let mut log = opened.map_err(|refusal: OpenError| refusal.into_raft_error(&broken))?;
+        let mut log = opened.map_err(|refusal| match refusal {
+            OpenError::Log(error) => broken(error),
+            OpenError::Raft(error) => error,
+        })?;
         let mut contents = replay_log(&mut log, &folder)?;
         let indexes = contents.entries.iter().map(|entry| entry.log_id.index);
         let positions =
@@ -189,28 +192,15 @@ impl From<LogError> for OpenError {
     }
 }
 
-impl OpenError {
-    fn into_raft_error(self, broken: &impl Fn(LogError) -> RaftError) -> RaftError {
-        match self {
-            Self::Log(error) => broken(error),
-            Self::Raft(error) => error,
-        }
-    }
-}
-
 fn replay_log(log: &mut SegmentLog, folder: &Path) -> Result<LogContents, RaftError> {
     let mut contents = LogContents::default();
     let damaged =
         |reason: String| RaftError::data(folder, format!("{reason}; {REPLACE_NODE_HINT}"));
     log.catch_up(|position, payload| {
         let added = Record::read(payload).and_then(|record| contents.add(position, record));
-        added.map_err(|reason| {
-            OpenError::Log(LogError::Damaged(format!("record {position}: {reason}")))
-        })
+        added.map_err(|reason| LogError::Damaged(format!("record {position}: {reason}")))
     })
-    .map_err(|refusal: OpenError| {
-        refusal.into_raft_error(&|error| RaftError::log(folder, error))
-    })?;
+    .map_err(|error| RaftError::log(folder, error))?;
     let torn = log.tail() + 1;
     let stranded = log.stranded().map_err(|error| RaftError::log(folder, error))?;
     if stranded.iter().any(|(_, payload)| Record::batch_start(payload).is_some_and(|at| at > torn))

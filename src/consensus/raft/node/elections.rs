@@ -31,7 +31,8 @@ async fn watch(inner: &Inner) {
     let (mut silence, mut heard) = (patience, 0);
     let mut last = Instant::now();
     loop {
-        inner.raft.runtime_config().elect(silence >= patience || is_alone(inner));
+        let is_alone = inner.membership().voter_ids().count() <= 1;
+        inner.raft.runtime_config().elect(silence >= patience || is_alone);
         sleep(step).await;
         let now = Instant::now();
         silence += (now - last).min(step * 2);
@@ -41,11 +42,4 @@ async fn watch(inner: &Inner) {
             silence = Duration::ZERO;
         }
     }
-}
-
-/// Whether there is no other voter.
-fn is_alone(inner: &Inner) -> bool {
-    let server = inner.raft.server_metrics();
-    let server = server.borrow();
-    server.membership_config.membership().voter_ids().count() <= 1
 }

@@ -88,15 +88,9 @@ fn follow_new_rules(inner: &Inner) {
 }
 
 impl Inner {
-    fn member(&self, id: &str) -> Option<Member> {
-        let server = self.raft.server_metrics();
-        let server = server.borrow();
-        server.membership_config.membership().get_node(&number(id)).cloned()
-    }
-
     /// The last recorded incarnation of a node.
     pub(in crate::consensus::raft) fn recorded(&self, id: &str) -> Option<Incarnation> {
-        self.member(id)?.incarnation
+        self.membership().membership().get_node(&number(id))?.incarnation
     }
 
     fn is_recorded(&self) -> bool {
@@ -105,38 +99,30 @@ impl Inner {
 
     /// Whether every member has a recorded incarnation, and so runs a version newer than 0.1.0.
     pub(super) fn is_upgraded(&self) -> bool {
-        let server = self.raft.server_metrics();
-        let server = server.borrow();
-        let mut members = server.membership_config.membership().nodes().peekable();
+        let membership = self.membership();
+        let mut members = membership.nodes().peekable();
         members.peek().is_some() && members.all(|(_, member)| member.incarnation.is_some())
     }
 
     /// The latest rules that every member supports.
     pub(in crate::consensus::raft) fn rules(&self) -> Rules {
-        let server = self.raft.server_metrics();
-        let server = server.borrow();
-        let members = server.membership_config.membership().nodes();
         // A member that has not started yet is assumed to run the same release as the others.
         let rules = |member: &Member| {
             member.incarnation.map_or(Rules::of_member(member.rules), Incarnation::rules)
         };
-        members.map(|(_, member)| rules(member)).min().unwrap_or_default()
+        self.membership().nodes().map(|(_, member)| rules(member)).min().unwrap_or_default()
     }
 
     /// The random number assigned to the cluster when it was created.
     pub(super) fn birth(&self) -> Option<u64> {
-        let server = self.raft.server_metrics();
-        let server = server.borrow();
-        server.membership_config.membership().nodes().find_map(|(_, member)| member.birth)
+        self.membership().nodes().find_map(|(_, member)| member.birth)
     }
 
     /// The members whose latest incarnation is not recorded yet.
     fn unrecorded(&self) -> BTreeMap<Number, Member> {
         let last_incarnations = lock(&self.last_incarnations);
-        let server = self.raft.server_metrics();
-        let server = server.borrow();
         let mut unrecorded = BTreeMap::new();
-        for (number, member) in server.membership_config.membership().nodes() {
+        for (number, member) in self.membership().nodes() {
             let is_self = *number == self.me;
             let last =
                 if is_self { self.incarnation } else { last_incarnations.get(&member.id).copied() };

@@ -43,10 +43,11 @@ use super::peers::Peers;
 use super::server::Server;
 use super::state_machine::{Applied, PendingCall, StateMachine};
 use super::transport::{Handler, PeerAddress, Transport};
-use super::types::{Metrics, Number, Raft, Vote, number};
+use super::types::{Metrics, Number, Raft, StoredMembership, Vote, number};
+use crate::base::reply::answer_of;
 use crate::base::sync::lock;
 use crate::base::tasks::{SpawnBoxed, spawn_boxed};
-use crate::cluster::{ClusterError, QuorumLost, ReplicaReader, ReplicatedLog};
+use crate::cluster::{ClusterError, QuorumLost, ReplicaReader};
 use crate::db::private;
 use crate::model::ids::{ID_CHARACTERS_MAX, InstanceId};
 use crate::model::sleep::REGISTERS;
@@ -139,6 +140,11 @@ impl Inner {
         self.raft.metrics().borrow().clone()
     }
 
+    /// The membership as this node knows it, which may not be committed yet.
+    pub(super) fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(&self.raft.server_metrics().borrow().membership_config)
+    }
+
     pub(super) fn is_leader(&self) -> bool {
         let server = self.raft.server_metrics();
         let server = server.borrow();
@@ -174,9 +180,8 @@ impl Inner {
 
     /// The addresses of the other nodes, from both the configuration and the membership.
     pub(super) fn others(&self) -> Vec<PeerAddress> {
-        let server = self.raft.server_metrics();
-        let server = server.borrow();
-        let members = server.membership_config.membership().nodes();
+        let membership = self.membership();
+        let members = membership.nodes();
         let members = members.filter_map(|(id, member)| self.peers.address_of(*id, Some(member)));
         let mut others: Vec<PeerAddress> = members.collect();
         for node in &self.options.nodes {
@@ -189,8 +194,7 @@ impl Inner {
     }
 
     pub(super) fn has_member(&self, id: &str) -> bool {
-        let server = self.raft.server_metrics();
-        server.borrow().membership_config.membership().get_node(&number(id)).is_some()
+        self.membership().membership().get_node(&number(id)).is_some()
     }
 
     /// Completes once the node has stopped or been closed.
@@ -295,10 +299,8 @@ impl RaftNode {
 
     /// Ends this process's session, if a majority responds in time, and then stops the node.
     pub async fn close(&self) {
-        let (sender, answered) = tokio::sync::oneshot::channel();
         self.inner.is_leaving.store(true, std::sync::atomic::Ordering::SeqCst);
-        let reply = crate::base::reply::Reply::new(move |answer| drop(sender.send(answer)));
-        self.propose(vec![Command::Leave], reply);
+        let answered = answer_of(|reply| self.inner.propose(vec![Command::Leave], reply));
         // If this times out, the session expires with its lease.
         let _ = tokio::time::timeout(self.inner.options.election_timeout, answered).await;
         self.end().await;
