@@ -7,12 +7,12 @@
 //! files are only open while needed. Invariant: the kernel releases both locks when their process
 //! dies.
 
-use std::ffi::OsString;
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::db::identity::beside;
 use crate::db::lock_file::LockFile;
 use crate::db::process;
 
@@ -54,13 +54,13 @@ impl Drop for CountedFile {
 impl WriterLock {
     /// Opens the lock files of this SQLite file.
     pub(super) fn open(database: &Path) -> io::Result<Self> {
-        let writer = Some(CountedFile::open(&with_suffix(database, WRITER))?);
+        let writer = Some(CountedFile::open(&beside(database, WRITER))?);
         Ok(Self { database: database.to_owned(), writer, want: None, is_held: false })
     }
 
     fn want(&mut self) -> io::Result<&LockFile> {
         if self.want.is_none() {
-            self.want = Some(LockFile::open(&with_suffix(&self.database, WANT))?);
+            self.want = Some(LockFile::open(&beside(&self.database, WANT))?);
         }
         self.want.as_ref().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -69,7 +69,7 @@ impl WriterLock {
     pub(super) fn try_take(&mut self) -> io::Result<bool> {
         if !self.is_held {
             if self.writer.is_none() {
-                self.writer = Some(CountedFile::open(&with_suffix(&self.database, WRITER))?);
+                self.writer = Some(CountedFile::open(&beside(&self.database, WRITER))?);
             }
             let Some(writer) = &self.writer else { return Ok(false) };
             match writer.0.try_lock() {
@@ -94,7 +94,7 @@ impl WriterLock {
 
     /// Describes the other process that holds the lock, if that can be determined.
     pub(super) fn other_holder(&self) -> Option<String> {
-        if self.is_held { None } else { process::holder_of(&with_suffix(&self.database, WRITER)) }
+        if self.is_held { None } else { process::holder_of(&beside(&self.database, WRITER)) }
     }
 
     /// Sets or clears the flag that asks the holder to release a dead process's prepared
@@ -120,10 +120,4 @@ impl WriterLock {
             Err(error) => matches!(error, TryLockError::WouldBlock),
         }
     }
-}
-
-fn with_suffix(database: &Path, suffix: &str) -> PathBuf {
-    let mut name = OsString::from(database);
-    name.push(suffix);
-    name.into()
 }

@@ -39,7 +39,7 @@ use rusqlite::{Connection, OpenFlags};
 use tokio::runtime::Handle;
 
 use self::lock::WriterLock;
-use self::queue::{Interrupter, Request};
+use self::queue::{Interrupter, Job, QueuedJob, Request};
 use self::schema::Owner;
 use self::snapshot::SqliteSnapshot;
 use self::writer::{BUSY, Writer};
@@ -57,7 +57,7 @@ use crate::base::system::{self, FileId};
 use crate::db::sqlite as database;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
-use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::request::CoordinationType;
 use crate::model::step::StepAnswer;
 use crate::model::time::Timestamp;
@@ -170,11 +170,20 @@ impl SqliteStore {
     }
 
     /// Sends a request to the writer, or hands it back if there is no writer.
-    fn send(&self, request: Request) -> Result<(), Request> {
-        let attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*attached {
-            Some(attached) => attached.requests.send(request).map_err(|returned| returned.0),
-            None => Err(request),
+    fn send(&self, request: Request) -> Option<Request> {
+        match &*lock(&self.attached) {
+            Some(attached) => attached.requests.send(request).err().map(|returned| returned.0),
+            None => Some(request),
+        }
+    }
+
+    /// Sends a job to the writer, or rejects it if there is no writer.
+    fn submit(&self, timeout: Duration, job: Job) {
+        let queued = QueuedJob { job, deadline: Instant::now() + timeout, statements: Vec::new() };
+        let Some(Request::Job(unsent)) = self.send(Request::Job(queued)) else { return };
+        match unsent.job {
+            Job::Execute { reply, .. } => reply.send(barrier::retryable_failure(NOT_OPEN)),
+            _ => unsent.refuse(NOT_OPEN),
         }
     }
 
@@ -311,31 +320,16 @@ impl Participant for SqliteStore {
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
-        let deadline = Instant::now() + call.timeout;
-        if let Err(Request::Prepare { reply, .. }) =
-            self.send(Request::Prepare { call, deadline, reply })
-        {
-            reply.send(Vote::Abort { reason: NOT_OPEN.to_owned() });
-        }
+        self.submit(call.timeout, Job::Prepare { call, reply });
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let deadline = Instant::now() + call.timeout;
-        if let Err(Request::Commit { reply, .. }) =
-            self.send(Request::Commit { id: call.id, deadline, reply })
-        {
-            reply.send(Acknowledgement::Unknown { message: NOT_OPEN.to_owned() });
-        }
+        self.submit(call.timeout, Job::Deliver { id: call.id, decision: Decision::Commit, reply });
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let deadline = Instant::now() + call.timeout;
         self.interrupt(&call.id);
-        if let Err(Request::Abort { reply, .. }) =
-            self.send(Request::Abort { id: call.id, deadline, reply })
-        {
-            reply.send(Acknowledgement::Unknown { message: NOT_OPEN.to_owned() });
-        }
+        self.submit(call.timeout, Job::Deliver { id: call.id, decision: Decision::Abort, reply });
     }
 
     fn last_resource(&self) -> Option<&dyn LastResource> {
@@ -343,16 +337,11 @@ impl Participant for SqliteStore {
     }
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
-        let deadline = Instant::now() + call.timeout;
-        if let Err(Request::Execute { reply, .. }) =
-            self.send(Request::Execute { call, deadline, reply })
-        {
-            reply.send(barrier::retryable_failure(NOT_OPEN));
-        }
+        self.submit(call.timeout, Job::Execute { call, reply });
     }
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
-        if let Err(Request::List(reply)) = self.send(Request::List(reply)) {
+        if let Some(Request::List(reply)) = self.send(Request::List(reply)) {
             reply.send(Err(ParticipantError::new(NOT_OPEN)));
         }
     }
@@ -363,12 +352,7 @@ impl Participant for SqliteStore {
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
-        let deadline = Instant::now() + CLEAR_TIMEOUT;
-        if let Err(Request::Clear { reply, .. }) =
-            self.send(Request::Clear { ended, deadline, reply })
-        {
-            reply.send(Err(ParticipantError::new(NOT_OPEN)));
-        }
+        self.submit(CLEAR_TIMEOUT, Job::Clear { ended, reply });
     }
 
     fn fetch(
@@ -429,23 +413,16 @@ impl LastResource for SqliteStore {
     }
 
     fn decide(&self, call: DecideCall, reply: Reply<DecideAnswer>) {
-        let deadline = Instant::now() + call.work.timeout;
-        let call = Box::new(call);
-        if let Err(Request::Decide { reply, .. }) =
-            self.send(Request::Decide { call, deadline, reply })
-        {
-            reply.send(DecideAnswer::Refused { reason: NOT_OPEN.to_owned() });
-        }
+        self.submit(call.work.timeout, Job::Decide { call: Box::new(call), reply });
     }
 
     fn forbid(&self, call: RowCall, reply: Reply<DecisionStatus>) {
-        let deadline = Instant::now() + call.timeout;
         self.interrupt(&call.id);
-        // If there is no writer, the reply is dropped, which reports an unknown outcome.
-        drop(self.send(Request::Forbid { id: call.id, deadline, reply }));
+        self.submit(call.timeout, Job::Forbid { id: call.id, reply });
     }
 
     fn read(&self, call: RowCall, reply: Reply<DecisionStatus>) {
+        // If there is no writer, the reply is dropped, which reports an unknown outcome.
         drop(self.send(Request::ReadRow { id: call.id, reply }));
     }
 }

@@ -11,7 +11,7 @@ use rusqlite::InterruptHandle;
 use super::statement::Statement;
 use crate::base::reply::Reply;
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::{Acknowledgement, Vote};
+use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::step::StepAnswer;
 use crate::participants::barrier;
 use crate::participants::last_resource::{DecideAnswer, DecideCall};
@@ -23,34 +23,31 @@ type ListReply = Reply<Result<Vec<CoordinationId>, ParticipantError>>;
 
 /// A request to the writer.
 pub(super) enum Request {
-    Prepare { call: PrepareCall, deadline: Instant, reply: Reply<Vote> },
-    Execute { call: ExecuteCall, deadline: Instant, reply: Reply<StepAnswer> },
-    Commit { id: CoordinationId, deadline: Instant, reply: Reply<Acknowledgement> },
-    Abort { id: CoordinationId, deadline: Instant, reply: Reply<Acknowledgement> },
-    Decide { call: Box<DecideCall>, deadline: Instant, reply: Reply<DecideAnswer> },
-    Forbid { id: CoordinationId, deadline: Instant, reply: Reply<DecisionStatus> },
+    Job(QueuedJob),
     ReadRow { id: CoordinationId, reply: Reply<DecisionStatus> },
     List(ListReply),
     Forget(Vec<CoordinationId>),
-    Clear { ended: Vec<EndedCoordination>, deadline: Instant, reply: ClearReply },
     Stop,
 }
 
-/// A request that is waiting for the writer lock.
+/// A request that may have to wait for the writer lock.
 pub(super) enum Job {
-    Prepare { call: PrepareCall, statements: Vec<Statement>, reply: Reply<Vote> },
+    Prepare { call: PrepareCall, reply: Reply<Vote> },
     Execute { call: ExecuteCall, reply: Reply<StepAnswer> },
-    Decide { call: Box<DecideCall>, statements: Vec<Statement>, reply: Reply<DecideAnswer> },
+    Decide { call: Box<DecideCall>, reply: Reply<DecideAnswer> },
     Forbid { id: CoordinationId, reply: Reply<DecisionStatus> },
-    Commit { id: CoordinationId, reply: Reply<Acknowledgement> },
-    Abort { id: CoordinationId, reply: Reply<Acknowledgement> },
+    Deliver { id: CoordinationId, decision: Decision, reply: Reply<Acknowledgement> },
     Clear { ended: Vec<EndedCoordination>, reply: ClearReply },
 }
 
 impl Job {
-    /// Whether the job commits or aborts a prepared transaction.
-    pub(super) fn is_commit_or_abort(&self) -> bool {
-        matches!(self, Self::Commit { .. } | Self::Abort { .. })
+    /// The operations of a job that prepares or decides a transaction.
+    pub(super) fn work(&self) -> Option<&PrepareCall> {
+        match self {
+            Self::Prepare { call, .. } => Some(call),
+            Self::Decide { call, .. } => Some(&call.work),
+            _ => None,
+        }
     }
 }
 
@@ -58,16 +55,14 @@ impl Job {
 pub(super) struct QueuedJob {
     pub(super) job: Job,
     pub(super) deadline: Instant,
+    /// The statements of [`Job::work`], which the writer parses when it receives the job.
+    pub(super) statements: Vec<Statement>,
 }
 
 impl QueuedJob {
     /// Whether the job prepares or decides this transaction.
     pub(super) fn prepares(&self, id: &CoordinationId) -> bool {
-        match &self.job {
-            Job::Prepare { call, .. } => call.id() == id,
-            Job::Decide { call, .. } => call.work.id() == id,
-            _ => false,
-        }
+        self.job.work().is_some_and(|call| call.id() == id)
     }
 
     /// Responds that the job was not carried out.
@@ -79,9 +74,7 @@ impl QueuedJob {
             Job::Forbid { reply, .. } => reply.send(DecisionStatus::Unknown),
             Job::Clear { reply, .. } => reply.send(Err(ParticipantError::new(why))),
             Job::Execute { reply, .. } => reply.send(barrier::conflicted(why)),
-            Job::Commit { reply, .. } | Job::Abort { reply, .. } => {
-                reply.send(Acknowledgement::Unknown { message: why });
-            }
+            Job::Deliver { reply, .. } => reply.send(Acknowledgement::Unknown { message: why }),
         }
     }
 }

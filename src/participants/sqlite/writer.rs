@@ -31,8 +31,7 @@ use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
 use crate::db::sqlite as database;
 use crate::model::ids::CoordinationId;
-use crate::model::outcome::{Acknowledgement, Vote};
-use crate::participants::last_resource::{DecideAnswer, DecideCall};
+use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::participants::{ParticipantError, PrepareCall, committed_before_abort};
 
 /// How often to retry the writer lock while another store holds it.
@@ -182,99 +181,60 @@ impl Writer {
     /// Handles one request. Returns false if the thread should stop.
     fn handle(&mut self, request: Request) -> bool {
         match request {
-            Request::Prepare { call, deadline, reply } => self.queue_prepare(call, deadline, reply),
-            Request::Commit { id, deadline, reply } => self.handle_commit(id, deadline, reply),
-            Request::Abort { id, deadline, reply } => self.handle_abort(id, deadline, reply),
-            Request::Decide { call, deadline, reply } => self.queue_decide(call, deadline, reply),
-            Request::Forbid { id, deadline, reply } => {
-                self.drop_queued(&id);
-                let job = Job::Forbid { id, reply };
-                self.waiting.push_front(QueuedJob { job, deadline });
-            }
+            Request::Job(queued) => self.accept(queued),
             Request::ReadRow { id, reply } => reply.send(self.row(&id)),
             Request::List(reply) => reply.send(self.list()),
-            Request::Execute { call, deadline, reply } => {
-                let job = Job::Execute { call, reply };
-                self.waiting.push_back(QueuedJob { job, deadline });
-            }
             Request::Forget(ids) => self.forgotten.extend(ids),
-            Request::Clear { ended, deadline, reply } => {
-                let job = Job::Clear { ended, reply };
-                self.waiting.push_back(QueuedJob { job, deadline });
-            }
             Request::Stop => return false,
         }
         true
     }
 
-    fn queue_prepare(&mut self, call: PrepareCall, deadline: Instant, reply: Reply<Vote>) {
-        let statements = match statement::read_statements(&call) {
-            Ok(statements) if statements.is_empty() => return reply.send(Vote::ReadOnly),
-            Ok(statements) => statements,
-            Err(reason) => return reply.send(Vote::Abort { reason }),
-        };
-        let is_held = self.held.as_ref().is_some_and(|held| held.id == *call.id());
-        if is_held || self.waiting.iter().any(|waiting| waiting.prepares(call.id())) {
-            return reply.send(call.already_prepared());
-        }
-        let job = Job::Prepare { call, statements, reply };
-        self.waiting.push_back(QueuedJob { job, deadline });
-    }
-
-    fn queue_decide(
-        &mut self,
-        call: Box<DecideCall>,
-        deadline: Instant,
-        reply: Reply<DecideAnswer>,
-    ) {
-        match statement::read_statements(&call.work) {
-            Ok(statements) => {
-                let job = Job::Decide { call, statements, reply };
-                self.waiting.push_back(QueuedJob { job, deadline });
+    /// Queues a job, unless it can be answered without the writer lock.
+    fn accept(&mut self, mut queued: QueuedJob) {
+        if let Some(call) = queued.job.work() {
+            match statement::read_statements(call) {
+                Ok(statements) => queued.statements = statements,
+                Err(reason) => return queued.refuse(&reason),
             }
-            Err(reason) => reply.send(DecideAnswer::Refused { reason }),
         }
-    }
-
-    fn handle_commit(
-        &mut self,
-        id: CoordinationId,
-        deadline: Instant,
-        reply: Reply<Acknowledgement>,
-    ) {
-        if self.held.as_ref().is_some_and(|held| held.id == id) {
-            return reply.send(self.commit_held());
+        if let Job::Forbid { id, .. } | Job::Deliver { id, decision: Decision::Abort, .. } =
+            &queued.job
+        {
+            self.drop_queued(id);
         }
-        match self.state(&id) {
-            Err(message) => reply.send(Acknowledgement::Unknown { message }),
-            Ok(TransactionState::Applied) => reply.send(Acknowledgement::Done),
-            Ok(TransactionState::None) => reply.send(Acknowledgement::NeverPrepared),
-            Ok(TransactionState::Staged) => {
-                let job = Job::Commit { id, reply };
-                self.waiting.push_front(QueuedJob { job, deadline });
+        let is_held = |id: &CoordinationId| self.held.as_ref().is_some_and(|held| held.id == *id);
+        let is_queued = |id: &CoordinationId| self.waiting.iter().any(|it| it.prepares(id));
+        match queued.job {
+            Job::Prepare { reply, .. } if queued.statements.is_empty() => {
+                reply.send(Vote::ReadOnly)
             }
+            Job::Prepare { call, reply } if is_held(call.id()) || is_queued(call.id()) => {
+                reply.send(call.already_prepared());
+            }
+            Job::Deliver { id, decision, reply } if is_held(&id) => match decision {
+                Decision::Commit => reply.send(self.commit_held()),
+                Decision::Abort => reply.send(self.abort_held()),
+            },
+            Job::Deliver { id, decision, reply } => {
+                let Some(reply) = answer(reply, self.unless_staged(&id, decision)) else { return };
+                let job = Job::Deliver { id, decision, reply };
+                self.waiting.push_front(QueuedJob { job, ..queued });
+            }
+            Job::Forbid { .. } => self.waiting.push_front(queued),
+            _ => self.waiting.push_back(queued),
         }
     }
 
-    fn handle_abort(
-        &mut self,
-        id: CoordinationId,
-        deadline: Instant,
-        reply: Reply<Acknowledgement>,
-    ) {
-        self.drop_queued(&id);
-        if self.held.as_ref().is_some_and(|held| held.id == id) {
-            return reply.send(self.abort_held());
-        }
-        match self.state(&id) {
-            Err(message) => reply.send(Acknowledgement::Unknown { message }),
-            Ok(TransactionState::Applied) => reply.send(committed_before_abort(&id)),
-            Ok(TransactionState::None) => reply.send(Acknowledgement::Done),
-            Ok(TransactionState::Staged) => {
-                let job = Job::Abort { id, reply };
-                self.waiting.push_front(QueuedJob { job, deadline });
-            }
-        }
+    /// The response to a decision, or `None` if its transaction is staged.
+    fn unless_staged(&self, id: &CoordinationId, decision: Decision) -> Option<Acknowledgement> {
+        Some(match (self.state(id), decision) {
+            (Err(message), _) => Acknowledgement::Unknown { message },
+            (Ok(TransactionState::Staged), _) => return None,
+            (Ok(TransactionState::None), Decision::Commit) => Acknowledgement::NeverPrepared,
+            (Ok(TransactionState::Applied), Decision::Abort) => committed_before_abort(id),
+            (Ok(TransactionState::Applied | TransactionState::None), _) => Acknowledgement::Done,
+        })
     }
 
     /// Rejects a queued prepare that has been overtaken by its abort.
@@ -307,7 +267,7 @@ impl Writer {
     /// Runs queued jobs for as long as the writer lock is available.
     fn advance(&mut self) {
         while self.held.is_none() && !self.waiting.is_empty() {
-            let wants_to_end = self.waiting.iter().any(|waiting| waiting.job.is_commit_or_abort());
+            let wants_to_end = self.waiting.iter().any(|it| matches!(it.job, Job::Deliver { .. }));
             if !wants_to_end && self.must_pause() {
                 "the store is pausing to let other programs write".clone_into(&mut self.blocker);
                 return;
@@ -380,11 +340,11 @@ impl Writer {
             waiting.refuse(&why);
             return None;
         }
-        let QueuedJob { job, deadline } = waiting;
+        let QueuedJob { job, deadline, statements } = waiting;
         let job = match job {
-            Job::Prepare { call, statements, reply } => {
+            Job::Prepare { call, reply } => {
                 let reply = answer(reply, self.prepare(&call, &statements))?;
-                Job::Prepare { call, statements, reply }
+                Job::Prepare { call, reply }
             }
             Job::Execute { call, reply } => {
                 let reply = answer(reply, self.step(&call))?;
@@ -394,24 +354,23 @@ impl Writer {
                 let reply = answer(reply, self.clear(&ended))?;
                 Job::Clear { ended, reply }
             }
-            Job::Decide { call, statements, reply } => {
+            Job::Decide { call, reply } => {
                 let reply = answer(reply, self.decide(&call, &statements))?;
-                Job::Decide { call, statements, reply }
+                Job::Decide { call, reply }
             }
             Job::Forbid { id, reply } => {
                 let reply = answer(reply, self.forbid(&id))?;
                 Job::Forbid { id, reply }
             }
-            Job::Commit { id, reply } => {
-                let reply = answer(reply, self.commit_staged(&id))?;
-                Job::Commit { id, reply }
-            }
-            Job::Abort { id, reply } => {
-                let reply = answer(reply, self.abort_staged(&id))?;
-                Job::Abort { id, reply }
+            Job::Deliver { id, decision, reply } => {
+                let acknowledgement = match decision {
+                    Decision::Commit => self.commit_staged(&id),
+                    Decision::Abort => self.abort_staged(&id),
+                };
+                Job::Deliver { id, decision, reply: answer(reply, acknowledgement)? }
             }
         };
-        Some(QueuedJob { job, deadline })
+        Some(QueuedJob { job, deadline, statements })
     }
 
     /// Prepares while holding the writer lock. Returns `None` if the request must wait.
@@ -682,11 +641,8 @@ impl Writer {
     /// Commits a transaction that a dead process had prepared. Returns `None` if the request must
     /// wait.
     pub(super) fn commit_staged(&mut self, id: &CoordinationId) -> Option<Acknowledgement> {
-        match self.state(id) {
-            Err(message) => return Some(Acknowledgement::Unknown { message }),
-            Ok(TransactionState::Applied) => return Some(Acknowledgement::Done),
-            Ok(TransactionState::None) => return Some(Acknowledgement::NeverPrepared),
-            Ok(TransactionState::Staged) => {}
+        if let Some(acknowledgement) = self.unless_staged(id, Decision::Commit) {
+            return Some(acknowledgement);
         }
         match self.reapply(id) {
             Ok(()) => Some(self.commit_held()),
