@@ -17,7 +17,9 @@ use crate::base::failpoint;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
 use crate::participants::DeliveryCall;
+use crate::participants::sql::DeliveryDialect;
 
+use super::marker::{self, MarkerState};
 use super::takeover;
 use super::text::{self, XA_UNKNOWN, column, describe, is_rolled_back, literal};
 use super::xid::{Listed, Xid};
@@ -49,24 +51,65 @@ impl PreparedConnections {
     }
 }
 
-/// Commits or rolls back a coordination's prepared transaction.
-pub(super) async fn deliver(
-    store: &Store,
-    scope: &Scope,
-    call: &DeliveryCall,
-    decision: Decision,
-) -> Acknowledgement {
-    let (before, after) = match decision {
-        Decision::Commit => ("store_commit", "store_committed"),
-        Decision::Abort => ("store_abort", "store_aborted"),
-    };
-    failpoint::hit(before, scope.store.as_str());
-    let answer = end(store, &scope.names.xid(&call.id), decision).await;
-    let answer = answer.unwrap_or_else(|message| Acknowledgement::Unknown { message });
-    if answer == Acknowledgement::Done {
-        failpoint::hit(after, scope.store.as_str());
+impl DeliveryDialect<Self> for MySql {
+    /// Commits or rolls back a coordination's prepared transaction.
+    async fn deliver(
+        store: &Store,
+        scope: &Scope,
+        call: &DeliveryCall,
+        decision: Decision,
+    ) -> Acknowledgement {
+        let (before, after) = match decision {
+            Decision::Commit => ("store_commit", "store_committed"),
+            Decision::Abort => ("store_abort", "store_aborted"),
+        };
+        failpoint::hit(before, scope.store.as_str());
+        let answer = end(store, &scope.names.xid(&call.id), decision).await;
+        let answer = answer.unwrap_or_else(|message| Acknowledgement::Unknown { message });
+        if answer == Acknowledgement::Done {
+            failpoint::hit(after, scope.store.as_str());
+        }
+        answer
     }
-    answer
+
+    /// Lists the ids that are prepared in this database under this scope.
+    async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
+        let conn = &mut lease.session().conn;
+        let answers = text::run(conn, "XA RECOVER").await.map_err(|failure| {
+            let reason = describe(&failure.error);
+            let is_refused = text::code(&failure.error).is_some();
+            let advice = "; MySQL requires the XA_RECOVER_ADMIN privilege for this";
+            if is_refused { reason + advice } else { reason }
+        })?;
+        let mut ids = Vec::new();
+        for row in answers.iter().flat_map(|answer| &answer.rows) {
+            let [form, first, _, data] = [0, 1, 2, 3].map(|index| column(row, index));
+            let (Some(form), Some(first), Some(data)) = (form, first, data) else { continue };
+            if one_phase::is_listed(&form, &data) {
+                one_phase::commit_forgotten(conn, &data).await;
+                continue;
+            }
+            match scope.names.read(&form, &first, &data) {
+                Some(Listed::Plain(id)) => ids.push(id),
+                Some(Listed::Hashed { key }) => ids.extend(stored_id(conn, &key).await?),
+                None => {}
+            }
+        }
+        lease.mark_clean();
+        Ok(ids)
+    }
+
+    async fn has_committed(
+        store: &Store,
+        scope: &Scope,
+        id: &CoordinationId,
+    ) -> Result<bool, String> {
+        let mut lease = writer(&store.pool).await?;
+        let found = marker::read(&mut lease.session().conn, &scope.names.xid(id)).await;
+        let found = found.map_err(|error| describe(&error))?;
+        lease.mark_clean();
+        Ok(found == MarkerState::Committed)
+    }
 }
 
 async fn end(store: &Store, xid: &Xid, decision: Decision) -> Result<Acknowledgement, String> {
@@ -102,33 +145,6 @@ async fn end(store: &Store, xid: &Xid, decision: Decision) -> Result<Acknowledge
         Err(_) => store.pool.drop_idle(),
     }
     answer
-}
-
-/// Lists the ids that are prepared in this database under this scope.
-pub(super) async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
-    let conn = &mut lease.session().conn;
-    let answers = text::run(conn, "XA RECOVER").await.map_err(|failure| {
-        let reason = describe(&failure.error);
-        let is_refused = text::code(&failure.error).is_some();
-        let advice = "; MySQL requires the XA_RECOVER_ADMIN privilege for this";
-        if is_refused { reason + advice } else { reason }
-    })?;
-    let mut ids = Vec::new();
-    for row in answers.iter().flat_map(|answer| &answer.rows) {
-        let [form, first, _, data] = [0, 1, 2, 3].map(|index| column(row, index));
-        let (Some(form), Some(first), Some(data)) = (form, first, data) else { continue };
-        if one_phase::is_listed(&form, &data) {
-            one_phase::commit_forgotten(conn, &data).await;
-            continue;
-        }
-        match scope.names.read(&form, &first, &data) {
-            Some(Listed::Plain(id)) => ids.push(id),
-            Some(Listed::Hashed { key }) => ids.extend(stored_id(conn, &key).await?),
-            None => {}
-        }
-    }
-    lease.mark_clean();
-    Ok(ids)
 }
 
 /// Looks up the id of a hashed xid.

@@ -48,30 +48,22 @@ use tokio::time::timeout;
 use crate::base::failpoint;
 use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
-use crate::model::outcome::{Acknowledgement, Decision};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
 use self::delivery::PreparedConnections;
 use self::engines::TablesWithoutXa;
 use self::execute::StatementError;
-use self::marker::MarkerState;
 use self::server::Server;
 use self::session::{MySqlConnector, Session};
-use self::text::describe;
 use self::xid::Xids;
 
-use super::barrier::BarrierState;
 use super::last_resource::LastResourceUse;
 use super::outbox::{OutboxSink, ServedOutbox};
 use super::sql::habits::Database;
 use super::sql::pool::Purpose;
-use super::sql::statement::Statement;
-use super::sql::step::StepError;
 use super::sql::{AttemptError, Dialect, SqlParticipant};
-use super::{
-    DeliveryCall, EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows,
-};
+use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
 
 type Store = super::sql::Store<MySql>;
 type Pool = super::sql::Pool<MySql>;
@@ -233,7 +225,6 @@ impl Dialect for MySql {
     type Names = Xids;
     /// The server's id for the connection.
     type CancelKey = u64;
-    type StepStart = ();
 
     const DATABASE: Database = Database::MySql;
     const SYNTAX: Syntax = Syntax::Mysql;
@@ -355,31 +346,6 @@ impl Dialect for MySql {
         decide::run(attempt, lease, row).await
     }
 
-    async fn has_committed(
-        store: &Store,
-        scope: &Scope,
-        id: &CoordinationId,
-    ) -> Result<bool, String> {
-        let mut lease = writer(&store.pool).await?;
-        let found = marker::read(&mut lease.session().conn, &scope.names.xid(id)).await;
-        let found = found.map_err(|error| describe(&error))?;
-        lease.mark_clean();
-        Ok(found == MarkerState::Committed)
-    }
-
-    async fn deliver(
-        store: &Store,
-        scope: &Scope,
-        call: &DeliveryCall,
-        decision: Decision,
-    ) -> Acknowledgement {
-        delivery::deliver(store, scope, call, decision).await
-    }
-
-    async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
-        delivery::list(lease, scope).await
-    }
-
     async fn forget(store: &Store, scope: &Scope, ids: &[CoordinationId]) -> Result<(), String> {
         failpoint::hit("store_forget", scope.store.as_str());
         let has_rows = store.dialect.usage != LastResourceUse::Never;
@@ -407,42 +373,5 @@ impl Dialect for MySql {
 
     async fn last_row(store: &Store, text: &str) -> Result<Option<Vec<Option<String>>>, String> {
         decision_row::last_row(store, text).await
-    }
-
-    async fn begin_step(
-        step: &StepAttempt<'_>,
-        lease: &mut Lease,
-    ) -> Result<(BarrierState, ()), StepError> {
-        Ok((step::begin(step, lease).await?, ()))
-    }
-
-    async fn execute_step(
-        step: &StepAttempt<'_>,
-        lease: &mut Lease,
-        statement: &Statement<'_>,
-    ) -> Result<(u64, Option<Vec<Value>>), StepError> {
-        step::execute(step, lease, statement).await
-    }
-
-    async fn commit_step(
-        step: &StepAttempt<'_>,
-        lease: &mut Lease,
-        _start: &(),
-        rows: &[String],
-    ) -> Result<(), StepError> {
-        step::commit(step, lease, rows).await
-    }
-
-    async fn roll_back(lease: &mut Lease) {
-        one_phase::roll_back(lease).await;
-    }
-
-    async fn purge_steps(lease: &mut Lease) -> Result<(), String> {
-        let session = lease.session();
-        let purged = async {
-            session.set(FETCH_LOCK_WAIT, false).await?;
-            step::purge(&mut session.conn).await
-        };
-        purged.await.map_err(|failure| text::describe(&failure.error))
     }
 }

@@ -11,15 +11,15 @@ use mysql_async::Conn;
 use crate::model::step::{StepAnswer, Work};
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState};
-use crate::participants::sql::AttemptError;
 use crate::participants::sql::statement::Statement;
 use crate::participants::sql::step::{StepError, refused};
+use crate::participants::sql::{AttemptError, StepDialect};
 use crate::participants::{EndedCoordination, Rows};
 
 use super::execute::{StatementError, execute_statement};
 use super::one_phase::{self, CommitError};
 use super::text::{self, DUPLICATE, Failure, code, column, describe, literal};
-use super::{Lease, Scope, StepAttempt};
+use super::{FETCH_LOCK_WAIT, Lease, MySql, Scope, StepAttempt};
 
 /// Results are stored as JSON.
 pub(super) const CREATE: &str = "\
@@ -66,73 +66,97 @@ pub(super) async fn purge(conn: &mut Conn) -> Result<(), Failure> {
     text::delete_found(conn, "unanimity_barrier", &key, &old).await
 }
 
-/// Begins the transaction and reads the barrier rows.
-pub(super) async fn begin(
-    step: &StepAttempt<'_>,
-    lease: &mut Lease,
-) -> Result<BarrierState, StepError> {
-    let rows = format!(";{}", step.select_rows());
-    let answers = match one_phase::begin(lease, step.left, step.statements(), &rows).await {
-        Ok(answers) => answers,
-        Err(Failure { error, .. }) => {
-            let message = format!("{} failed: {}", step.name(), describe(&error));
-            if error.is_fatal() {
-                step.store.pool.drop_idle();
-                return Err(StepError::Retry(barrier::away(message)));
+impl StepDialect<Self> for MySql {
+    type StepStart = ();
+
+    /// Begins the transaction and reads the barrier rows.
+    async fn begin_step(
+        step: &StepAttempt<'_>,
+        lease: &mut Lease,
+    ) -> Result<(BarrierState, ()), StepError> {
+        let rows = format!(";{}", step.select_rows());
+        let answers = match one_phase::begin(lease, step.left, step.statements(), &rows).await {
+            Ok(answers) => answers,
+            Err(Failure { error, .. }) => {
+                let message = format!("{} failed: {}", step.name(), describe(&error));
+                if error.is_fatal() {
+                    step.store.pool.drop_idle();
+                    return Err(StepError::Retry(barrier::away(message)));
+                }
+                one_phase::roll_back(lease).await;
+                return Err(StepError::Final(barrier::retryable_failure(message)));
             }
-            one_phase::roll_back(lease).await;
-            return Err(StepError::Final(barrier::retryable_failure(message)));
+        };
+        let mut state = BarrierState::default();
+        for row in answers.iter().flat_map(|answer| &answer.rows) {
+            state.add_row(&column(row, 0).unwrap_or_default(), column(row, 1).as_deref());
         }
-    };
-    let mut state = BarrierState::default();
-    for row in answers.iter().flat_map(|answer| &answer.rows) {
-        state.add_row(&column(row, 0).unwrap_or_default(), column(row, 1).as_deref());
+        Ok((state, ()))
     }
-    Ok(state)
-}
 
-/// Executes the statement. Returns the number of affected rows, and the returned rows, if any.
-pub(super) async fn execute(
-    step: &StepAttempt<'_>,
-    lease: &mut Lease,
-    statement: &Statement<'_>,
-) -> Result<(u64, Option<Vec<Value>>), StepError> {
-    let session = lease.session();
-    let engines = &step.store.dialect.engines;
-    let checked = engines.check(&mut session.conn, std::slice::from_ref(statement)).await;
-    checked.map_err(|error| match error {
-        AttemptError::Refused(reason) => refused(barrier::prefix_compensation(step.call, reason)),
-        error => {
-            let message = format!("{} failed: {}", step.name(), error.reason());
-            StepError::Final(barrier::retryable_failure(message))
+    /// Executes the statement. Returns the number of affected rows, and the returned rows, if any.
+    async fn execute_step(
+        step: &StepAttempt<'_>,
+        lease: &mut Lease,
+        statement: &Statement<'_>,
+    ) -> Result<(u64, Option<Vec<Value>>), StepError> {
+        let session = lease.session();
+        let engines = &step.store.dialect.engines;
+        let checked = engines.check(&mut session.conn, std::slice::from_ref(statement)).await;
+        checked.map_err(|error| match error {
+            AttemptError::Refused(reason) => {
+                refused(barrier::prefix_compensation(step.call, reason))
+            }
+            error => {
+                let message = format!("{} failed: {}", step.name(), error.reason());
+                StepError::Final(barrier::retryable_failure(message))
+            }
+        })?;
+        let most = barrier::RESULT_ROWS_MAX;
+        let executed = execute_statement(session, statement, most + 1).await;
+        let executed = executed.map_err(|error| StepError::Final(classify_error(step, &error)))?;
+        if executed.rows.as_ref().is_some_and(|rows| rows.rows.len() > most) {
+            return Err(refused(format!(
+                "{} was rejected: {}",
+                step.name(),
+                barrier::too_many_rows()
+            )));
         }
-    })?;
-    let most = barrier::RESULT_ROWS_MAX;
-    let executed = execute_statement(session, statement, most + 1).await;
-    let executed = executed.map_err(|error| StepError::Final(classify_error(step, &error)))?;
-    if executed.rows.as_ref().is_some_and(|rows| rows.rows.len() > most) {
-        return Err(refused(format!("{} was rejected: {}", step.name(), barrier::too_many_rows())));
+        Ok((executed.touched, executed.rows.map(named)))
     }
-    Ok((executed.touched, executed.rows.map(named)))
-}
 
-/// Writes the barrier rows and commits.
-pub(super) async fn commit(
-    step: &StepAttempt<'_>,
-    lease: &mut Lease,
-    rows: &[String],
-) -> Result<(), StepError> {
-    let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
-    match one_phase::commit(lease, &rows).await {
-        Ok(()) => Ok(()),
-        Err(CommitError::Unknown(what)) => Err(StepError::Final(barrier::unknown(what))),
-        Err(CommitError::Failed(failure)) => {
-            one_phase::roll_back(lease).await;
-            let answer = classify_error(step, &StatementError::Failed(failure.error));
-            // Another caller ran the step concurrently. The retry will read its row.
-            let is_row = failure.at < rows.len();
-            Err(if is_row { StepError::Retry(answer) } else { StepError::Final(answer) })
+    /// Writes the barrier rows and commits.
+    async fn commit_step(
+        step: &StepAttempt<'_>,
+        lease: &mut Lease,
+        (): &(),
+        rows: &[String],
+    ) -> Result<(), StepError> {
+        let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
+        match one_phase::commit(lease, &rows).await {
+            Ok(()) => Ok(()),
+            Err(CommitError::Unknown(what)) => Err(StepError::Final(barrier::unknown(what))),
+            Err(CommitError::Failed(failure)) => {
+                one_phase::roll_back(lease).await;
+                let answer = classify_error(step, &StatementError::Failed(failure.error));
+                // Another caller ran the step concurrently. The retry will read its row.
+                let is_row = failure.at < rows.len();
+                Err(if is_row { StepError::Retry(answer) } else { StepError::Final(answer) })
+            }
         }
+    }
+
+    async fn roll_back(lease: &mut Lease) {
+        one_phase::roll_back(lease).await;
+    }
+
+    async fn purge_steps(lease: &mut Lease) -> Result<(), String> {
+        let session = lease.session();
+        let purged = async {
+            session.set(FETCH_LOCK_WAIT, false).await?;
+            purge(&mut session.conn).await
+        };
+        purged.await.map_err(|failure| describe(&failure.error))
     }
 }
 

@@ -14,6 +14,7 @@ use crate::db::postgres::{Server, describe, drive};
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision};
 use crate::participants::DeliveryCall;
+use crate::participants::sql::DeliveryDialect;
 use crate::participants::sql::pool::Purpose;
 
 use super::gid::{Gid, PREFIX};
@@ -21,7 +22,7 @@ use super::marker::{self, MarkerState};
 use super::receipt::{self, TransactionStatus};
 use super::statement::literal;
 use super::transaction::is_lost;
-use super::{Lease, Scope, Store};
+use super::{Lease, Postgres, Scope, Store};
 
 const COMMIT: &str = "COMMIT PREPARED";
 const ROLLBACK: &str = "ROLLBACK PREPARED";
@@ -34,46 +35,82 @@ enum EndResult {
     Unknown(String),
 }
 
-/// Commits or rolls back a coordination's prepared transaction.
-pub(super) async fn deliver(
-    store: &Store,
-    scope: &Scope,
-    call: &DeliveryCall,
-    decision: Decision,
-) -> Acknowledgement {
-    let (gid, server) = (scope.names.gid(&call.id), &store.pool.connector.server);
-    let delivery = Delivery { server, scope, gid: &gid, call };
-    loop {
-        let mut lease = match store.pool.lease(Purpose::Delivery).await {
-            Ok(lease) => lease,
-            Err(message) => return Acknowledgement::Unknown { message },
-        };
-        let was_idle = lease.was_idle();
-        let answer = match decision {
-            Decision::Commit => delivery.commit(&mut lease).await,
-            Decision::Abort => delivery.abort(&mut lease).await,
-        };
-        let is_lost = lease.session().client.is_closed();
-        if !(is_lost && was_idle && matches!(answer, Acknowledgement::Unknown { .. })) {
-            return answer;
+impl DeliveryDialect<Self> for Postgres {
+    /// Commits or rolls back a coordination's prepared transaction.
+    async fn deliver(
+        store: &Store,
+        scope: &Scope,
+        call: &DeliveryCall,
+        decision: Decision,
+    ) -> Acknowledgement {
+        let (gid, server) = (scope.names.gid(&call.id), &store.pool.connector.server);
+        let delivery = Delivery { server, scope, gid: &gid, call };
+        loop {
+            let mut lease = match store.pool.lease(Purpose::Delivery).await {
+                Ok(lease) => lease,
+                Err(message) => return Acknowledgement::Unknown { message },
+            };
+            let was_idle = lease.was_idle();
+            let answer = match decision {
+                Decision::Commit => delivery.commit(&mut lease).await,
+                Decision::Abort => delivery.abort(&mut lease).await,
+            };
+            if !matches!(answer, Acknowledgement::Unknown { .. }) {
+                store.dialect.places.leave(&call.id, store.dialect.number);
+                return answer;
+            }
+            let is_lost = lease.session().client.is_closed();
+            if !(is_lost && was_idle) {
+                return answer;
+            }
+            // The server closed this connection while it was idle, and probably the other idle ones
+            // too.
+            store.pool.drop_idle();
         }
-        // The server closed this connection while it was idle, and probably the other idle ones
-        // too.
-        store.pool.drop_idle();
     }
-}
 
-/// Whether the marker shows that an id was committed.
-pub(super) async fn has_committed(
-    store: &Store,
-    scope: &Scope,
-    id: &CoordinationId,
-) -> Result<bool, String> {
-    let mut lease = store.pool.lease(Purpose::Delivery).await?;
-    let found = read_marker(&lease.session().client, &scope.names.gid(id)).await;
-    let found = found.map_err(|error| describe(&error))?;
-    lease.mark_clean();
-    Ok(found == MarkerState::Committed)
+    /// Whether the marker shows that an id was committed.
+    async fn has_committed(
+        store: &Store,
+        scope: &Scope,
+        id: &CoordinationId,
+    ) -> Result<bool, String> {
+        let mut lease = store.pool.lease(Purpose::Delivery).await?;
+        let found = read_marker(&lease.session().client, &scope.names.gid(id)).await;
+        let found = found.map_err(|error| describe(&error))?;
+        lease.mark_clean();
+        Ok(found == MarkerState::Committed)
+    }
+
+    /// Lists the ids that are prepared in this database under this scope.
+    async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
+        let text = format!(
+            "SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
+         LEFT JOIN unanimity_gids g ON g.gid = p.gid \
+         WHERE p.database = current_database() AND starts_with(p.gid, '{PREFIX}')"
+        );
+        let answers = lease.session().client.simple_query(&text).await;
+        let answers = answers.map_err(|error| describe(&error))?;
+        lease.mark_clean();
+        let mut ids = Vec::new();
+        for answer in &answers {
+            let SimpleQueryMessage::Row(row) = answer else { continue };
+            let gid = row.get(0).unwrap_or_default();
+            if !scope.names.has(gid) {
+                continue;
+            }
+            let Some(id) = scope.names.id_of(gid, row.get(1)) else {
+                tracing::warn!(
+                    gid,
+                    "cannot identify the coordination of a prepared transaction, because its row \
+                 in unanimity_gids was deleted; roll it back manually with ROLLBACK PREPARED"
+                );
+                continue;
+            };
+            ids.push(id);
+        }
+        Ok(ids)
+    }
 }
 
 /// The delivery of a decision to the database.
@@ -281,34 +318,4 @@ async fn end_as_owner(lease: &mut Lease, server: &Server, command: &str, gid: &s
     );
     tracing::warn!(gid, owner, message, "could not commit or roll back a prepared transaction");
     EndResult::Unknown(message)
-}
-
-/// Lists the ids that are prepared in this database under this scope.
-pub(super) async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
-    let text = format!(
-        "SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
-         LEFT JOIN unanimity_gids g ON g.gid = p.gid \
-         WHERE p.database = current_database() AND starts_with(p.gid, '{PREFIX}')"
-    );
-    let answers = lease.session().client.simple_query(&text).await;
-    let answers = answers.map_err(|error| describe(&error))?;
-    lease.mark_clean();
-    let mut ids = Vec::new();
-    for answer in &answers {
-        let SimpleQueryMessage::Row(row) = answer else { continue };
-        let gid = row.get(0).unwrap_or_default();
-        if !scope.names.has(gid) {
-            continue;
-        }
-        let Some(id) = scope.names.id_of(gid, row.get(1)) else {
-            tracing::warn!(
-                gid,
-                "cannot identify the coordination of a prepared transaction, because its row \
-                 in unanimity_gids was deleted; roll it back manually with ROLLBACK PREPARED"
-            );
-            continue;
-        };
-        ids.push(id);
-    }
-    Ok(ids)
 }

@@ -42,26 +42,19 @@ use crate::base::sync::lock;
 use crate::db::postgres::migration::Change;
 use crate::db::postgres::{Canceller, Server, describe};
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
-use crate::model::outcome::{Acknowledgement, Decision};
 use crate::model::sql::Syntax;
 use crate::model::value::Value;
 
 use self::gid::Gids;
 use self::places::{Slot, Slots};
 use self::session::PostgresConnector;
-use self::transaction::SessionSnapshot;
 
-use super::barrier::BarrierState;
 use super::last_resource::LastResourceUse;
 use super::outbox::{OutboxSink, ServedOutbox};
 use super::sql::habits::Database;
 use super::sql::pool::Purpose;
-use super::sql::statement::Statement;
-use super::sql::step::StepError;
 use super::sql::{AttemptError, Dialect, SqlParticipant};
-use super::{
-    DeliveryCall, EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows,
-};
+use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
 
 type Store = super::sql::Store<Postgres>;
 type Pool = super::sql::Pool<Postgres>;
@@ -204,7 +197,6 @@ impl Dialect for Postgres {
     type Connector = PostgresConnector;
     type Names = Gids;
     type CancelKey = Canceller;
-    type StepStart = SessionSnapshot;
     type Slot = Slot;
 
     const DATABASE: Database = Database::Postgres;
@@ -340,31 +332,6 @@ impl Dialect for Postgres {
         decide::run(attempt, lease, row, is_sequential).await
     }
 
-    async fn has_committed(
-        store: &Store,
-        scope: &Scope,
-        id: &CoordinationId,
-    ) -> Result<bool, String> {
-        delivery::has_committed(store, scope, id).await
-    }
-
-    async fn deliver(
-        store: &Store,
-        scope: &Scope,
-        call: &DeliveryCall,
-        decision: Decision,
-    ) -> Acknowledgement {
-        let answer = delivery::deliver(store, scope, call, decision).await;
-        if !matches!(answer, Acknowledgement::Unknown { .. }) {
-            store.dialect.places.leave(&call.id, store.dialect.number);
-        }
-        answer
-    }
-
-    async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
-        delivery::list(lease, scope).await
-    }
-
     async fn forget(store: &Store, scope: &Scope, ids: &[CoordinationId]) -> Result<(), String> {
         forget::delete(store, scope, ids).await
     }
@@ -383,37 +350,5 @@ impl Dialect for Postgres {
 
     async fn last_row(store: &Store, text: &str) -> Result<Option<Vec<Option<String>>>, String> {
         decision_row::last_row(store, text).await
-    }
-
-    async fn begin_step(
-        step: &StepAttempt<'_>,
-        lease: &mut Lease,
-    ) -> Result<(BarrierState, SessionSnapshot), StepError> {
-        step::begin(step, lease).await
-    }
-
-    async fn execute_step(
-        step: &StepAttempt<'_>,
-        lease: &mut Lease,
-        statement: &Statement<'_>,
-    ) -> Result<(u64, Option<Vec<Value>>), StepError> {
-        step::execute(step, lease, statement).await
-    }
-
-    async fn commit_step(
-        step: &StepAttempt<'_>,
-        lease: &mut Lease,
-        before: &SessionSnapshot,
-        rows: &[String],
-    ) -> Result<(), StepError> {
-        step::commit(step, lease, before, rows).await
-    }
-
-    async fn roll_back(lease: &mut Lease) {
-        transaction::roll_back(lease).await;
-    }
-
-    async fn purge_steps(lease: &mut Lease) -> Result<(), String> {
-        step::purge(&lease.session().client).await.map_err(|error| describe(&error))
     }
 }

@@ -13,6 +13,7 @@ use crate::db::postgres::{confirm_visible_sql, describe};
 use crate::model::step::TransientCause;
 use crate::model::value::Value;
 use crate::participants::barrier::{self, BarrierState, StepAction};
+use crate::participants::sql::StepDialect;
 use crate::participants::sql::statement::{Statement, has_returning};
 use crate::participants::sql::step::{StepError, refused};
 
@@ -24,7 +25,7 @@ use super::prepared::FORGET_IDS;
 use super::returning::{self, ReadError};
 use super::statement::literal;
 use super::transaction::{SHOW, SessionSnapshot, is_lost, roll_back};
-use super::{Lease, StepAttempt};
+use super::{Lease, Postgres, StepAttempt};
 
 /// The table that holds the barrier rows.
 pub(super) const TABLE: &str = "unanimity_barrier";
@@ -55,43 +56,113 @@ pub(super) async fn purge(client: &Client) -> Result<(), Error> {
     client.batch_execute(&text).await
 }
 
-/// Begins the transaction, waits for any other step of this operation, and reads the barrier rows.
-pub(super) async fn begin(
-    step: &StepAttempt<'_>,
-    lease: &mut Lease,
-) -> Result<(BarrierState, SessionSnapshot), StepError> {
-    let session = lease.session();
-    let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
-    let text = format!(
-        "BEGIN;{forget};{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
-        session.timeouts(step.left),
-        literal(&lock_name(step)),
-        step.select_rows()
-    );
-    let answers = match session.client.simple_query(&text).await {
-        Ok(answers) => answers,
-        Err(error) if is_lost(&error) => {
-            return Err(StepError::Retry(barrier::away(describe_failure(step, &error))));
+impl StepDialect<Self> for Postgres {
+    type StepStart = SessionSnapshot;
+
+    /// Begins the transaction, waits for any other step of this operation, and reads the barrier rows.
+    async fn begin_step(
+        step: &StepAttempt<'_>,
+        lease: &mut Lease,
+    ) -> Result<(BarrierState, SessionSnapshot), StepError> {
+        let session = lease.session();
+        let forget = if session.forgets_ids(step.statements()) { FORGET_IDS } else { "" };
+        let text = format!(
+            "BEGIN;{forget};{};{SHOW};SELECT pg_advisory_xact_lock(hashtextextended({}, 0));{}",
+            session.timeouts(step.left),
+            literal(&lock_name(step)),
+            step.select_rows()
+        );
+        let answers = match session.client.simple_query(&text).await {
+            Ok(answers) => answers,
+            Err(error) if is_lost(&error) => {
+                return Err(StepError::Retry(barrier::away(describe_failure(step, &error))));
+            }
+            Err(error) => {
+                roll_back(lease).await;
+                return Err(classify(step, &error));
+            }
+        };
+        let before = SessionSnapshot::read(session, step.left, answers.iter());
+        let mut state = BarrierState::default();
+        for answer in answers {
+            // The other queries return rows with a single column.
+            if let SimpleQueryMessage::Row(row) = answer
+                && row.len() == 2
+            {
+                state.add_row(row.get(0).unwrap_or_default(), row.get(1));
+            }
         }
-        Err(error) => {
-            roll_back(lease).await;
-            return Err(classify(step, &error));
+        if matches!(state.action(step.call.work), StepAction::Answer(_)) {
+            confirm_rows(step, lease).await?;
         }
-    };
-    let before = SessionSnapshot::read(session, step.left, answers.iter());
-    let mut state = BarrierState::default();
-    for answer in answers {
-        // The other queries return rows with a single column.
-        if let SimpleQueryMessage::Row(row) = answer
-            && row.len() == 2
-        {
-            state.add_row(row.get(0).unwrap_or_default(), row.get(1));
+        Ok((state, before))
+    }
+
+    /// Executes the statement. Returns the number of affected rows, and the returned rows, if any.
+    async fn execute_step(
+        step: &StepAttempt<'_>,
+        lease: &mut Lease,
+        statement: &Statement<'_>,
+    ) -> Result<(u64, Option<Vec<Value>>), StepError> {
+        let (name, failed) = (step.name(), |error: Error| classify(step, &error));
+        let client = &lease.session().client;
+        let description = Description::fetch(client, statement.text).await.map_err(failed)?;
+        let (rows, mut declarations) =
+            (value_rows(statement, &description), Declarations::default());
+        let declared = declarations.describe(client, statement.text, &description, &rows).await;
+        let declared = declared.map_err(failed)?;
+        if leaves_type_queries(lease, &description) {
+            deallocate_type_queries(lease).await.map_err(failed)?;
+        }
+        // The parsed statement is dropped before the transaction ends, so using it is safe even behind
+        // a pooler.
+        let bound = Executions::bind(statement, &description, &declared, true)
+            .map_err(|reason| refused(format!("{name} {reason}")))?;
+        let client = &lease.session().client;
+        if bound.columns.is_empty() || bound.is_many() && !has_returning(statement.text) {
+            return Ok((bound.execute(client).await.map_err(failed)?, None));
+        }
+        match returning::query(client, &bound, barrier::RESULT_ROWS_MAX + 1).await {
+            Ok((_, rows)) if rows.len() > barrier::RESULT_ROWS_MAX => {
+                Err(refused(format!("{name} was rejected: {}", barrier::too_many_rows())))
+            }
+            Ok((touched, rows)) => Ok((touched, Some(rows))),
+            Err(ReadError::Failed(error)) => Err(failed(error)),
+            Err(ReadError::Unreadable(reason)) => {
+                Err(refused(format!("{name} was rejected: {reason}")))
+            }
         }
     }
-    if matches!(state.action(step.call.work), StepAction::Answer(_)) {
-        confirm_rows(step, lease).await?;
+
+    /// Writes the barrier rows and commits.
+    async fn commit_step(
+        step: &StepAttempt<'_>,
+        lease: &mut Lease,
+        before: &SessionSnapshot,
+        rows: &[String],
+    ) -> Result<(), StepError> {
+        let text = format!("{DURABLY};{};COMMIT", rows.join(";"));
+        let closed = before.close(&lease.session().client, step.statements(), &text).await;
+        let Err(error) = closed else {
+            lease.mark_clean();
+            return Ok(());
+        };
+        roll_back(lease).await;
+        // A cancellation or shutdown may have arrived just after the commit.
+        if is_lost(&error) || error.code() == Some(&SqlState::QUERY_CANCELED) {
+            let what = format!("the COMMIT was interrupted: {}", describe(&error));
+            return Err(StepError::Final(barrier::unknown(what)));
+        }
+        Err(classify(step, &error))
     }
-    Ok((state, before))
+
+    async fn roll_back(lease: &mut Lease) {
+        roll_back(lease).await;
+    }
+
+    async fn purge_steps(lease: &mut Lease) -> Result<(), String> {
+        purge(&lease.session().client).await.map_err(|error| describe(&error))
+    }
 }
 
 /// Waits until the barrier rows are durable, before a repeated step responds with their result.
@@ -104,63 +175,6 @@ async fn confirm_rows(step: &StepAttempt<'_>, lease: &mut Lease) -> Result<(), S
     roll_back(lease).await;
     let message = describe_failure(step, &error);
     Err(StepError::Final(barrier::unknown(message)))
-}
-
-/// Executes the statement. Returns the number of affected rows, and the returned rows, if any.
-pub(super) async fn execute(
-    step: &StepAttempt<'_>,
-    lease: &mut Lease,
-    statement: &Statement<'_>,
-) -> Result<(u64, Option<Vec<Value>>), StepError> {
-    let (name, failed) = (step.name(), |error: Error| classify(step, &error));
-    let client = &lease.session().client;
-    let description = Description::fetch(client, statement.text).await.map_err(failed)?;
-    let (rows, mut declarations) = (value_rows(statement, &description), Declarations::default());
-    let declared = declarations.describe(client, statement.text, &description, &rows).await;
-    let declared = declared.map_err(failed)?;
-    if leaves_type_queries(lease, &description) {
-        deallocate_type_queries(lease).await.map_err(failed)?;
-    }
-    // The parsed statement is dropped before the transaction ends, so using it is safe even behind
-    // a pooler.
-    let bound = Executions::bind(statement, &description, &declared, true)
-        .map_err(|reason| refused(format!("{name} {reason}")))?;
-    let client = &lease.session().client;
-    if bound.columns.is_empty() || bound.is_many() && !has_returning(statement.text) {
-        return Ok((bound.execute(client).await.map_err(failed)?, None));
-    }
-    match returning::query(client, &bound, barrier::RESULT_ROWS_MAX + 1).await {
-        Ok((_, rows)) if rows.len() > barrier::RESULT_ROWS_MAX => {
-            Err(refused(format!("{name} was rejected: {}", barrier::too_many_rows())))
-        }
-        Ok((touched, rows)) => Ok((touched, Some(rows))),
-        Err(ReadError::Failed(error)) => Err(failed(error)),
-        Err(ReadError::Unreadable(reason)) => {
-            Err(refused(format!("{name} was rejected: {reason}")))
-        }
-    }
-}
-
-/// Writes the barrier rows and commits.
-pub(super) async fn commit(
-    step: &StepAttempt<'_>,
-    lease: &mut Lease,
-    before: &SessionSnapshot,
-    rows: &[String],
-) -> Result<(), StepError> {
-    let text = format!("{DURABLY};{};COMMIT", rows.join(";"));
-    let closed = before.close(&lease.session().client, step.statements(), &text).await;
-    let Err(error) = closed else {
-        lease.mark_clean();
-        return Ok(());
-    };
-    roll_back(lease).await;
-    // A cancellation or shutdown may have arrived just after the commit.
-    if is_lost(&error) || error.code() == Some(&SqlState::QUERY_CANCELED) {
-        let what = format!("the COMMIT was interrupted: {}", describe(&error));
-        return Err(StepError::Final(barrier::unknown(what)));
-    }
-    Err(classify(step, &error))
 }
 
 /// Classifies a server error that occurred before anything was committed.

@@ -20,14 +20,14 @@ use super::step::{StepAttempt, StepError};
 use super::{Attempt, AttemptError, Lease, Scope, Store};
 
 /// An SQL dialect, together with the state that one store keeps for its server.
-pub(crate) trait Dialect: Sized + Send + Sync + 'static {
+pub(crate) trait Dialect:
+    DeliveryDialect<Self> + StepDialect<Self> + Sized + Send + Sync + 'static
+{
     type Connector: Connector;
     /// Generates the names of transactions on the server.
     type Names: Send + Sync + 'static;
     /// Identifies the connection whose statement should be cancelled.
     type CancelKey: Send + Sync;
-    /// The state that a step's transaction reads at the start and needs for its commit.
-    type StepStart: Send + Sync;
     /// One of the server's limited slots for prepared transactions.
     type Slot: Send;
 
@@ -162,27 +162,6 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
         is_sequential: bool,
     ) -> impl Future<Output = Result<(), AttemptError>> + Send;
 
-    /// Whether the marker shows that an id was committed.
-    fn has_committed(
-        store: &Store<Self>,
-        scope: &Scope<Self::Names>,
-        id: &CoordinationId,
-    ) -> impl Future<Output = Result<bool, String>> + Send;
-
-    /// Commits or aborts a prepared transaction.
-    fn deliver(
-        store: &Store<Self>,
-        scope: &Scope<Self::Names>,
-        call: &DeliveryCall,
-        decision: Decision,
-    ) -> impl Future<Output = Acknowledgement> + Send;
-
-    /// Lists the ids that are prepared under a scope.
-    fn list(
-        lease: &mut Lease<Self>,
-        scope: &Scope<Self::Names>,
-    ) -> impl Future<Output = Result<Vec<CoordinationId>, String>> + Send;
-
     /// Deletes markers together with their decision rows.
     fn forget(
         store: &Store<Self>,
@@ -206,33 +185,63 @@ pub(crate) trait Dialect: Sized + Send + Sync + 'static {
         store: &Store<Self>,
         text: &str,
     ) -> impl Future<Output = Result<Option<Vec<Option<String>>>, String>> + Send;
+}
+
+/// The part of the dialect `D` that finds and finishes prepared transactions.
+pub(crate) trait DeliveryDialect<D: Dialect> {
+    /// Whether the marker shows that an id was committed.
+    fn has_committed(
+        store: &Store<D>,
+        scope: &Scope<D::Names>,
+        id: &CoordinationId,
+    ) -> impl Future<Output = Result<bool, String>> + Send;
+
+    /// Commits or aborts a prepared transaction.
+    fn deliver(
+        store: &Store<D>,
+        scope: &Scope<D::Names>,
+        call: &DeliveryCall,
+        decision: Decision,
+    ) -> impl Future<Output = Acknowledgement> + Send;
+
+    /// Lists the ids that are prepared under a scope.
+    fn list(
+        lease: &mut Lease<D>,
+        scope: &Scope<D::Names>,
+    ) -> impl Future<Output = Result<Vec<CoordinationId>, String>> + Send;
+}
+
+/// The part of the dialect `D` that runs the transaction of a step.
+pub(crate) trait StepDialect<D: Dialect> {
+    /// The state that a step's transaction reads at the start and needs for its commit.
+    type StepStart: Send + Sync;
 
     /// Begins a step's transaction, and reads the operation's barrier rows. Rolls back on failure.
     fn begin_step(
-        step: &StepAttempt<'_, Self>,
-        lease: &mut Lease<Self>,
+        step: &StepAttempt<'_, D>,
+        lease: &mut Lease<D>,
     ) -> impl Future<Output = Result<(BarrierState, Self::StepStart), StepError>> + Send;
 
     /// Executes a step's statement. Returns the number of affected rows, and the returned rows, if
     /// any.
     fn execute_step(
-        step: &StepAttempt<'_, Self>,
-        lease: &mut Lease<Self>,
+        step: &StepAttempt<'_, D>,
+        lease: &mut Lease<D>,
         statement: &Statement<'_>,
     ) -> impl Future<Output = Result<(u64, Option<Vec<Value>>), StepError>> + Send;
 
     /// Runs the statements that write the operation's barrier rows, and commits. Rolls back on
     /// failure.
     fn commit_step(
-        step: &StepAttempt<'_, Self>,
-        lease: &mut Lease<Self>,
+        step: &StepAttempt<'_, D>,
+        lease: &mut Lease<D>,
         start: &Self::StepStart,
         rows: &[String],
     ) -> impl Future<Output = Result<(), StepError>> + Send;
 
     /// Rolls back, and marks the lease clean if no transaction remains open on its connection.
-    fn roll_back(lease: &mut Lease<Self>) -> impl Future<Output = ()> + Send;
+    fn roll_back(lease: &mut Lease<D>) -> impl Future<Output = ()> + Send;
 
     /// Deletes a batch of expired barrier rows.
-    fn purge_steps(lease: &mut Lease<Self>) -> impl Future<Output = Result<(), String>> + Send;
+    fn purge_steps(lease: &mut Lease<D>) -> impl Future<Output = Result<(), String>> + Send;
 }

@@ -45,7 +45,7 @@ use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
 
 pub(super) use self::attempt::{Attempt, AttemptError};
-pub(super) use self::dialect::Dialect;
+pub(super) use self::dialect::{DeliveryDialect, Dialect, StepDialect};
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
 use self::pool::{Connector, Purpose};
