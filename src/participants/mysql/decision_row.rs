@@ -5,7 +5,6 @@
 use mysql_async::Conn;
 
 use crate::model::ids::CoordinationId;
-use crate::participants::EndedCoordination;
 use crate::participants::last_resource::ABORTS_KEPT;
 
 use super::text::{self, Failure, column, describe, literal};
@@ -46,27 +45,18 @@ pub(super) async fn last_row(
     Ok(Some((0..row.len()).map(|index| column(row, index)).collect()))
 }
 
-/// Returns an SQL fragment that deletes the COMMIT rows of these ids.
-pub(super) fn forget(scope: &Scope, ids: &[CoordinationId]) -> String {
+/// Returns SQL that deletes the rows of these ids. `condition` is empty, or starts with AND.
+pub(super) fn delete<'i>(
+    scope: &Scope,
+    ids: impl Iterator<Item = &'i CoordinationId>,
+    condition: &str,
+) -> String {
     let cluster = literal(scope.cluster.as_str());
-    let each = ids.iter().map(|id| {
+    let each = ids.map(|id| {
+        let id = literal(id.as_str());
         format!(
             "DELETE FROM unanimity_decisions WHERE cluster_id = {cluster} \
-             AND coordination_id = {} AND decision = 'COMMIT';",
-            literal(id.as_str())
-        )
-    });
-    each.collect()
-}
-
-/// Returns SQL that deletes all rows of finished coordinations.
-pub(super) fn clear(scope: &Scope, ended: &[EndedCoordination]) -> String {
-    let cluster = literal(scope.cluster.as_str());
-    let each = ended.iter().map(|one| {
-        let id = literal(one.id.as_str());
-        format!(
-            "DELETE FROM unanimity_decisions WHERE cluster_id = {cluster} \
-             AND coordination_id = {id};"
+             AND coordination_id = {id} {condition};"
         )
     });
     each.collect()

@@ -153,9 +153,7 @@ async fn stored_id(
     key: &str,
 ) -> Result<Option<CoordinationId>, String> {
     let text = format!("SELECT coordination_id FROM unanimity_xids WHERE xid = {}", literal(key));
-    let answers = text::run(conn, &text).await.map_err(|failure| describe(&failure.error))?;
-    let row = answers.iter().flat_map(|answer| &answer.rows).next();
-    let id = row.and_then(|row| column(row, 0)).and_then(|id| CoordinationId::new(&id).ok());
+    let id = text::value(conn, &text).await?.and_then(|id| CoordinationId::new(&id).ok());
     if id.is_none() {
         tracing::warn!(
             key,

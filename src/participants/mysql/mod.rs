@@ -163,8 +163,7 @@ pub(super) struct MySql {
 async fn writer(pool: &Arc<Pool>) -> Result<Lease, String> {
     let mut lease = pool.lease(Purpose::Delivery).await?;
     // The connection may still be read-only from its last use.
-    let set = lease.session().set(LOCK_WAIT, false).await;
-    set.map_err(|failure| text::describe(&failure.error))?;
+    lease.session().set(LOCK_WAIT, false).await?;
     Ok(lease)
 }
 
@@ -204,17 +203,21 @@ async fn read_rows(
     Ok(executed?.rows.unwrap_or_default())
 }
 
-/// Deletes the markers of these coordinations, and runs the SQL in `rows` in the same transaction.
+/// Deletes the markers of these coordinations and their decision rows that meet `condition`, and
+/// runs the SQL in `rows` in the same transaction.
 async fn delete<'i>(
     store: &Store,
     scope: &Scope,
-    ids: impl Iterator<Item = &'i CoordinationId>,
-    rows: &str,
+    ids: impl Iterator<Item = &'i CoordinationId> + Clone,
+    condition: &str,
+    mut rows: String,
 ) -> Result<(), String> {
+    if store.dialect.usage != LastResourceUse::Never {
+        rows.push_str(&decision_row::delete(scope, ids.clone(), condition));
+    }
     let xids: Vec<_> = ids.map(|id| scope.names.xid(id)).collect();
     let mut lease = writer(&store.pool).await?;
-    let deleted = marker::delete(&mut lease.session().conn, &xids, rows).await;
-    deleted.map_err(|failure| text::describe(&failure.error))?;
+    marker::delete(&mut lease.session().conn, &xids, &rows).await?;
     lease.mark_clean();
     Ok(())
 }
@@ -291,8 +294,7 @@ impl Dialect for MySql {
     async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {
         let session = lease.session();
         let text = format!("ROLLBACK;{}{BEGIN_SNAPSHOT}", session.settings(FETCH_LOCK_WAIT, true));
-        let begun = text::run(&mut session.conn, &text).await;
-        begun.map(drop).map_err(|failure| text::describe(&failure.error))
+        text::run(&mut session.conn, &text).await.map(drop).map_err(String::from)
     }
 
     async fn fetch_in(
@@ -348,9 +350,7 @@ impl Dialect for MySql {
 
     async fn forget(store: &Store, scope: &Scope, ids: &[CoordinationId]) -> Result<(), String> {
         failpoint::hit("store_forget", scope.store.as_str());
-        let has_rows = store.dialect.usage != LastResourceUse::Never;
-        let rows = if has_rows { decision_row::forget(scope, ids) } else { String::new() };
-        delete(store, scope, ids.iter(), &rows).await?;
+        delete(store, scope, ids.iter(), "AND decision = 'COMMIT'", String::new()).await?;
         failpoint::hit("store_forgotten", scope.store.as_str());
         Ok(())
     }
@@ -360,11 +360,7 @@ impl Dialect for MySql {
         scope: &Scope,
         ended: &[EndedCoordination],
     ) -> Result<(), String> {
-        let mut rows = step::clear(scope, ended);
-        if store.dialect.usage != LastResourceUse::Never {
-            rows.push_str(&decision_row::clear(scope, ended));
-        }
-        delete(store, scope, ended.iter().map(|one| &one.id), &rows).await
+        delete(store, scope, ended.iter().map(|one| &one.id), "", step::clear(scope, ended)).await
     }
 
     fn insert_once(insert: &str, select: &str) -> String {

@@ -21,7 +21,7 @@ use crate::participants::outbox::{Outbox, OutboxSink};
 use crate::participants::sql::hash;
 use crate::participants::sql::pool::Connector as _;
 
-use super::text::{self, QueryResult, column, describe};
+use super::text::{self, QueryResult, column};
 use super::{LOCK_WAIT, MySqlStore, Pool, Session};
 
 /// The polling interval, which bounds how long a commit goes unnoticed.
@@ -79,9 +79,7 @@ impl MySqlStore {
 /// Creates the table if it is missing. Checks first, because CREATE needs privileges that the user
 /// may no longer have on a later startup.
 pub(super) async fn set_up(session: &mut Session) -> Result<(), String> {
-    let answers = run(session, TABLE_EXISTS).await?;
-    let count = answers.first().and_then(|answer| column(answer.rows.first()?, 0));
-    if count.as_deref() == Some("1") {
+    if text::value(&mut session.conn, TABLE_EXISTS).await?.as_deref() == Some("1") {
         return Ok(());
     }
     run(session, CREATE).await.map(drop).map_err(|reason| {
@@ -93,7 +91,7 @@ pub(super) async fn set_up(session: &mut Session) -> Result<(), String> {
 }
 
 async fn run(session: &mut Session, text: &str) -> Result<Vec<QueryResult>, String> {
-    text::run(&mut session.conn, text).await.map_err(|failure| describe(&failure.error))
+    Ok(text::run(&mut session.conn, text).await?)
 }
 
 /// The database that holds an outbox.
@@ -114,14 +112,12 @@ impl OutboxDatabase for MySqlOutbox {
 
     async fn open(&self, _: &Arc<Notify>) -> Result<MySqlSession, String> {
         let mut session = self.pool.connector.open().await?;
-        let set = session.set(LOCK_WAIT, false).await;
-        set.map_err(|failure| describe(&failure.error))?;
+        session.set(LOCK_WAIT, false).await?;
         set_up(&mut session).await?;
         // The catalog's spelling of the name does not depend on how the dsn spells it.
         let text = "SELECT SCHEMA_NAME FROM information_schema.SCHEMATA \
                     WHERE SCHEMA_NAME = DATABASE()";
-        let answers = run(&mut session, text).await?;
-        let database = answers.first().and_then(|answer| column(answer.rows.first()?, 0));
+        let database = text::value(&mut session.conn, text).await?;
         let database = database.ok_or("the server did not report the name of the database")?;
         // Lock names are limited to 64 characters, and are global to the server.
         let lock_name = format!("unanimity_outbox {} ", hash(&database, 8));

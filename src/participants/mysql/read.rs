@@ -19,12 +19,10 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<bool
         let issued = fencing::issue_tickets(&mut session.conn, &settings, fences, &holder).await;
         issued.map_err(AttemptError::reason)?;
     }
-    let set = session.set(left, true).await;
-    set.map_err(|failure| text::describe(&failure.error))?;
+    session.set(left, true).await?;
     let answer = read_each(attempt, session).await;
     if !fences.is_empty() {
-        let set = session.set(left, false).await;
-        set.map_err(|failure| text::describe(&failure.error))?;
+        session.set(left, false).await?;
         let redeemed = fencing::redeem_tickets(&mut session.conn, fences, &holder).await;
         if matches!(answer, Ok(true)) {
             redeemed?;

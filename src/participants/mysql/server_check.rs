@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use super::Session;
-use super::text::{self, column, describe};
+use super::text::{self, column};
 
 const SETTINGS: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'read_only', \
      'wsrep_on', 'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'binlog_format', \
@@ -23,8 +23,7 @@ pub(super) async fn check(session: &mut Session, label: &str) -> Result<String, 
         "{SETTINGS};SELECT SCHEMA_NAME FROM information_schema.SCHEMATA \
          WHERE SCHEMA_NAME = DATABASE()"
     );
-    let answers = text::run(&mut session.conn, &text).await;
-    let answers = answers.map_err(|failure| describe(&failure.error))?;
+    let answers = text::run(&mut session.conn, &text).await?;
     let [settings, database] = &answers[..] else {
         return Err("the server did not report its settings".to_owned());
     };

@@ -175,8 +175,7 @@ impl MySqlConnector {
             "SET autocommit = 1;SELECT GET_LOCK('{name}', 0), @@time_zone, @@system_time_zone, \
              @@version"
         );
-        let answers = text::run(&mut conn, &greeting).await;
-        let answers = answers.map_err(|failure| text::describe(&failure.error))?;
+        let answers = text::run(&mut conn, &greeting).await?;
         let row = answers.last().and_then(|answer| answer.rows.first());
         let value = |index| row.and_then(|row| text::column(row, index)).unwrap_or_default();
         let zone = Zone::read(&value(1), &value(2));

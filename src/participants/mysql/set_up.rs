@@ -1,6 +1,6 @@
 //! Creates missing tables and deletes old rows when the store is attached.
 
-use super::text::{self, column, describe};
+use super::text::{self, describe};
 use super::{Session, decision_row, fencing, marker, step};
 use crate::model::time::Timestamp;
 use crate::participants::sql::{created_at, creation_note};
@@ -23,8 +23,7 @@ pub(super) async fn set_up(session: &mut Session) -> Result<Option<Timestamp>, S
         "SELECT COUNT(*) FROM information_schema.TABLES \
          WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME IN ({names})"
     );
-    let answers = text::run(conn, &there).await.map_err(|failure| describe(&failure.error))?;
-    let count = answers.first().and_then(|answer| column(answer.rows.first()?, 0));
+    let count = text::value(conn, &there).await?;
     if count != Some(TABLES.len().to_string()) {
         let mut create =
             [marker::CREATE, fencing::CREATE, step::CREATE, decision_row::CREATE].concat();
@@ -44,15 +43,10 @@ pub(super) async fn set_up(session: &mut Session) -> Result<Option<Timestamp>, S
             )
         })?;
     }
-    let old = async {
-        marker::purge(conn).await?;
-        step::purge(conn).await?;
-        decision_row::purge(conn).await
-    };
-    old.await.map_err(|failure| describe(&failure.error))?;
+    marker::purge(conn).await?;
+    step::purge(conn).await?;
+    decision_row::purge(conn).await?;
     let note = "SELECT TABLE_COMMENT FROM information_schema.TABLES \
                 WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'unanimity_prepared'";
-    let answers = text::run(conn, note).await.map_err(|failure| describe(&failure.error))?;
-    let note = answers.first().and_then(|answer| column(answer.rows.first()?, 0));
-    Ok(note.and_then(|note| created_at(&note)))
+    Ok(text::value(conn, note).await?.and_then(|note| created_at(&note)))
 }

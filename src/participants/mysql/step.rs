@@ -152,11 +152,8 @@ impl StepDialect<Self> for MySql {
 
     async fn purge_steps(lease: &mut Lease) -> Result<(), String> {
         let session = lease.session();
-        let purged = async {
-            session.set(FETCH_LOCK_WAIT, false).await?;
-            purge(&mut session.conn).await
-        };
-        purged.await.map_err(|failure| describe(&failure.error))
+        session.set(FETCH_LOCK_WAIT, false).await?;
+        Ok(purge(&mut session.conn).await?)
     }
 }
 

@@ -135,6 +135,5 @@ async fn make_xid_known(pool: &Arc<Pool>, xid: &Xid) -> Result<(), String> {
          VALUES ('found again:{own}', {NO_SESSION}, TRUE);XA END {xid};XA PREPARE {xid}"
     );
     // The lease is not marked clean, so dropping it closes the connection.
-    let found = text::run(&mut lease.session().conn, &text).await;
-    found.map(drop).map_err(|failure| describe(&failure.error))
+    text::run(&mut lease.session().conn, &text).await.map(drop).map_err(String::from)
 }

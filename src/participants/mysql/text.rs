@@ -38,6 +38,12 @@ pub(super) struct Failure {
     pub(super) error: Error,
 }
 
+impl From<Failure> for String {
+    fn from(failure: Failure) -> Self {
+        describe(&failure.error)
+    }
+}
+
 /// Runs a batch, and returns one result per statement.
 pub(super) async fn run(conn: &mut Conn, text: &str) -> Result<Vec<QueryResult>, Failure> {
     let mut answers = Vec::new();
@@ -56,6 +62,12 @@ pub(super) async fn run(conn: &mut Conn, text: &str) -> Result<Vec<QueryResult>,
             };
         }
     }
+}
+
+/// Runs a query, and returns the first column of its first row.
+pub(super) async fn value(conn: &mut Conn, query: &str) -> Result<Option<String>, Failure> {
+    let answers = run(conn, query).await?;
+    Ok(answers.first().and_then(|answer| column(answer.rows.first()?, 0)))
 }
 
 /// Rolls back an unprepared XA transaction on this connection. After an error, the transaction may
