@@ -82,7 +82,16 @@ impl OnDemandEventBus {
         Self::new(open, runtime)
     }
 
-    fn with(&self, work: impl FnOnce(Opened) + Send + 'static) {
+    /// Makes a call once the bus is open, or replies with the reason why it cannot be opened.
+    fn with<T: 'static>(
+        &self,
+        reply: BusReply<T>,
+        call: impl FnOnce(&dyn EventBus, BusReply<T>) + Send + 'static,
+    ) {
+        let work = move |bus: Opened| match bus {
+            Ok(bus) => call(&*bus, reply),
+            Err(error) => reply.send(Err(error)),
+        };
         if let Some(state_now) = self.inner.state_now() {
             return work(state_now);
         }
@@ -101,38 +110,23 @@ impl EventBus for OnDemandEventBus {
     }
 
     fn publish(&self, event: super::BusEvent, reply: BusReply<()>) {
-        self.with(move |bus| match bus {
-            Ok(bus) => bus.publish(event, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        self.with(reply, move |bus, reply| bus.publish(event, reply));
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        self.with(move |bus| match bus {
-            Ok(bus) => bus.subscribe(request, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        self.with(reply, move |bus, reply| bus.subscribe(request, reply));
     }
 
     fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
-        self.with(move |bus| match bus {
-            Ok(bus) => bus.unsubscribe(id, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        self.with(reply, move |bus, reply| bus.unsubscribe(id, reply));
     }
 
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
-        self.with(move |bus| match bus {
-            Ok(bus) => bus.parked(limit, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        self.with(reply, move |bus, reply| bus.parked(limit, reply));
     }
 
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
-        self.with(move |bus| match bus {
-            Ok(bus) => bus.redrive(event_id, group, reply),
-            Err(error) => reply.send(Err(error)),
-        });
+        self.with(reply, move |bus, reply| bus.redrive(event_id, group, reply));
     }
 
     fn close(&self) {

@@ -129,12 +129,6 @@ impl JournalEventBus {
         }
     }
 
-    fn request(&self, request: Request) {
-        if let Some(request) = self.queue.request(request) {
-            request.fail(EventBusError::Closed);
-        }
-    }
-
     fn take_writer(&self) -> Option<JoinHandle<()>> {
         lock(&self.writer).take()
     }
@@ -161,11 +155,7 @@ impl JournalEventBus {
 
     fn leave(queue: &Arc<Queue>, member: &Arc<Member>, reply: BusReply<bool>) {
         let (queue, leaving) = (queue.clone(), member.clone());
-        member.end(move || {
-            if let Some(request) = queue.request(Request::Leave(leaving, reply)) {
-                request.fail(EventBusError::Closed);
-            }
-        });
+        member.end(move || queue.request(Request::Leave(leaving, reply)));
     }
 }
 
@@ -183,7 +173,7 @@ impl EventBus for JournalEventBus {
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
         match check_subscription(&self.label, &request) {
-            Ok(()) => self.request(Request::Subscribe(request, reply)),
+            Ok(()) => self.queue.request(Request::Subscribe(request, reply)),
             Err(refusal) => reply.send(Err(refusal)),
         }
     }
@@ -196,11 +186,11 @@ impl EventBus for JournalEventBus {
     }
 
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {
-        self.request(Request::Parked(limit, reply));
+        self.queue.request(Request::Parked(limit, reply));
     }
 
     fn redrive(&self, event_id: String, group: String, reply: BusReply<bool>) {
-        self.request(Request::Redrive { event_id, group, reply });
+        self.queue.request(Request::Redrive { event_id, group, reply });
     }
 
     fn close(&self) {

@@ -80,16 +80,16 @@ impl Queue {
         reply.send(Err(refusal));
     }
 
-    /// Queues a request, or returns it if the queue is closed.
-    pub(super) fn request(&self, request: Request) -> Option<Request> {
+    /// Queues a request, or fails it if the queue is closed.
+    pub(super) fn request(&self, request: Request) {
         let mut state = self.lock();
         if state.is_finished || state.is_closed && !matches!(request, Request::Leave(..)) {
-            return Some(request);
+            drop(state);
+            return request.fail(EventBusError::Closed);
         }
         state.requests.push_back(request);
         drop(state);
         self.changed.notify_one();
-        None
     }
 
     /// Called when a member has results to report, or capacity for more events.

@@ -48,18 +48,19 @@ pub(super) async fn answer(
     inner: &Arc<SharedBus>,
     connection: &Connection,
     session: i64,
-    pending: PendingRequest,
+    mut pending: PendingRequest,
 ) -> Result<(), QueryError> {
-    let answer = match Operation::of(&pending.request) {
-        Operation::Subscribe(request) => {
-            subscribe(inner, connection, session, &request).await.map(RequestResult::Joined)
+    // A shared reference could not be held across an await, because the reply is not `Sync`.
+    let answer = match &mut pending.request {
+        Request::Subscribe(request, _) => {
+            subscribe(inner, connection, session, request).await.map(RequestResult::Joined)
         }
-        Operation::Leave(member) => {
-            leave(connection, session, &member).await.map(|()| RequestResult::Left)
+        Request::Leave(member, _) => {
+            leave(connection, session, member).await.map(|()| RequestResult::Left)
         }
-        Operation::Parked(limit) => parked(connection, limit).await.map(RequestResult::Parked),
-        Operation::Redrive(id, group) => {
-            redrive(connection, &id, &group).await.map(RequestResult::Redriven)
+        Request::Parked(limit, _) => parked(connection, *limit).await.map(RequestResult::Parked),
+        Request::Redrive { event_id, group, .. } => {
+            redrive(connection, event_id, group).await.map(RequestResult::Redriven)
         }
     };
     match answer {
@@ -74,27 +75,6 @@ pub(super) async fn answer(
         Err(error) => {
             inner.put_back_request(pending);
             Err(error)
-        }
-    }
-}
-
-/// A request without its reply, which is not `Sync`.
-enum Operation {
-    Subscribe(SubscribeRequest),
-    Leave(Arc<Member>),
-    Parked(usize),
-    Redrive(String, String),
-}
-
-impl Operation {
-    fn of(request: &Request) -> Self {
-        match request {
-            Request::Subscribe(request, _) => Self::Subscribe(request.clone()),
-            Request::Leave(member, _) => Self::Leave(member.clone()),
-            Request::Parked(limit, _) => Self::Parked(*limit),
-            Request::Redrive { event_id, group, .. } => {
-                Self::Redrive(event_id.clone(), group.clone())
-            }
         }
     }
 }

@@ -29,8 +29,8 @@ use crate::base::tasks::spawn_boxed;
 use crate::db::lock_file::{self, LockFile};
 use crate::locks::local::LocalLockManager;
 use crate::locks::{
-    Deadlock, Grant, LockError, LockId, LockInfo, LockListener, LockManager, LockRequest, OpenLock,
-    WaitId,
+    Deadlock, Grant, LockError, LockId, LockListener, LockManager, LockReply, LockRequest,
+    OpenLock, WaitId,
 };
 use crate::model::lock::RequesterId;
 
@@ -43,6 +43,11 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) type Responder = Box<dyn FnOnce(Answer) + Send>;
+
+/// Returns a reply that passes the table's result to a responder.
+fn reply_as<T: 'static>(output: fn(T) -> Output, answer: Responder) -> LockReply<T> {
+    Reply::new(move |result: Result<T, LockError>| answer(result.map(output)))
+}
 
 /// The state of a cancellable request.
 enum Stage {
@@ -213,33 +218,22 @@ impl LockServer {
         match operation {
             Operation::Acquire(requests) => self.acquire(pending, number, requests, answer),
             Operation::Release { lock_id, requester } => {
-                let reply =
-                    Reply::new(|result: Result<bool, _>| answer(result.map(Output::Boolean)));
-                local.release(&lock_id, &requester, reply);
+                local.release(&lock_id, &requester, reply_as(Output::Boolean, answer));
             }
             Operation::ReleaseAll { requester } => {
                 self.release_orphaned(&requester);
-                let reply =
-                    Reply::new(|result: Result<usize, _>| answer(result.map(Output::Count)));
-                local.release_all(&requester, reply);
+                local.release_all(&requester, reply_as(Output::Count, answer));
             }
             Operation::Renew { lock_id, lease } => {
-                let reply =
-                    Reply::new(|result: Result<bool, _>| answer(result.map(Output::Boolean)));
-                local.renew(&lock_id, lease, reply);
+                local.renew(&lock_id, lease, reply_as(Output::Boolean, answer));
             }
             Operation::Downgrade { lock_id, requester, mode } => {
-                let reply = Reply::new(|result: Result<_, _>| answer(result.map(Output::Changed)));
-                local.downgrade(&lock_id, &requester, mode, reply);
+                local.downgrade(&lock_id, &requester, mode, reply_as(Output::Changed, answer));
             }
             Operation::Status { resource } => {
-                let reply = Reply::new(|result: Result<_, _>| answer(result.map(Output::Infos)));
-                local.status(resource, reply);
+                local.status(resource, reply_as(Output::Infos, answer));
             }
-            Operation::Waits => {
-                let reply = Reply::new(|result: Result<_, _>| answer(result.map(Output::Waits)));
-                local.wait_for_graph(reply);
-            }
+            Operation::Waits => local.wait_for_graph(reply_as(Output::Waits, answer)),
         }
     }
 
@@ -373,14 +367,7 @@ impl LockServer {
     }
 
     fn has_no_own_locks(&self) -> bool {
-        let (sender, result) = std::sync::mpsc::channel();
-        self.local.status(
-            None,
-            Reply::new(move |infos: Result<Vec<LockInfo>, _>| {
-                let _ = sender.send(infos.unwrap_or_default());
-            }),
-        );
-        let held = result.recv().unwrap_or_default().into_iter().filter_map(|info| info.lock_id);
+        let held = self.local.status_now(None).into_iter().filter_map(|info| info.lock_id);
         let clients: Vec<_> = lock(&self.clients).values().cloned().collect();
         let is_of_client =
             |id: &LockId| clients.iter().any(|client| lock(&client.locks).holders.contains_key(id));
