@@ -17,7 +17,7 @@ use crate::errors;
 /// Reads a file. Returns its tree, whose nodes are built with `make(value, line, text)`, and any
 /// problems found.
 #[pyfunction]
-fn read_yaml<'py>(
+pub(crate) fn read_yaml<'py>(
     path: PathBuf,
     environment: BTreeMap<String, String>,
     make: &Bound<'py, PyAny>,
@@ -50,51 +50,54 @@ fn tree<'py>(node: &Node, make: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny
 
 /// Resolves an unquoted YAML scalar to its value.
 #[pyfunction]
-fn yaml_scalar(py: Python<'_>, text: &str) -> PyResult<Py<PyAny>> {
+pub(crate) fn yaml_scalar(py: Python<'_>, text: &str) -> PyResult<Py<PyAny>> {
     from_value(py, &config::resolve(text))
 }
 
 /// Substitutes environment variables. Raises a `ValueError` that describes the problem and how to
 /// fix it.
 #[pyfunction]
-fn substitute(text: &str, environment: BTreeMap<String, String>) -> PyResult<Option<String>> {
+pub(crate) fn substitute(
+    text: &str,
+    environment: BTreeMap<String, String>,
+) -> PyResult<Option<String>> {
     config::substitute(text, &environment).map_err(PyValueError::new_err)
 }
 
 /// Returns a copy that uses only the types that a file can contain. `what` names the value in
 /// errors.
 #[pyfunction]
-fn plain_value(given: &Bound<'_, PyAny>, what: &str) -> PyResult<Py<PyAny>> {
+pub(crate) fn plain_value(given: &Bound<'_, PyAny>, what: &str) -> PyResult<Py<PyAny>> {
     from_value(given.py(), &value(given, what)?)
 }
 
 /// Formats a string, number or boolean for an error message.
 #[pyfunction]
-fn quoted(given: &Bound<'_, PyAny>) -> PyResult<String> {
+pub(crate) fn quoted(given: &Bound<'_, PyAny>) -> PyResult<String> {
     Ok(config::quoted(&value(given, "the value")?))
 }
 
 /// Reads a secret from its file. Raises a `ValueError` that describes the problem.
 #[pyfunction]
-fn read_secret(py: Python<'_>, name: &str) -> PyResult<String> {
+pub(crate) fn read_secret(py: Python<'_>, name: &str) -> PyResult<String> {
     py.detach(|| config::read_secret(name)).map_err(PyValueError::new_err)
 }
 
 /// Redacts the passwords in any addresses in a string.
 #[pyfunction]
-fn without_secrets(text: OsString) -> String {
+pub(crate) fn without_secrets(text: OsString) -> String {
     config::without_secrets(&text.to_string_lossy())
 }
 
 /// Whether a string is a PostgreSQL address rather than a path.
 #[pyfunction]
-fn is_postgres_address(text: OsString) -> bool {
+pub(crate) fn is_postgres_address(text: OsString) -> bool {
     text.to_str().is_some_and(postgres::is_address)
 }
 
 /// Converts a PostgreSQL address to libpq's format. `what` names it in errors.
 #[pyfunction]
-fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<String> {
+pub(crate) fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<String> {
     let refused = |reason| {
         let message = format!("the address of {what} {reason}");
         errors::exception(py, "ConfigError", &message, &[])
@@ -104,7 +107,7 @@ fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<String> {
 
 /// Splits a string into secrets. There are several during a rotation.
 #[pyfunction]
-fn secrets_in<'py>(py: Python<'py>, text: &[u8]) -> PyResult<Bound<'py, PyList>> {
+pub(crate) fn secrets_in<'py>(py: Python<'py>, text: &[u8]) -> PyResult<Bound<'py, PyList>> {
     let secrets = config::secrets_in(text).into_iter().map(|secret| PyBytes::new(py, secret));
     PyList::new(py, secrets.collect::<Vec<_>>())
 }
@@ -114,17 +117,4 @@ fn value(given: &Bound<'_, PyAny>, what: &str) -> PyResult<Value> {
         Some(raised) => raised,
         None => errors::exception(given.py(), "ConfigError", &bad.describe(what), &[]),
     })
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(without_secrets, module)?)?;
-    module.add_function(wrap_pyfunction!(secrets_in, module)?)?;
-    module.add_function(wrap_pyfunction!(is_postgres_address, module)?)?;
-    module.add_function(wrap_pyfunction!(libpq_address, module)?)?;
-    module.add_function(wrap_pyfunction!(read_yaml, module)?)?;
-    module.add_function(wrap_pyfunction!(yaml_scalar, module)?)?;
-    module.add_function(wrap_pyfunction!(substitute, module)?)?;
-    module.add_function(wrap_pyfunction!(plain_value, module)?)?;
-    module.add_function(wrap_pyfunction!(quoted, module)?)?;
-    module.add_function(wrap_pyfunction!(read_secret, module)?)
 }

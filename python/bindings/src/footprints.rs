@@ -7,7 +7,6 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use unanimity::journal::search::{self, StreamPart, Traced, TracedEvent};
 use unanimity::model::ids::StreamId;
-use unanimity::model::notes::ERASURE_NOTE_KEY;
 use unanimity::model::sql::Syntax;
 use unanimity::model::value::Value;
 use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
@@ -20,7 +19,7 @@ use crate::rows::Rows;
 /// The footprint of one operation. See `footprint::Change`.
 #[pyclass(frozen, get_all)]
 #[expect(clippy::struct_excessive_bools, reason = "the attributes of a Python object")]
-struct Change {
+pub(crate) struct Change {
     store: String,
     kind: String,
     operation_id: String,
@@ -82,7 +81,7 @@ impl Change {
 /// A coordination, a queue or a schedule. See `search::Traced`.
 #[pyclass(frozen, get_all)]
 #[expect(clippy::struct_excessive_bools, reason = "the attributes of a Python object")]
-struct Trace {
+pub(crate) struct Trace {
     id: String,
     kind: &'static str,
     whole: Option<String>,
@@ -137,7 +136,7 @@ fn event(py: Python<'_>, traced: &TracedEvent) -> PyResult<Py<PyAny>> {
 
 /// A search for one person. See `search::Search`.
 #[pyclass(frozen)]
-struct Search(Arc<search::Search>);
+pub(crate) struct Search(Arc<search::Search>);
 
 #[pymethods]
 impl Search {
@@ -218,7 +217,7 @@ impl Search {
 
 /// Overwrites the snapshots of streams. Completes the future with the number that changed first.
 #[pyfunction]
-fn erase_snapshots(
+pub(crate) fn erase_snapshots(
     streams: Vec<String>,
     service: &Bound<'_, Coordinator>,
     future: Py<PyAny>,
@@ -235,19 +234,19 @@ fn erase_snapshots(
 
 /// Whether an id is a number that may as well be a quantity, or the id of something else.
 #[pyfunction]
-fn is_short_number(id: &str) -> bool {
+pub(crate) fn is_short_number(id: &str) -> bool {
     footprint::is_short_number(id)
 }
 
 /// The strings and keys in a value that are short enough to be ids.
 #[pyfunction]
-fn texts_in(value: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+pub(crate) fn texts_in(value: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
     Ok(footprint::texts_in(&value_of(value)?))
 }
 
 /// The footprints of a list of operations in the journal's JSON format.
 #[pyfunction]
-fn changes_in(json: &str, syntaxes: BTreeMap<String, String>) -> PyResult<Vec<Change>> {
+pub(crate) fn changes_in(json: &str, syntaxes: BTreeMap<String, String>) -> PyResult<Vec<Change>> {
     let syntaxes = syntaxes_of(syntaxes)?;
     let operations = Value::from_json(json).map_err(|it| PyValueError::new_err(it.to_string()))?;
     let operations = operations.as_list().unwrap_or_default().iter();
@@ -273,15 +272,4 @@ fn syntaxes_of(names: BTreeMap<String, String>) -> PyResult<Syntaxes> {
         Ok((store, syntax))
     };
     names.into_iter().map(parse).collect()
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add("ERASURE_NOTE_KEY", ERASURE_NOTE_KEY)?;
-    module.add_function(wrap_pyfunction!(erase_snapshots, module)?)?;
-    module.add_function(wrap_pyfunction!(is_short_number, module)?)?;
-    module.add_class::<Change>()?;
-    module.add_class::<Search>()?;
-    module.add_class::<Trace>()?;
-    module.add_function(wrap_pyfunction!(changes_in, module)?)?;
-    module.add_function(wrap_pyfunction!(texts_in, module)?)
 }

@@ -53,7 +53,6 @@ mod whole_reads;
 mod workflows;
 
 use pyo3::prelude::*;
-use unanimity::model::notes;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
@@ -66,48 +65,76 @@ fn version() -> String {
 
 // Parts of the package rely on the GIL, so a free-threaded interpreter must enable it.
 #[pymodule(gil_used = true)]
-fn _engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    #[cfg(unix)]
-    allocator::protect_from_forks();
-    logging::start();
-    // No other thread can fork during this call, because this one holds the GIL.
-    unanimity::db::sqlite::initialize();
-    once::fill_cells_of_pyo3(module.py())?;
-    module.add_function(wrap_pyfunction!(version, module)?)?;
-    module.add_function(wrap_pyfunction!(explain::check_request, module)?)?;
-    module.add_function(wrap_pyfunction!(sagas::check_saga_order, module)?)?;
-    module.add_function(wrap_pyfunction!(value_copy::copy_value, module)?)?;
-    module.add("WORKFLOW_KEY", notes::WORKFLOW_KEY)?;
-    module.add("RUN_KEY", notes::RUN_KEY)?;
-    module.add("LABELS_KEY", notes::LABELS_KEY)?;
-    module.add("HISTORY_KEY", notes::HISTORY_KEY)?;
-    module.add("RESULT_KEY", notes::RESULT_KEY)?;
-    module.add("HELD_LOCKS_KEY", notes::HELD_LOCKS_KEY)?;
-    module.add("READ_LOCKS_KEY", notes::READ_LOCKS_KEY)?;
-    module.add_class::<bridge::Bridge>()?;
-    module.add_class::<coordinator::Coordinator>()?;
-    module.add_class::<call::EarlierResults>()?;
-    module.add_class::<rows::Rows>()?;
-    module.add_class::<reader::JournalReader>()?;
-    module.add_class::<moving::JournalMove>()?;
-    module.add_function(wrap_pyfunction!(reader::restore_postgres_journal, module)?)?;
-    module.add_function(wrap_pyfunction!(reader::revive_journal, module)?)?;
-    module.add_function(wrap_pyfunction!(reader::postgres_ddl, module)?)?;
-    module.add_function(wrap_pyfunction!(reader::migrate_postgres, module)?)?;
-    config::register(module)?;
-    consensus::register(module)?;
-    events::register(module)?;
-    module.add_class::<streams::Streams>()?;
-    module.add_class::<traces::Tracer>()?;
-    module.add_class::<whole_reads::WholeRead>()?;
-    footprints::register(module)?;
-    locks::register(module)?;
-    numbers::register(module)?;
-    watch::register(module)?;
-    pictures::register(module)?;
-    private::register(module)?;
-    stores::register(module)?;
-    value_json::register(module)?;
-    workflows::register(module)?;
-    runtime::register(module)
+mod _engine {
+    use pyo3::prelude::*;
+    use unanimity::model::notes;
+
+    #[pymodule_export]
+    use crate::{
+        bridge::Bridge,
+        call::EarlierResults,
+        config::{
+            is_postgres_address, libpq_address, plain_value, quoted, read_secret, read_yaml,
+            secrets_in, substitute, without_secrets, yaml_scalar,
+        },
+        consensus::backup::{backup_of_node_folder, begin_cluster_with, cluster_backup_facts},
+        consensus::{RaftClient, RaftNode, node_addresses},
+        coordinator::Coordinator,
+        events::{EventBus, EventSubscription, Relay},
+        explain::check_request,
+        footprints::{
+            Change, Search, Trace, changes_in, erase_snapshots, is_short_number, texts_in,
+        },
+        locks::{LockManager, LockWait, resource_of_key},
+        moving::JournalMove,
+        numbers::metric_table,
+        pictures::{draw_steps, draw_waits, wait_circles},
+        private::{LockFile, make_private_file, make_private_folder, sync_folder},
+        reader::{
+            JournalReader, migrate_postgres, postgres_ddl, restore_postgres_journal, revive_journal,
+        },
+        rows::Rows,
+        runtime::{leave_all_to_parent, shutdown},
+        sagas::check_saga_order,
+        snapshots::RowSnapshot,
+        stores::{ManyRows, NativeStore, files_prepared},
+        streams::Streams,
+        traces::Tracer,
+        value_copy::copy_value,
+        value_json::{values_from_json, values_to_json},
+        version,
+        watch::certificate_expiries,
+        whole_reads::WholeRead,
+        workflows::activation::{Activation, Policy},
+        workflows::dispatch::{
+            position_in_queue, queue_id, queue_in, request_of_runs, schedule_arguments,
+            schedule_id, schedule_in, workflows_by_roster,
+        },
+        workflows::history::{RecordedCall, RunHistory},
+        workflows::plain::{is_small, plain_copy},
+        workflows::reruns::{children_in, plan_rerun},
+        workflows::{Runs, stalls::slot_stalls, task::Task},
+    };
+
+    #[pymodule_init]
+    fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
+        #[cfg(unix)]
+        crate::allocator::protect_from_forks();
+        crate::logging::start();
+        // No other thread can fork during this call, because this one holds the GIL.
+        unanimity::db::sqlite::initialize();
+        crate::once::fill_cells_of_pyo3(module.py())?;
+        module.add("WORKFLOW_KEY", notes::WORKFLOW_KEY)?;
+        module.add("RUN_KEY", notes::RUN_KEY)?;
+        module.add("LABELS_KEY", notes::LABELS_KEY)?;
+        module.add("HISTORY_KEY", notes::HISTORY_KEY)?;
+        module.add("RESULT_KEY", notes::RESULT_KEY)?;
+        module.add("HELD_LOCKS_KEY", notes::HELD_LOCKS_KEY)?;
+        module.add("READ_LOCKS_KEY", notes::READ_LOCKS_KEY)?;
+        module.add("ERASURE_NOTE_KEY", notes::ERASURE_NOTE_KEY)?;
+        module.add("DRAFT_KEY", notes::DRAFT_KEY)?;
+        module.add("RERUN_KEY", notes::RERUN_KEY)?;
+        crate::workflows::add_constants(module)?;
+        crate::runtime::register(module)
+    }
 }

@@ -151,7 +151,7 @@ fn bounds(kind: Kind) -> Option<Vec<f64>> {
 
 /// Every metric, as `(name, type, help, labels, across, bounds)`.
 #[pyfunction]
-fn metric_table(py: Python<'_>) -> PyResult<Bound<'_, PyList>> {
+pub(crate) fn metric_table(py: Python<'_>) -> PyResult<Bound<'_, PyList>> {
     let list = PyList::empty(py);
     for metric in metrics::all() {
         let across = match metric.across {
@@ -164,8 +164,4 @@ fn metric_table(py: Python<'_>) -> PyResult<Bound<'_, PyList>> {
         list.append((metric.name, kind, metric.help, labels, across, bounds(metric.kind)))?;
     }
     Ok(list)
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(metric_table, module)?)
 }

@@ -14,7 +14,12 @@ type Names = BTreeMap<String, Vec<String>>;
 /// requesters are waiting for.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
-fn draw_waits(py: Python<'_>, waits: Names, wants: Names, form: &str) -> PyResult<String> {
+pub(crate) fn draw_waits(
+    py: Python<'_>,
+    waits: Names,
+    wants: Names,
+    form: &str,
+) -> PyResult<String> {
     let picture = WaitDiagram::of(&waits, &wants);
     match form {
         "text" => Ok(picture.text()),
@@ -30,7 +35,7 @@ fn draw_waits(py: Python<'_>, waits: Names, wants: Names, form: &str) -> PyResul
 /// Finds a shortest cycle in each strongly connected component.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
-fn wait_circles(waits: Names) -> Vec<Vec<String>> {
+pub(crate) fn wait_circles(waits: Names) -> Vec<Vec<String>> {
     let picture = WaitDiagram::of(&waits, &Names::new());
     let owned = |circle: Vec<&str>| circle.into_iter().map(str::to_owned).collect();
     picture.cycles().into_iter().map(owned).collect()
@@ -41,7 +46,7 @@ type Step = (String, Vec<String>, Option<String>, Vec<String>, bool);
 
 /// Draws a saga's steps as SVG. The edges are pairs of indexes, and must not form a cycle.
 #[pyfunction]
-fn draw_steps(
+pub(crate) fn draw_steps(
     py: Python<'_>,
     title: String,
     note: String,
@@ -77,10 +82,4 @@ fn state_of(py: Python<'_>, name: &str) -> PyResult<StepState> {
         let message = format!("unknown step state {name:?}");
         errors::exception(py, "InvalidRequest", &message, &[])
     })
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(draw_waits, module)?)?;
-    module.add_function(wrap_pyfunction!(draw_steps, module)?)?;
-    module.add_function(wrap_pyfunction!(wait_circles, module)?)
 }

@@ -10,18 +10,11 @@ use pyo3::prelude::*;
 use unanimity::base::system;
 use unanimity::db::{lock_file, private};
 
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_class::<LockFile>()?;
-    module.add_function(wrap_pyfunction!(sync_folder, module)?)?;
-    module.add_function(wrap_pyfunction!(make_private_file, module)?)?;
-    module.add_function(wrap_pyfunction!(make_private_folder, module)?)
-}
-
 /// Creates an empty file if it is missing. Errors are ignored, because opening the file reports
 /// them.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
-fn make_private_file(path: PathBuf) {
+pub(crate) fn make_private_file(path: PathBuf) {
     private::prepare(&path);
 }
 
@@ -29,21 +22,21 @@ fn make_private_file(path: PathBuf) {
 #[pyfunction]
 #[pyo3(signature = (path, model = None))]
 #[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
-fn make_private_folder(path: PathBuf, model: Option<PathBuf>) -> PyResult<()> {
+pub(crate) fn make_private_folder(path: PathBuf, model: Option<PathBuf>) -> PyResult<()> {
     private::make_folder(&path, model.as_deref()).map_err(Into::into)
 }
 
 /// Writes a folder's entries to permanent storage.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "extracted from Python")]
-fn sync_folder(py: Python<'_>, path: PathBuf) -> PyResult<()> {
+pub(crate) fn sync_folder(py: Python<'_>, path: PathBuf) -> PyResult<()> {
     py.detach(|| system::sync_folder(&path)).map_err(Into::into)
 }
 
 /// An open lock file. The lock is released by `unlock`, when the object is dropped, or when the
 /// process exits.
 #[pyclass(frozen)]
-struct LockFile(lock_file::LockFile);
+pub(crate) struct LockFile(lock_file::LockFile);
 
 #[pymethods]
 impl LockFile {

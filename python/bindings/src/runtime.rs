@@ -186,7 +186,7 @@ fn close_buses(buses: Vec<Weak<dyn EventBus>>) {
 /// Called by `atexit`. Flushes every open journal, stops the threads, and passes the last records
 /// to `logging`.
 #[pyfunction]
-fn shutdown(py: Python<'_>) -> PyResult<()> {
+pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
     let (locks, buses, nodes) = (take(&LOCKS), take(&BUSES), take(&NODES));
     py.detach(|| {
         close_buses(buses);
@@ -269,7 +269,7 @@ fn leak_all<'a, T: ?Sized + 'a>(known: impl Iterator<Item = &'a Weak<T>>) {
 
 /// Called by Python in a forked child. Forgets the parent's objects without closing them.
 #[pyfunction]
-fn leave_all_to_parent() {
+pub(crate) fn leave_all_to_parent() {
     FORKS.fetch_add(1, Ordering::Relaxed);
     // Leak them, because their threads and tasks belong to the parent.
     leak_all(take(&LOCKS).iter().map(|(manager, _)| manager));
@@ -290,10 +290,9 @@ pub(crate) fn check_process(py: Python<'_>, what: &str, pid: u32) -> PyResult<()
     Err(errors::exception(py, "ServiceElsewhere", &message, &[("code", "service.forked")]))
 }
 
+/// Registers the handlers for forks and for the exit.
 pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     let py = module.py();
-    module.add_function(wrap_pyfunction!(shutdown, module)?)?;
-    module.add_function(wrap_pyfunction!(leave_all_to_parent, module)?)?;
     process::at_fork(before_fork, after_fork_in_parent, after_fork_in_child);
     // Exit handlers run in reverse order, so import `logging` first to keep it open for the last
     // records.

@@ -524,7 +524,7 @@ pub(crate) fn participant(store: &Bound<'_, PyAny>) -> PyResult<Option<Arc<dyn P
 
 /// Lists the prepared transactions in a file store's folder, without attaching the store.
 #[pyfunction]
-fn files_prepared(
+pub(crate) fn files_prepared(
     py: Python<'_>,
     root: PathBuf,
     cluster: &str,
@@ -532,11 +532,4 @@ fn files_prepared(
 ) -> PyResult<Vec<String>> {
     // Release the GIL, because another process may briefly hold the file lock.
     Ok(py.detach(|| participants::files::prepared_under(&root, cluster, store))?)
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(files_prepared, module)?)?;
-    module.add_class::<ManyRows>()?;
-    module.add_class::<RowSnapshot>()?;
-    module.add_class::<NativeStore>()
 }

@@ -12,7 +12,11 @@ use crate::convert::{OnMissingClass, from_value, object_of, to_value};
 /// a JSONB column unchanged.
 #[pyfunction]
 #[pyo3(signature = (value, what, for_jsonb = false))]
-fn values_to_json(value: &Bound<'_, PyAny>, what: &str, for_jsonb: bool) -> PyResult<String> {
+pub(crate) fn values_to_json(
+    value: &Bound<'_, PyAny>,
+    what: &str,
+    for_jsonb: bool,
+) -> PyResult<String> {
     let value = to_value(value).map_err(|mut bad| {
         let raised = bad.raised.take();
         raised.unwrap_or_else(|| PyValueError::new_err(bad.describe(what)))
@@ -29,12 +33,11 @@ fn values_to_json(value: &Bound<'_, PyAny>, what: &str, for_jsonb: bool) -> PyRe
 /// Decodes a value. With `keeps_tags`, it is returned as recorded, and needs none of its classes.
 #[pyfunction]
 #[pyo3(signature = (text, keeps_tags = false))]
-fn values_from_json(py: Python<'_>, text: &str, keeps_tags: bool) -> PyResult<Py<PyAny>> {
+pub(crate) fn values_from_json(
+    py: Python<'_>,
+    text: &str,
+    keeps_tags: bool,
+) -> PyResult<Py<PyAny>> {
     let value = Value::from_json(text).map_err(|error| PyValueError::new_err(error.to_string()))?;
     if keeps_tags { from_value(py, &value) } else { object_of(py, &value, OnMissingClass::Error) }
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(values_to_json, module)?)?;
-    module.add_function(wrap_pyfunction!(values_from_json, module)?)
 }

@@ -73,13 +73,9 @@ pub(crate) fn reading(
 /// The certificate files that this process has used, with their expiry times in seconds since the
 /// epoch.
 #[pyfunction]
-fn certificate_expiries() -> Vec<(String, i64)> {
+pub(crate) fn certificate_expiries() -> Vec<(String, i64)> {
     let all = unanimity::db::certificate_expiries().into_iter();
     all.map(|(file, end)| (file.display().to_string(), end.0 / 1_000_000)).collect()
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(certificate_expiries, module)?)
 }
 
 /// The part of a reading that also applies to nodes without a service: unresponsive members, and

@@ -36,7 +36,7 @@ fn raised(py: Python<'_>, error: RaftError) -> PyErr {
 
 /// Summarizes a backup's contents. Raises if the backup is damaged.
 #[pyfunction]
-fn cluster_backup_facts(py: Python<'_>, file: PathBuf) -> PyResult<Py<PyDict>> {
+pub(crate) fn cluster_backup_facts(py: Python<'_>, file: PathBuf) -> PyResult<Py<PyDict>> {
     let (facts, dict) = (read(py, || BackupFile::open(&file)?.facts())?, PyDict::new(py));
     dict.set_item("cluster", facts.cluster)?;
     dict.set_item("members", facts.members)?;
@@ -49,7 +49,11 @@ fn cluster_backup_facts(py: Python<'_>, file: PathBuf) -> PyResult<Py<PyDict>> {
 
 /// Writes a backup file from the data directory of a stopped node.
 #[pyfunction]
-fn backup_of_node_folder(py: Python<'_>, node: NodeParts, file: PathBuf) -> PyResult<()> {
+pub(crate) fn backup_of_node_folder(
+    py: Python<'_>,
+    node: NodeParts,
+    file: PathBuf,
+) -> PyResult<()> {
     let (options, runtime) = (options(py, node)?, runtime::handle(None)?);
     let backup = py.detach(|| runtime.block_on(ClusterBackup::of_folder(&options)));
     let backup = backup.map_err(|error| raised(py, error))?;
@@ -59,7 +63,7 @@ fn backup_of_node_folder(py: Python<'_>, node: NodeParts, file: PathBuf) -> PyRe
 /// Writes the data for one node of a new cluster that consists of `members` and starts from the
 /// backup's state.
 #[pyfunction]
-fn begin_cluster_with(
+pub(crate) fn begin_cluster_with(
     py: Python<'_>,
     node: NodeParts,
     members: Vec<String>,
@@ -69,10 +73,4 @@ fn begin_cluster_with(
     let (members, runtime) = (convert::addresses(py, &members)?, runtime::handle(None)?);
     let begun = py.detach(|| runtime.block_on(backup.begin(&options, &members)));
     begun.map_err(|error| raised(py, error))
-}
-
-pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(cluster_backup_facts, module)?)?;
-    module.add_function(wrap_pyfunction!(backup_of_node_folder, module)?)?;
-    module.add_function(wrap_pyfunction!(begin_cluster_with, module)?)
 }

@@ -5,7 +5,7 @@
 //! cluster's state. Invariants: every method returns immediately, and delivers its result through a
 //! future. A node inherited by a forked child cannot be used.
 
-mod backup;
+pub(crate) mod backup;
 mod client;
 mod convert;
 mod node;
@@ -385,15 +385,11 @@ pub(crate) fn status_of(
 
 /// Parses each node into its id and address, for validating a node list.
 #[pyfunction]
-fn node_addresses(py: Python<'_>, nodes: Vec<String>) -> PyResult<Vec<(String, String)>> {
+pub(crate) fn node_addresses(
+    py: Python<'_>,
+    nodes: Vec<String>,
+) -> PyResult<Vec<(String, String)>> {
     let known = convert::addresses(py, &nodes)?;
     let pair = |node: PeerAddress| (node.id.clone(), node.host_port());
     Ok(known.into_iter().map(pair).collect())
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    backup::register(module)?;
-    module.add_function(wrap_pyfunction!(node_addresses, module)?)?;
-    module.add_class::<client::RaftClient>()?;
-    module.add_class::<RaftNode>()
 }

@@ -23,8 +23,9 @@ use crate::bridge::Bridge;
 use crate::futures::{made, plain, reply_to_future};
 use crate::runtime;
 
-pub(crate) use subscription::Subscribed;
-use subscription::{EventSubscription, Unclaimed};
+pub(crate) use relay::Relay;
+use subscription::Unclaimed;
+pub(crate) use subscription::{EventSubscription, Subscribed};
 
 /// A built-in event bus. Any event loop may use it, and a handler runs on the loop that subscribed
 /// it.
@@ -159,10 +160,4 @@ impl EventBus {
         }
         runtime::check_process(py, "this event bus", self.pid)
     }
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_class::<EventBus>()?;
-    module.add_class::<relay::Relay>()?;
-    module.add_class::<EventSubscription>()
 }

@@ -58,7 +58,7 @@ impl Settle<()> for Callback {
 
 /// See [`relay::Relay`].
 #[pyclass(frozen)]
-pub(super) struct Relay(relay::Relay<()>);
+pub(crate) struct Relay(relay::Relay<()>);
 
 #[pymethods]
 impl Relay {

@@ -32,10 +32,11 @@ use crate::{errors, runtime};
 
 use convert::Names;
 use query::LoopHandle;
-use wait::{LockWait, Shape, Wait};
+use wait::{Shape, Wait};
 
 pub(crate) use convert::infos;
 pub(crate) use python::PythonLocks;
+pub(crate) use wait::LockWait;
 
 /// The timeout for the first connection to a server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -368,13 +369,7 @@ pub(crate) fn port_of(
 
 /// The name of the lock that a strong coordination acquires for a key in a store.
 #[pyfunction]
-fn resource_of_key(store: &str, key: &str) -> PyResult<String> {
+pub(crate) fn resource_of_key(store: &str, key: &str) -> PyResult<String> {
     let store = StoreName::new(store).map_err(|error| PyValueError::new_err(error.to_string()))?;
     Ok(ResourceId::of_key(&store, key).to_string())
-}
-
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(resource_of_key, module)?)?;
-    module.add_class::<LockManager>()?;
-    module.add_class::<LockWait>()
 }

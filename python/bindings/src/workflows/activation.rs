@@ -31,7 +31,7 @@ use crate::once::intern;
 
 /// How the code declares a call.
 #[pyclass(frozen)]
-pub(super) struct Policy(pub(super) Arc<workflow::Policy>);
+pub(crate) struct Policy(pub(super) Arc<workflow::Policy>);
 
 #[pymethods]
 impl Policy {
@@ -104,7 +104,7 @@ pub(super) fn policy_of(policy: &Bound<'_, PyAny>) -> PyResult<Arc<workflow::Pol
 
 /// Only the first response counts. Without one, the function was interrupted.
 #[pyclass(frozen)]
-pub(super) struct Activation {
+pub(crate) struct Activation {
     pub(super) run: DrivenRun,
     #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
     pub(super) activation: workflow::Activation,

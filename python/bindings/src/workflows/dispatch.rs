@@ -48,20 +48,23 @@ pub(super) fn command_of(command: &Bound<'_, PyAny>) -> PyResult<ScheduleCommand
 
 /// The id under which the journal stores a schedule.
 #[pyfunction]
-fn schedule_id(name: &str) -> String {
+pub(crate) fn schedule_id(name: &str) -> String {
     dispatcher::schedule_id(name).to_string()
 }
 
 /// The id under which the journal stores a queue.
 #[pyfunction]
-fn queue_id(name: &str) -> String {
+pub(crate) fn queue_id(name: &str) -> String {
     dispatcher::queue_id(name).to_string()
 }
 
 /// What the requests of a workflow's runs have in common: their type, their store, their operation
 /// without its arguments, their timeout and their consistency level.
 #[pyfunction]
-fn request_of_runs<'py>(py: Python<'py>, workflow: &str) -> PyResult<Bound<'py, PyTuple>> {
+pub(crate) fn request_of_runs<'py>(
+    py: Python<'py>,
+    workflow: &str,
+) -> PyResult<Bound<'py, PyTuple>> {
     let (id, call) = (checked_id(py, "run")?, (workflow, Value::Null));
     let request = CoordinationRequest::of_run(id, call, Vec::new(), Timestamp::default());
     let Some(CoordinationRequest { kind, operations, timeout, consistency, .. }) = request else {
@@ -74,7 +77,11 @@ fn request_of_runs<'py>(py: Python<'py>, workflow: &str) -> PyResult<Bound<'py, 
 
 /// The position of a waiting run in the queue whose records are `text`.
 #[pyfunction]
-fn position_in_queue(py: Python<'_>, text: &str, run_id: &str) -> PyResult<Option<usize>> {
+pub(crate) fn position_in_queue(
+    py: Python<'_>,
+    text: &str,
+    run_id: &str,
+) -> PyResult<Option<usize>> {
     let ((batches, messages), run) = (records_of(text)?, checked_id(py, run_id)?);
     let log = RunLog { batches, messages, ..RunLog::default() };
     Ok(py.detach(|| dispatch::position_in_queue(&log, &run)))
@@ -82,7 +89,7 @@ fn position_in_queue(py: Python<'_>, text: &str, run_id: &str) -> PyResult<Optio
 
 /// Describes the queue in the result of `read_run`, as JSON.
 #[pyfunction]
-fn queue_in(py: Python<'_>, text: &str) -> PyResult<String> {
+pub(crate) fn queue_in(py: Python<'_>, text: &str) -> PyResult<String> {
     let (batches, messages) = records_of(text)?;
     let log = RunLog { batches, messages, ..RunLog::default() };
     py.detach(|| serde_json::to_string(&dispatch::load_of_queue(&log))).map_err(json_error)
@@ -90,7 +97,7 @@ fn queue_in(py: Python<'_>, text: &str) -> PyResult<String> {
 
 /// Describes the schedule in the result of `read_run`, as JSON. None if it was deleted.
 #[pyfunction]
-fn schedule_in(text: &str) -> PyResult<Option<String>> {
+pub(crate) fn schedule_in(text: &str) -> PyResult<Option<String>> {
     let (batches, messages) = records_of(text)?;
     let schedule = Schedule::of(&RunLog { batches, messages, ..RunLog::default() });
     let state = schedule.state();
@@ -108,7 +115,7 @@ fn schedule_in(text: &str) -> PyResult<Option<String>> {
 
 /// The arguments of the next run of the schedule in the result of `read_run`.
 #[pyfunction]
-fn schedule_arguments(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>> {
+pub(crate) fn schedule_arguments(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>> {
     let (batches, messages) = records_of(text)?;
     let schedule = Schedule::of(&RunLog { batches, messages, ..RunLog::default() });
     let (at, definition) = (schedule.state().position, schedule.state().definition.as_ref());
@@ -120,7 +127,7 @@ fn schedule_arguments(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>>
 /// The known workflows that no live process has, and those that one has. `text` is the registry,
 /// from `read_run`. None if a process of an older release may have any workflow.
 #[pyfunction]
-fn workflows_by_roster(
+pub(crate) fn workflows_by_roster(
     text: &str,
     alive: Vec<String>,
 ) -> PyResult<Option<(Vec<String>, Vec<String>)>> {
@@ -131,7 +138,7 @@ fn workflows_by_roster(
     Ok((!roster.has_unlisted).then(|| names.partition(|name| !roster.has(name))))
 }
 
-pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+pub(super) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CALL_KEY", CALL_KEY)?;
     module.add("INCARNATION_KEY", INCARNATION_KEY)?;
     module.add("COMPACT_TOPIC", COMPACT_TOPIC)?;
@@ -140,14 +147,6 @@ pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("OTHER_WORKFLOWS", OTHER_WORKFLOWS)?;
     module.add("REGISTRY_ID", dispatcher::queue_id(REGISTRY).as_str())?;
     module.add("REMOTE_ARGUMENTS", <(&str, &str)>::from(REMOTE_ARGUMENTS))?;
-    module.add_function(wrap_pyfunction!(workflows_by_roster, module)?)?;
     module.add("QUEUE_WORKFLOW", QUEUE)?;
-    module.add("SCHEDULE_WORKFLOW", SCHEDULE)?;
-    module.add_function(wrap_pyfunction!(schedule_arguments, module)?)?;
-    module.add_function(wrap_pyfunction!(position_in_queue, module)?)?;
-    module.add_function(wrap_pyfunction!(request_of_runs, module)?)?;
-    module.add_function(wrap_pyfunction!(queue_in, module)?)?;
-    module.add_function(wrap_pyfunction!(queue_id, module)?)?;
-    module.add_function(wrap_pyfunction!(schedule_id, module)?)?;
-    module.add_function(wrap_pyfunction!(schedule_in, module)?)
+    module.add("SCHEDULE_WORKFLOW", SCHEDULE)
 }

@@ -42,7 +42,7 @@ pub(crate) fn text_of_log(log: Option<RunLog>) -> PyResult<Option<String>> {
 
 /// The calls of a run, and what its function has received.
 #[pyclass(frozen)]
-pub(super) struct RunHistory(pub(super) Arc<History>);
+pub(crate) struct RunHistory(pub(super) Arc<History>);
 
 pub(super) fn records_of(text: &str) -> PyResult<Records> {
     serde_json::from_str(text).map_err(json_error)
@@ -160,7 +160,7 @@ impl RunHistory {
 
 /// A call or a compensation in a history.
 #[pyclass(frozen)]
-pub(super) struct RecordedCall(Arc<History>, CallNumber);
+pub(crate) struct RecordedCall(Arc<History>, CallNumber);
 
 impl RecordedCall {
     fn call(&self) -> &Call {

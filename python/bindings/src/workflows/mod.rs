@@ -6,15 +6,15 @@
 //! schedules, `stalls` finds runs that wait for each other, `reruns` plans reruns, and `streams`
 //! converts published values.
 
-mod activation;
-mod dispatch;
-mod history;
-mod plain;
+pub(crate) mod activation;
+pub(crate) mod dispatch;
+pub(crate) mod history;
+pub(crate) mod plain;
 mod queries;
-mod reruns;
-mod stalls;
+pub(crate) mod reruns;
+pub(crate) mod stalls;
 mod streams;
-mod task;
+pub(crate) mod task;
 mod values;
 mod worker;
 
@@ -25,19 +25,9 @@ pub(crate) use self::queries::{Runs, filter_of, row_of};
 pub(crate) use self::values::body_of;
 pub(crate) use self::worker::{PythonWorker, has_step_threads};
 
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_class::<activation::Activation>()?;
-    module.add_class::<activation::Policy>()?;
-    module.add_class::<history::RecordedCall>()?;
-    module.add_class::<history::RunHistory>()?;
-    module.add_class::<queries::Runs>()?;
-    module.add_class::<task::Task>()?;
-    dispatch::register(module)?;
-    reruns::register(module)?;
-    module.add_function(wrap_pyfunction!(stalls::slot_stalls, module)?)?;
+pub(crate) fn add_constants(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("CANCEL_TOPIC", values::CANCEL_TOPIC)?;
-    module.add("DRAFT_KEY", unanimity::model::notes::DRAFT_KEY)?;
+    module.add("RESUMPTION_TOPIC", unanimity::model::rerun::RESUMPTION_TOPIC)?;
     module.add("RETRY_TOPIC", values::RETRY_TOPIC)?;
-    module.add_function(wrap_pyfunction!(plain::is_small, module)?)?;
-    module.add_function(wrap_pyfunction!(plain::plain_copy, module)?)
+    dispatch::add_constants(module)
 }

@@ -8,7 +8,7 @@ use crate::convert::{DEPTH_MAX, is_scalar};
 /// Copies a value that contains only JSON types, bytes and tuples, converting tuples to lists.
 /// Returns `NotImplemented` for any other value.
 #[pyfunction]
-pub(super) fn plain_copy<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+pub(crate) fn plain_copy<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = value.py();
     Ok(copy_at(value, 0)?.unwrap_or_else(|| py.NotImplemented().into_bound(py)))
 }
@@ -16,7 +16,7 @@ pub(super) fn plain_copy<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
 /// Whether a value consists of at most `items` dicts, lists, keys and scalars other than bytes,
 /// and its strings are valid Unicode of at most `text_bytes` each.
 #[pyfunction]
-pub(super) fn is_small(value: &Bound<'_, PyAny>, mut items: usize, text_bytes: usize) -> bool {
+pub(crate) fn is_small(value: &Bound<'_, PyAny>, mut items: usize, text_bytes: usize) -> bool {
     fits(value, &mut items, text_bytes)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pyo3::prelude::*;
 use unanimity::model::notes::RERUN_KEY;
 use unanimity::model::request::CoordinationRequest;
-use unanimity::model::rerun::{Inheritance, RESUMPTION_TOPIC};
+use unanimity::model::rerun::Inheritance;
 use unanimity::model::run::RunLog;
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
@@ -19,7 +19,7 @@ use crate::errors;
 
 /// The ids of the children in the result of `read_run`.
 #[pyfunction]
-fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<Vec<String>> {
+pub(crate) fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<Vec<String>> {
     let (batches, messages) = records_of(text)?;
     let log = RunLog { batches, messages, ..RunLog::default() };
     Ok(workflow::children_of(&checked_id(py, run_id)?, &log)
@@ -30,7 +30,7 @@ fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<Vec<String>
 
 /// Plans the rerun of a finished run. `run` has its id, its incarnation and its own inheritance.
 #[pyfunction]
-fn plan_rerun(
+pub(crate) fn plan_rerun(
     run: (String, i64, Option<Bound<'_, PyAny>>),
     text: &str,
     error: &Bound<'_, PyAny>,
@@ -64,11 +64,4 @@ fn plan_rerun(
         errors::exception(py, "InvalidRequest", &message, &[])
     })?;
     from_value(py, &value)
-}
-
-pub(super) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add("RERUN_KEY", RERUN_KEY)?;
-    module.add("RESUMPTION_TOPIC", RESUMPTION_TOPIC)?;
-    module.add_function(wrap_pyfunction!(children_in, module)?)?;
-    module.add_function(wrap_pyfunction!(plan_rerun, module)?)
 }

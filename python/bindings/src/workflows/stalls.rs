@@ -13,7 +13,7 @@ use super::values::json_error;
 /// The runs and the queues of each cycle that the engine does not break. The two functions take an
 /// id, and return the result of `read_run` and the field `outline` of the run's row.
 #[pyfunction]
-pub(super) fn slot_stalls(
+pub(crate) fn slot_stalls(
     queues: Vec<String>,
     alive: Vec<String>,
     read_run: &Bound<'_, PyAny>,

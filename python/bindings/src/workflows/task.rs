@@ -16,7 +16,7 @@ use crate::convert::from_value;
 
 /// Only the first response counts. Without one, the task was interrupted.
 #[pyclass(frozen)]
-pub(super) struct Task {
+pub(crate) struct Task {
     pub(super) run: DrivenRun,
     #[expect(clippy::struct_field_names, reason = "it is the engine's form of the same request")]
     pub(super) task: workflow::Task,
