@@ -10,7 +10,7 @@
 //! at the wall-clock time in microseconds, so they increase across restarts.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -123,7 +123,7 @@ impl LocalLockManager {
 
     /// The holders and waiters of one resource, or of all.
     pub fn status_now(&self, resource: Option<&ResourceId>) -> Vec<LockInfo> {
-        self.shared.lock().table.status(resource)
+        lock(&self.shared.state).table.status(resource)
     }
 
     /// Releases a lock. Returns false if this requester does not hold it.
@@ -179,7 +179,7 @@ impl SharedManager {
     /// unlocking.
     fn step<T>(&self, step: impl FnOnce(&mut ManagerState, Timestamp, &mut Vec<Effect>) -> T) -> T {
         let mut effects = Vec::new();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // Read the clock while holding the mutex, so that the table's time never goes backwards.
         let now = self.now();
         let answer = step(&mut state, now, &mut effects);
@@ -188,10 +188,6 @@ impl SharedManager {
         drop(state);
         notify(notifications);
         answer
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ManagerState> {
-        lock(&self.state)
     }
 
     fn try_many(&self, requests: &[LockRequest]) -> Result<Option<Vec<Grant>>, LockError> {
@@ -252,14 +248,14 @@ impl SharedManager {
     }
 
     fn run_timer(self: Arc<Self>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while !state.is_closed {
             let now = self.now();
             let deadline = state.table.deadline();
             if deadline.is_some_and(|deadline| deadline <= now) {
                 drop(state);
                 self.step(|state, now, effects| state.table.time_reached(now, effects));
-                state = self.lock();
+                state = lock(&self.state);
                 continue;
             }
             state.sleeps_until = deadline;
@@ -315,7 +311,7 @@ impl ManagerState {
 
 impl SingleLocks for SharedManager {
     fn has_lost(&self, lock_id: &LockId) -> bool {
-        !self.lock().table.is_held(lock_id)
+        !lock(&self.state).table.is_held(lock_id)
     }
 
     fn acquire_one(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
@@ -365,7 +361,7 @@ impl LockManager for LocalLockManager {
     }
 
     fn listen(&self, listener: Arc<dyn LockListener>) {
-        self.shared.lock().listeners.push(listener);
+        lock(&self.shared.state).listeners.push(listener);
     }
 
     fn acquire(&self, request: LockRequest, reply: LockReply<Grant>) -> WaitId {
@@ -420,12 +416,12 @@ impl LockManager for LocalLockManager {
     }
 
     fn wait_for_graph(&self, reply: LockReply<WaitForGraph>) {
-        let graph = self.shared.lock().table.wait_for_graph();
+        let graph = lock(&self.shared.state).table.wait_for_graph();
         reply.send(Ok(graph));
     }
 
     fn deadlocks(&self) -> Vec<Deadlock> {
-        self.shared.lock().deadlocks.iter().cloned().collect()
+        lock(&self.shared.state).deadlocks.iter().cloned().collect()
     }
 
     fn close(&self) {

@@ -4,7 +4,7 @@
 //! dropping a manager only starts the shutdown and never blocks. Use [`ShutdownSignal`] to wait for
 //! it to complete.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::base::sync::lock;
@@ -15,12 +15,6 @@ struct ShutdownState {
     completed: Condvar,
 }
 
-impl ShutdownState {
-    fn is_complete(&self) -> MutexGuard<'_, bool> {
-        lock(&self.is_complete)
-    }
-}
-
 /// Waits for a manager's shutdown to complete.
 #[derive(Clone, Debug)]
 pub struct ShutdownSignal(Arc<ShutdownState>);
@@ -28,13 +22,13 @@ pub struct ShutdownSignal(Arc<ShutdownState>);
 impl ShutdownSignal {
     /// Whether the shutdown is complete.
     pub fn is_complete(&self) -> bool {
-        *self.0.is_complete()
+        *lock(&self.0.is_complete)
     }
 
     /// Blocks for at most `timeout` until the shutdown is complete. Returns whether it completed.
     pub fn wait(&self, timeout: Duration) -> bool {
         let completed = &self.0.completed;
-        let waited = completed.wait_timeout_while(self.0.is_complete(), timeout, |it| !*it);
+        let waited = completed.wait_timeout_while(lock(&self.0.is_complete), timeout, |it| !*it);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }
@@ -70,7 +64,7 @@ pub(super) struct ShutdownGuard(Arc<ShutdownState>);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        *self.0.is_complete() = true;
+        *lock(&self.0.is_complete) = true;
         self.0.completed.notify_all();
     }
 }

@@ -10,11 +10,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
+use unanimity::base::sync::lock;
 
 use crate::call::{Call, PendingCall, PendingCalls};
 use crate::events::Subscribed;
@@ -70,12 +71,8 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn push(&self, item: Item) {
-        let mut queue = self.queue();
+        let mut queue = lock(&self.queue);
         if queue.closed {
             drop(queue);
             // Drop it outside the lock, because its reply may trigger another push.
@@ -93,7 +90,7 @@ impl Shared {
     /// Registers an engine to be shut down with the loop. Returns false if the loop is already
     /// closed.
     pub(crate) fn remember(&self, engine: Weak<Engine>) -> bool {
-        let mut engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut engines = lock(&self.engines);
         engines.retain(|known| known.strong_count() > 0);
         engines.push(engine);
         drop(engines);
@@ -101,13 +98,13 @@ impl Shared {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.queue().closed
+        lock(&self.queue).closed
     }
 
     /// Registers a subscription to be ended with the loop. Returns false if the loop is already
     /// closed.
     pub(crate) fn remember_subscription(&self, subscribed: &Arc<Subscribed>) -> bool {
-        let mut known = self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.subscriptions);
         known.retain(|known| !known.is_over());
         known.push(Arc::clone(subscribed));
         drop(known);
@@ -115,10 +112,7 @@ impl Shared {
     }
 
     fn end_subscriptions(&self) {
-        let known = {
-            let mut known = self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner);
-            std::mem::take(&mut *known)
-        };
+        let known = std::mem::take(&mut *lock(&self.subscriptions));
         for subscribed in known {
             subscribed.end();
         }
@@ -130,7 +124,7 @@ impl Shared {
 
     pub(crate) fn has_logs(&self) {
         if !self.has_logs.swap(true, Ordering::SeqCst) {
-            let mut queue = self.queue();
+            let mut queue = lock(&self.queue);
             if !queue.closed && !std::mem::replace(&mut queue.awake, true) {
                 drop(queue);
                 self.wake.send();
@@ -140,7 +134,7 @@ impl Shared {
 
     /// See [`Queue::next`].
     fn take(&self) -> Option<Item> {
-        self.queue().next()
+        lock(&self.queue).next()
     }
 }
 
@@ -180,7 +174,7 @@ impl Bridge {
         self.shared.wake.clear();
         self.deliver_logs(py)?;
         loop {
-            let mut queue = self.shared.queue();
+            let mut queue = lock(&self.shared.queue);
             if let Some(Item::Call(_)) = queue.items.front() {
                 return Ok(true);
             }
@@ -225,8 +219,8 @@ impl Bridge {
     /// Called when the most recent runner's call suspends. Returns true if another runner must take
     /// over.
     fn runner_suspends(&self) -> bool {
-        self.pending().suspended();
-        let mut queue = self.shared.queue();
+        lock(&self.pending).suspended();
+        let mut queue = lock(&self.shared.queue);
         queue.awake = !queue.items.is_empty();
         queue.awake
     }
@@ -234,7 +228,7 @@ impl Bridge {
     /// Called when a runner is killed by an exit exception. If it had taken a call without starting
     /// it, that call's response is lost.
     fn runner_dies(&self, py: Python<'_>) -> PyResult<()> {
-        let lost = self.pending().take_latest();
+        let lost = lock(&self.pending).take_latest();
         let result = errors::guarded(py, || {
             drop(lost);
             Ok(())
@@ -266,15 +260,12 @@ impl Bridge {
     /// loop close their journals, so that other processes can take over their coordinations.
     fn close(&self, py: Python<'_>) {
         let items = {
-            let mut queue = self.shared.queue();
+            let mut queue = lock(&self.shared.queue);
             queue.closed = true;
             std::mem::take(&mut queue.items)
         };
-        let abandoned = std::mem::take(&mut *self.pending());
-        let engines = {
-            let mut engines = self.shared.engines.lock().unwrap_or_else(PoisonError::into_inner);
-            std::mem::take(&mut *engines)
-        };
+        let abandoned = std::mem::take(&mut *lock(&self.pending));
+        let engines = std::mem::take(&mut *lock(&self.shared.engines));
         py.detach(|| {
             self.shared.end_subscriptions();
             for engine in engines.iter().filter_map(Weak::upgrade) {
@@ -286,10 +277,6 @@ impl Bridge {
 }
 
 impl Bridge {
-    fn pending(&self) -> MutexGuard<'_, PendingCalls> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends a call's result to its reply. Does nothing after `close`.
     fn deliver_answer(
         &self,
@@ -297,7 +284,7 @@ impl Bridge {
         token: u64,
         deliver_answer: impl FnOnce(PendingCall) -> PyResult<()>,
     ) -> PyResult<()> {
-        let call = self.pending().take(token);
+        let call = lock(&self.pending).take(token);
         let result = errors::guarded(py, || call.map_or(Ok(()), deliver_answer));
         self.log_unless_exit(py, result)
     }

@@ -8,12 +8,13 @@
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple};
 use unanimity::base::reply::Reply;
+use unanimity::base::sync::lock;
 use unanimity::consensus::{DecisionStatus, Proposal};
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Fence;
@@ -47,13 +48,11 @@ pub(crate) struct Caller {
 
 impl participants::Caller for Caller {
     fn take_result(&self, operation: &str, result: Value) {
-        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
-        results.insert(operation.to_owned(), result);
+        lock(&self.results).insert(operation.to_owned(), result);
     }
 
     fn take_failed_check(&self, operation: &str) {
-        let mut failed = self.failed_checks.lock().unwrap_or_else(PoisonError::into_inner);
-        failed.push(operation.to_owned());
+        lock(&self.failed_checks).push(operation.to_owned());
     }
 }
 
@@ -227,8 +226,7 @@ impl Call {
             Ok((arguments, keywords)) => {
                 let method = Arc::clone(&pending_call.method);
                 // The lock must not be held while Python code runs.
-                let token =
-                    pending.lock().unwrap_or_else(PoisonError::into_inner).put(pending_call);
+                let token = lock(pending).put(pending_call);
                 let timeout = self.timeout.as_secs_f64();
                 let callable = method.callable.bind(py);
                 let ready =
@@ -465,7 +463,7 @@ impl PendingCall {
         });
         let message = format!("{} raised {described}", self.origin());
         if let Some(caller) = Caller::of(self.attachment.as_ref()) {
-            let mut cause = caller.cause.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cause = lock(&caller.cause);
             // An earlier attempt may have failed for another reason, and its step may be done.
             // A step that was only cancelled has no traceback.
             let is_step =

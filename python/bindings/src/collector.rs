@@ -7,11 +7,12 @@
 //! once. Only the methods of the original design are called.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
+use unanimity::base::sync::lock;
 use unanimity::model::event::CoordinationEvent;
 use unanimity::observe::metrics::{
     COMPLETED, DEADLOCKS, DURATION, FAILED, Metric, PARTITIONS, STARTED,
@@ -71,12 +72,8 @@ impl Collector {
         self.enqueue(Call::Increment { metric, label });
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Vec<Call>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn enqueue(self: &Arc<Self>, call: Call) {
-        let mut waiting = self.waiting();
+        let mut waiting = lock(&self.waiting);
         if waiting.len() >= WAITING_MAX {
             drop(waiting);
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
@@ -105,7 +102,7 @@ impl Collector {
     /// Makes the queued calls on the loop's thread. Fails only with an exit exception. If the loop
     /// keeps running after that, the remaining calls are still delivered.
     fn deliver(self: &Arc<Self>, py: Python<'_>) -> PyResult<()> {
-        let calls = std::mem::take(&mut *self.waiting());
+        let calls = std::mem::take(&mut *lock(&self.waiting));
         let object = self.object.bind(py);
         let mut calls = calls.into_iter();
         while let Some(call) = calls.next() {
@@ -113,9 +110,10 @@ impl Collector {
                 continue;
             };
             if errors::is_exit(py, &error) {
-                let rest: Vec<Call> = calls.chain(std::mem::take(&mut *self.waiting())).collect();
+                let rest: Vec<Call> =
+                    calls.chain(std::mem::take(&mut *lock(&self.waiting))).collect();
                 if !rest.is_empty() {
-                    *self.waiting() = rest;
+                    *lock(&self.waiting) = rest;
                     self.announce();
                 }
                 return Err(error);

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyCFunction, PyDict, PyList};
 use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::sync::lock;
 use unanimity::engine::dead_letters::DeadLetter;
 use unanimity::engine::open_work::OpenWork;
 use unanimity::engine::outages::Outage;
@@ -111,18 +112,18 @@ fn result_to_python(
 ) -> PyResult<Py<PyAny>> {
     let caller = Caller::of(attachment);
     let cause = caller.filter(|_| !result.outcome.is_success()).and_then(|caller| {
-        let cause = caller.cause.lock().unwrap_or_else(PoisonError::into_inner);
+        let cause = lock(&caller.cause);
         cause.as_ref().map(|cause| cause.clone_ref(py))
     });
     let made = records::result(py, result, cause.as_ref())?;
     if let Some(caller) = caller.filter(|_| !result.outcome.is_success()) {
-        let failed = caller.failed_checks.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let failed = lock(&caller.failed_checks).clone();
         if !failed.is_empty() {
             made.setattr(py, "_failed_checks", failed)?;
         }
     }
     if let Some(caller) = caller.filter(|_| result.outcome.is_success()) {
-        let results = caller.results.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let results = lock(&caller.results).clone();
         if !results.is_empty() {
             let results =
                 results.into_iter().map(|(id, result)| (id.as_str().into(), result)).collect();
@@ -199,7 +200,7 @@ impl Coordinator {
     /// Opens the journal and the stores on a separate thread, runs recovery, then completes the
     /// future.
     fn start(&self, future: Py<PyAny>) -> PyResult<()> {
-        let arguments = self.start_arguments.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let arguments = lock(&self.start_arguments).take();
         let Some(arguments) = arguments else { return Ok(()) };
         let runtime = runtime::handle(self.workers)?;
         let engine = Arc::clone(&self.engine);
@@ -213,7 +214,7 @@ impl Coordinator {
                 let start = || {
                     start::start_engine(arguments, runtime, &bridge, (&engine, &cancelled)).map(
                         |report| {
-                            *recovered.lock().unwrap_or_else(PoisonError::into_inner) = report;
+                            *lock(&recovered) = report;
                         },
                     )
                 };
@@ -339,9 +340,7 @@ impl Coordinator {
     }
 
     fn recover(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let at_start = std::mem::take(
-            &mut *self.recovered_at_start.lock().unwrap_or_else(PoisonError::into_inner),
-        );
+        let at_start = std::mem::take(&mut *lock(&self.recovered_at_start));
         let reply = reply_to_future(&self.bridge, future, |py, report: RecoveryReport| {
             records::report(py, &[at_start, report])
         });
@@ -724,7 +723,7 @@ fn submit_in_thread(coordinator: &Bound<'_, Coordinator>, submission: Submission
     let context = submission.context.bind(py).call_method0("copy")?;
     let (coordinator, submission) = (coordinator.clone().unbind(), Mutex::new(Some(submission)));
     let work = PyCFunction::new_closure(py, None, None, move |arguments, _| {
-        let submission = submission.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let submission = lock(&submission).take();
         if let Some(submission) = submission {
             coordinator.get().submit_large(arguments.py(), submission);
         }

@@ -8,13 +8,14 @@
 use std::fmt::{self, Debug, Display, Formatter, Write as _};
 use std::panic;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Once, Weak};
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use tracing_core::field::Visit;
 use tracing_core::span::{Attributes, Id, Record};
 use tracing_core::{Event, Level, Metadata, Subscriber, dispatcher};
+use unanimity::base::sync::lock;
 
 use crate::bridge::Shared;
 
@@ -76,7 +77,7 @@ static PENDING: Mutex<Pending> =
 
 /// Locks the queue. The lock is never held while Python code runs.
 pub(crate) fn pending() -> MutexGuard<'static, Pending> {
-    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&PENDING)
 }
 
 /// Sends future records through this bridge.

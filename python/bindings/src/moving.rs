@@ -6,9 +6,10 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use pyo3::prelude::*;
+use unanimity::base::sync::lock;
 use unanimity::db::postgres::copy::TableRows;
 use unanimity::events::EventBusError;
 use unanimity::events::journal::BusDeparture;
@@ -64,7 +65,7 @@ impl JournalMove {
         work: impl FnOnce(&mut Move, Option<BusDeparture>) -> Result<T, Failure> + Send,
     ) -> PyResult<T> {
         let done = py.detach(|| {
-            let mut step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut step = lock(&self.step);
             // The bus may have been created since the last step.
             work(&mut step, BusDeparture::of(&self.journal).filter(|_| self.moves_bus))
         });

@@ -3,9 +3,10 @@
 //! Converting ten thousand rows takes more than a second, which is too long to block the event
 //! loop.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use pyo3::prelude::*;
+use unanimity::base::sync::lock;
 
 type Next = Box<dyn FnMut(Python<'_>) -> Option<PyResult<Py<PyAny>>> + Send>;
 
@@ -32,7 +33,7 @@ impl Rows {
     fn take(&self, py: Python<'_>, most: usize) -> PyResult<Vec<Py<PyAny>>> {
         // This cannot deadlock: no other thread has the rows, and converting one never re-enters
         // this method.
-        let mut rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = lock(&self.0);
         let next = &mut **rows;
         std::iter::from_fn(|| next(py)).take(most).collect()
     }

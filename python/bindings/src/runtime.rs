@@ -8,13 +8,14 @@
 use std::cell::RefCell;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, Weak, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle, Runtime};
+use unanimity::base::sync::lock;
 use unanimity::db::{lock_file, process};
 use unanimity::engine;
 use unanimity::events::EventBus;
@@ -70,7 +71,7 @@ impl Engine {
     pub(crate) fn started(coordinator: engine::Coordinator) -> Arc<Self> {
         let pid = std::process::id();
         let engine = Arc::new(Self { coordinator, ended: Mutex::new(false), pid });
-        open().push(Arc::clone(&engine));
+        lock(&OPEN).push(Arc::clone(&engine));
         engine
     }
 
@@ -80,12 +81,12 @@ impl Engine {
     }
 
     pub(crate) fn has_shut_down(&self) -> bool {
-        *self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.ended)
     }
 
     /// Shuts down the engine, or waits for a concurrent shutdown. Blocks.
     pub(crate) fn shut_down(&self) {
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ended = lock(&self.ended);
         // In a forked child, this would wait for threads that do not exist.
         if !std::mem::replace(&mut *ended, true) && self.is_of_this_process() {
             self.coordinator.shut_down();
@@ -93,7 +94,7 @@ impl Engine {
         drop(ended);
         let own = std::ptr::from_ref(self);
         let closed: Vec<_> =
-            open().extract_if(.., |open| std::ptr::eq(Arc::as_ptr(open), own)).collect();
+            lock(&OPEN).extract_if(.., |open| std::ptr::eq(Arc::as_ptr(open), own)).collect();
         drop(closed);
     }
 }
@@ -111,13 +112,9 @@ pub(crate) fn forks() -> u64 {
     FORKS.load(Ordering::Relaxed)
 }
 
-fn open() -> MutexGuard<'static, Vec<Arc<Engine>>> {
-    OPEN.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Returns the runtime's handle. The first service in the process determines the number of workers.
 pub(crate) fn handle(workers: Option<usize>) -> PyResult<Handle> {
-    let mut current = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut current = lock(&RUNTIME);
     let pid = std::process::id();
     if current.as_ref().is_some_and(|current| current.pid != pid) {
         // The parent's threads do not exist here, so dropping their runtime would hang.
@@ -140,21 +137,21 @@ pub(crate) fn handle(workers: Option<usize>) -> PyResult<Handle> {
 /// Registers a lock manager so that its locks are released at exit. The caller holds the GIL, so no
 /// fork can happen during the call.
 pub(crate) fn close_at_exit(manager: &Arc<dyn LockManager>, signal: ShutdownSignal) {
-    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut locks = lock(&LOCKS);
     locks.retain(|(_, signal)| !signal.is_complete());
     locks.push((Arc::downgrade(manager), signal));
 }
 
 /// Registers an event bus so that it is closed at exit. See [`close_at_exit`].
 pub(crate) fn close_bus_at_exit(bus: &Arc<dyn EventBus>) {
-    let mut buses = BUSES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut buses = lock(&BUSES);
     buses.retain(|known| known.strong_count() > 0);
     buses.push(Arc::downgrade(bus));
 }
 
 /// Registers a node before it starts. See [`close_at_exit`].
 pub(crate) fn keep_node(node: &Arc<Node>) {
-    let mut nodes = NODES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut nodes = lock(&NODES);
     nodes.retain(|known| Arc::strong_count(known) > 1 || known.is_running());
     if !nodes.iter().any(|known| Arc::ptr_eq(known, node)) {
         nodes.push(Arc::clone(node));
@@ -163,8 +160,7 @@ pub(crate) fn keep_node(node: &Arc<Node>) {
 
 /// Unregisters a node before it is closed. See [`keep_node`].
 pub(crate) fn forget_node(node: &Arc<Node>) {
-    let mut nodes = NODES.lock().unwrap_or_else(PoisonError::into_inner);
-    nodes.retain(|known| !Arc::ptr_eq(known, node));
+    lock(&NODES).retain(|known| !Arc::ptr_eq(known, node));
 }
 
 /// Closes the buses concurrently, waiting at most `BUSES_WAIT`.
@@ -190,7 +186,7 @@ pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
     let (locks, buses, nodes) = (take(&LOCKS), take(&BUSES), take(&NODES));
     py.detach(|| {
         close_buses(buses);
-        let open = std::mem::take(&mut *open());
+        let open = std::mem::take(&mut *lock(&OPEN));
         let is_working = |engine: &Arc<Engine>| has_step_threads() && engine.attempts_running() > 0;
         let (working, idle): (Vec<_>, Vec<_>) = open.into_iter().partition(is_working);
         for engine in idle {
@@ -207,7 +203,7 @@ pub(crate) fn shutdown(py: Python<'_>) -> PyResult<()> {
                 None => drop(signal.wait(SHUTDOWN_WAIT)),
             }
         }
-        let current = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let current = lock(&RUNTIME).take();
         match current {
             Some(current) if current.pid == std::process::id() => {
                 for node in &nodes {
@@ -237,7 +233,7 @@ thread_local! {
 /// handler rather than a Python one, because other threads may run between Python's hooks, and one
 /// that waited for these locks would deadlock.
 extern "C" fn before_fork() {
-    let (open, pending) = (open(), logging::pending());
+    let (open, pending) = (lock(&OPEN), logging::pending());
     // Take this last, because a holder of the other locks may open or close lock files.
     let all = ForkGuards { open, pending, lock_files: lock_file::before_fork() };
     let _ = FORK_GUARDS.try_with(|held| *held.borrow_mut() = Some(all));
@@ -259,7 +255,7 @@ extern "C" fn after_fork_in_child() {
 
 /// Drains a registry.
 fn take<T>(known: &Mutex<Vec<T>>) -> Vec<T> {
-    std::mem::take(&mut *known.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut *lock(known))
 }
 
 /// Leaks objects that belong to the parent, so that they are never dropped.

@@ -1,8 +1,9 @@
 //! A point-in-time snapshot of a store's committed rows, for Python.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use pyo3::prelude::*;
+use unanimity::base::sync::lock;
 use unanimity::participants::{self, ParticipantError, Rows};
 
 use crate::bridge::Bridge;
@@ -26,7 +27,7 @@ impl RowSnapshot {
     fn open(&self, py: Python<'_>) -> PyResult<Arc<dyn participants::RowSnapshot>> {
         let what = format!("the snapshot of the store '{}'", self.store);
         runtime::check_process(py, &what, self.process)?;
-        let open = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let open = lock(&self.snapshot).clone();
         open.ok_or_else(|| {
             let error =
                 ParticipantError::new("the snapshot is closed; read it inside its `with` block");
@@ -62,7 +63,7 @@ impl RowSnapshot {
     }
 
     fn close(&self, py: Python<'_>) {
-        let open = self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let open = lock(&self.snapshot).take();
         py.detach(|| drop(open));
     }
 }

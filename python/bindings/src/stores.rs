@@ -4,12 +4,13 @@
 //! not held while a store is working.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyFrozenSet, PyList, PyMapping, PySet, PyTuple};
 use unanimity::base::reply::Reply;
+use unanimity::base::sync::lock;
 use unanimity::model::ids::{ClusterId, CoordinationId, StoreName};
 use unanimity::model::lock::{Fence, LockMode, ResourceId};
 use unanimity::model::outcome::{Acknowledgement, Vote};
@@ -231,7 +232,7 @@ impl NativeStore {
 
     /// Lets `fetch` run without creating the store's own tables.
     fn skip_set_up(&self) {
-        *self.attached.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.attached) = true;
     }
 
     fn snapshot(&self, py: Python<'_>) -> PyResult<RowSnapshot> {
@@ -266,7 +267,7 @@ impl NativeStore {
     fn open(&self, py: Python<'_>) -> PyResult<()> {
         self.check_process(py)?;
         let result = py.detach(|| {
-            let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut attached = lock(&self.attached);
             if !*attached {
                 self.attach_standalone()?;
                 *attached = true;
@@ -518,7 +519,7 @@ pub(crate) fn participant(store: &Bound<'_, PyAny>) -> PyResult<Option<Arc<dyn P
     let native = native.get();
     native.check_process(store.py())?;
     // Prevent a later read from attaching the store to another journal.
-    *native.attached.lock().unwrap_or_else(PoisonError::into_inner) = true;
+    *lock(&native.attached) = true;
     Ok(Some(Arc::clone(&native.store)))
 }
 

@@ -8,12 +8,13 @@
 //! counted and logged.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pyo3::exceptions::PyReferenceError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
+use unanimity::base::sync::lock;
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::request::CoordinationRequest;
 use unanimity::model::trace::{is_sampled, trace_entries, traceparent};
@@ -84,16 +85,8 @@ fn sampling_hash(id: &CoordinationId) -> f64 {
 }
 
 impl Traces {
-    fn followed(&self) -> MutexGuard<'_, HashSet<CoordinationId>> {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn follows(&self, id: &CoordinationId) -> bool {
-        self.followed().contains(id)
+        lock(&self.followed).contains(id)
     }
 
     /// Whether a trace is sampled.
@@ -109,7 +102,7 @@ impl Traces {
     }
 
     fn follow(&self, id: &CoordinationId) -> bool {
-        let mut followed = self.followed();
+        let mut followed = lock(&self.followed);
         followed.len() < FOLLOWED_MAX && followed.insert(id.clone())
     }
 
@@ -119,7 +112,7 @@ impl Traces {
                 self.follows(of.coordination)
                     || (self.samples_request(request) && self.follow(of.coordination))
             }
-            Activity::Ended { .. } => self.followed().remove(of.coordination),
+            Activity::Ended { .. } => lock(&self.followed).remove(of.coordination),
             // Python creates the spans of a workflow's steps.
             Activity::AttemptFailed { .. } => false,
             _ => self.follows(of.coordination),
@@ -127,7 +120,7 @@ impl Traces {
     }
 
     fn deliver(&self, py: Python<'_>) -> PyResult<()> {
-        let Waiting { observations, dropped } = std::mem::take(&mut *self.waiting());
+        let Waiting { observations, dropped } = std::mem::take(&mut *lock(&self.waiting));
         if dropped > 0 {
             tracing::warn!(
                 dropped,
@@ -151,7 +144,7 @@ impl Observer for Traces {
             return;
         }
         let observation = PythonObservation::of(of);
-        let mut waiting = self.waiting();
+        let mut waiting = lock(&self.waiting);
         if waiting.observations.len() >= WAITING_MAX {
             waiting.dropped += 1;
             return;
@@ -327,7 +320,7 @@ impl Tracer {
     fn forget(&self, py: Python<'_>, coordination_id: &str) -> PyResult<()> {
         errors::guarded(py, || {
             if let Ok(id) = CoordinationId::new(coordination_id) {
-                self.0.followed().remove(&id);
+                lock(&self.0.followed).remove(&id);
             }
             Ok(())
         })

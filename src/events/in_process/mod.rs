@@ -84,12 +84,8 @@ impl InProcessEventBus {
         Self { state: Mutex::default(), parked, queue_max: queue_max.max(1), runtime }
     }
 
-    fn state(&self) -> MutexGuard<'_, BusState> {
-        lock(&self.state)
-    }
-
     fn open(&self) -> Result<MutexGuard<'_, BusState>, EventBusError> {
-        let state = self.state();
+        let state = lock(&self.state);
         if state.is_closed { Err(EventBusError::Closed) } else { Ok(state) }
     }
 
@@ -237,7 +233,7 @@ impl EventBus for InProcessEventBus {
     }
 
     fn close(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.is_closed = true;
         state.subscriptions.clear();
         let groups = std::mem::take(&mut state.groups);
@@ -263,14 +259,10 @@ const PARKED_MAX: usize = 10_000;
 pub(super) struct Parked(Mutex<VecDeque<ParkedEvent>>);
 
 impl Parked {
-    fn events(&self) -> MutexGuard<'_, VecDeque<ParkedEvent>> {
-        lock(&self.0)
-    }
-
     pub(super) fn add(&self, group: &str, event: &BusEvent, attempts: u32, message: String) {
         let (event, group) = (event.clone(), group.to_owned());
         let parked = ParkedEvent { event, group, attempts, message, parked_at: clock::now() };
-        let mut events = self.events();
+        let mut events = lock(&self.0);
         events.push_back(parked);
         let dropped = if events.len() > PARKED_MAX { events.pop_front() } else { None };
         drop(events);
@@ -281,18 +273,18 @@ impl Parked {
     }
 
     pub(super) fn list(&self, limit: usize) -> Vec<ParkedEvent> {
-        self.events().iter().take(limit).cloned().collect()
+        lock(&self.0).iter().take(limit).cloned().collect()
     }
 
     pub(super) fn find(&self, event_id: &str, group: &str) -> Option<BusEvent> {
-        let events = self.events();
+        let events = lock(&self.0);
         let mut found =
             events.iter().filter(|parked| parked.event.id == event_id && parked.group == group);
         found.next().map(|parked| parked.event.clone())
     }
 
     pub(super) fn remove(&self, event_id: &str, group: &str) {
-        let mut events = self.events();
+        let mut events = lock(&self.0);
         let index =
             events.iter().position(|parked| parked.event.id == event_id && parked.group == group);
         if let Some(index) = index {
@@ -301,6 +293,6 @@ impl Parked {
     }
 
     pub(super) fn forget(&self, group: &str) {
-        self.events().retain(|parked| parked.group != group);
+        lock(&self.0).retain(|parked| parked.group != group);
     }
 }

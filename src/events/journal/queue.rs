@@ -4,7 +4,7 @@
 //! [`Queue::close`], only leave requests from members are accepted.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::base::sync::lock;
@@ -56,13 +56,9 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        lock(&self.state)
-    }
-
     /// Queues an event, or replies with the reason it was rejected.
     pub(super) fn publish(&self, bus: &str, event: BusEvent, reply: BusReply<()>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let refusal = if state.is_closed {
             EventBusError::Closed
         } else if state.publishes.len() >= PUBLISHES_MAX {
@@ -82,7 +78,7 @@ impl Queue {
 
     /// Queues a request, or fails it if the queue is closed.
     pub(super) fn request(&self, request: Request) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.is_finished || state.is_closed && !matches!(request, Request::Leave(..)) {
             drop(state);
             return request.fail(EventBusError::Closed);
@@ -94,7 +90,7 @@ impl Queue {
 
     /// Called when a member has results to report, or capacity for more events.
     pub(super) fn wake(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !std::mem::replace(&mut state.is_woken, true) {
             drop(state);
             self.changed.notify_one();
@@ -103,7 +99,7 @@ impl Queue {
 
     /// Adds a member. Returns false if the queue is closed.
     pub(super) fn add_member(&self, member: Arc<Member>) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !state.is_closed {
             state.members.insert(member.id, member);
         }
@@ -111,23 +107,23 @@ impl Queue {
     }
 
     pub(super) fn member(&self, id: SubscriptionId) -> Option<Arc<Member>> {
-        self.lock().members.get(&id).cloned()
+        lock(&self.state).members.get(&id).cloned()
     }
 
     pub(super) fn remove_member(&self, id: SubscriptionId) {
-        self.lock().members.remove(&id);
+        lock(&self.state).members.remove(&id);
     }
 
     /// From now on, accepts only leave requests. Returns the members.
     pub(super) fn close(&self) -> Vec<Arc<Member>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.is_closed = true;
         state.members.values().cloned().collect()
     }
 
     /// Makes the writer exit once the queue is empty.
     pub(super) fn finish(&self) {
-        self.lock().is_finished = true;
+        lock(&self.state).is_finished = true;
         self.changed.notify_one();
     }
 
@@ -135,7 +131,7 @@ impl Queue {
     /// lost.
     pub(super) fn abandon(&self) {
         let (publishes, requests) = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             (state.is_closed, state.is_finished) = (true, true);
             (std::mem::take(&mut state.publishes), std::mem::take(&mut state.requests))
         };
@@ -145,7 +141,7 @@ impl Queue {
     /// Waits up to `timeout` for work, and takes it.
     pub(super) fn take(&self, limit: usize, timeout: Duration) -> Work {
         let until = Instant::now() + timeout;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         while !state.has_work() {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {

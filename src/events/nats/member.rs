@@ -9,7 +9,7 @@
 //! on shutdown are immediately available to other subscriptions.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::jetstream::AckKind;
@@ -151,10 +151,6 @@ impl Member {
         lock(&self.relay).clone()
     }
 
-    fn held(&self) -> MutexGuard<'_, HashMap<u64, Held>> {
-        lock(&self.held)
-    }
-
     /// Handles a message. `delivered` is its delivery count, starting at 1.
     pub(super) fn received(&self, event: BusEvent, held: Held, ticket: Ticket, delivered: u32) {
         let sequence = ticket.sequence;
@@ -162,7 +158,7 @@ impl Member {
             // No other process receives these events, so a new consumer can resume after them.
             held.progress.reached(held.position);
         }
-        if self.held().insert(sequence, held).is_some() {
+        if lock(&self.held).insert(sequence, held).is_some() {
             // This is a redelivery of a held event. The acknowledgement will use the new message.
             return;
         }
@@ -192,7 +188,7 @@ impl Member {
     }
 
     async fn answer(&self, sequence: u64, kind: AckKind) {
-        let held = self.held().remove(&sequence);
+        let held = lock(&self.held).remove(&sequence);
         self.room.notify_one();
         let Some(Held { acker, position, progress }) = held else { return };
         if matches!(kind, AckKind::Ack | AckKind::Term) {
@@ -309,7 +305,8 @@ async fn send_heartbeats(member: Arc<Member>, redelivery: Duration) {
     let mut stopped = member.stopped.subscribe();
     let interval = redelivery / 3;
     while tokio::time::timeout(interval, stopped.wait_for(|stopped| *stopped)).await.is_err() {
-        let held: Vec<_> = member.held().values().map(|held| Arc::clone(&held.acker)).collect();
+        let held: Vec<_> =
+            lock(&member.held).values().map(|held| Arc::clone(&held.acker)).collect();
         for acker in held {
             let _ = acker.ack_with(AckKind::Progress).await;
         }

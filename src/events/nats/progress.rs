@@ -6,7 +6,7 @@
 //! another event that gets the same sequence number after a restore.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::datetime;
@@ -62,13 +62,9 @@ impl AllProgress {
 }
 
 impl Progress {
-    fn state(&self) -> MutexGuard<'_, ProgressState> {
-        lock(&self.state)
-    }
-
     /// Records that this event and all earlier ones have been handled.
     pub(super) fn reached(&self, position: Position) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         // After the stream is restored, sequence numbers are reused but timestamps keep increasing.
         if state.last.is_none_or(|last| position.sequence > last.sequence || position.at > last.at)
         {
@@ -79,14 +75,14 @@ impl Progress {
     /// Whether an event has already been handled. Such an event is redelivered if the consumer was
     /// restored.
     pub(super) fn was_handled(&self, position: Position) -> bool {
-        let last = self.state().last;
+        let last = lock(&self.state).last;
         last.is_some_and(|last| position.sequence <= last.sequence && position.at <= last.at)
     }
 
     /// Adopts the progress of an existing consumer.
     pub(super) fn take_over(&self, info: &Info) {
         let sequence = info.ack_floor.stream_sequence;
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.last.is_none_or(|last| sequence > last.sequence) {
             state.last = Some(Position { sequence, at: 0 });
         }
@@ -98,7 +94,7 @@ impl Progress {
         server: &Server,
     ) -> Result<Option<DeliverPolicy>, EventBusError> {
         self.load(server).await?;
-        let Some(last) = self.state().last else { return Ok(None) };
+        let Some(last) = lock(&self.state).last else { return Ok(None) };
         let behind = DeliverPolicy::ByStartSequence { start_sequence: last.sequence + 1 };
         if last.sequence == 0 {
             return Ok(Some(behind));
@@ -128,7 +124,7 @@ impl Progress {
 
     /// Loads the saved progress, unless it has already been loaded.
     pub(super) async fn load(&self, server: &Server) -> Result<(), EventBusError> {
-        let Some(subject) = self.subject.as_ref().filter(|_| !self.state().is_loaded) else {
+        let Some(subject) = self.subject.as_ref().filter(|_| !lock(&self.state).is_loaded) else {
             return Ok(());
         };
         match server.parked.get_last_raw_message_by_subject(subject).await {
@@ -142,7 +138,7 @@ impl Progress {
                 return Err(server.unavailable("cannot read the group's position", &error));
             }
         }
-        self.state().is_loaded = true;
+        lock(&self.state).is_loaded = true;
         Ok(())
     }
 
@@ -150,14 +146,14 @@ impl Progress {
     pub(super) async fn save(&self, server: &Server) {
         let Some(subject) = &self.subject else { return };
         let unsaved = {
-            let state = self.state();
+            let state = lock(&self.state);
             state.last.filter(|last| state.saved != Some(*last))
         };
         let Some(position) = unsaved else { return };
         let saved =
             async { server.context.publish(subject.clone(), encode(position)).await?.await };
         match saved.await {
-            Ok(_) => self.state().saved = Some(position),
+            Ok(_) => lock(&self.state).saved = Some(position),
             // The next call retries. Until then, only the consumer has this progress.
             Err(error) => tracing::debug!("cannot save the group's position: {error}"),
         }

@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tokio::runtime::Handle;
@@ -68,10 +68,6 @@ impl SharedBus {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, BusState> {
-        lock(&self.state)
-    }
-
     /// The server, as shown in messages.
     pub(super) fn name(&self) -> String {
         self.server.label.clone()
@@ -83,7 +79,7 @@ impl SharedBus {
 
     /// Queues an event, or replies with the reason it was rejected.
     pub(super) fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let refusal = if state.is_closed {
             EventBusError::Closed
         } else if state.publishes.len() >= PUBLISHES_MAX {
@@ -104,7 +100,7 @@ impl SharedBus {
     /// Takes up to `limit` events from the front, totalling at most `bytes_max` bytes. Always takes
     /// at least one, if any are queued.
     pub(super) fn take_publishes(&self, limit: usize, bytes_max: usize) -> Vec<Publish> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let mut bytes = 0;
         let fitting = state.publishes.iter().take(limit).take_while(|publish| {
             bytes += publish.event.body.json_size_bound();
@@ -115,12 +111,12 @@ impl SharedBus {
     }
 
     pub(super) fn has_publishes(&self) -> bool {
-        !self.state().publishes.is_empty()
+        !lock(&self.state).publishes.is_empty()
     }
 
     /// Requeues events at the front.
     pub(super) fn put_back(&self, publishes: Vec<Publish>) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         for publish in publishes.into_iter().rev() {
             state.publishes.push_front(publish);
         }
@@ -128,7 +124,7 @@ impl SharedBus {
 
     /// Queues a request, or fails it if the bus is closed.
     pub(super) fn request(&self, request: Request) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.is_closed && !matches!(request, Request::Leave(..)) {
             drop(state);
             return request.fail(EventBusError::Closed);
@@ -139,18 +135,18 @@ impl SharedBus {
     }
 
     pub(super) fn take_request(&self) -> Option<PendingRequest> {
-        self.state().requests.pop_front()
+        lock(&self.state).requests.pop_front()
     }
 
     pub(super) fn put_back_request(&self, pending: PendingRequest) {
-        self.state().requests.push_front(pending);
+        lock(&self.state).requests.push_front(pending);
     }
 
     /// Fails the queued work that has timed out, or all of it if `is_all` is set.
     pub(super) fn fail(&self, is_all: bool, error: &EventBusError) {
         let longest = self.options.patience;
         let (publishes, requests) = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             let is_late = |queued_at: Instant| is_all || queued_at.elapsed() >= longest;
             let count = state.publishes.iter().take_while(|one| is_late(one.queued_at)).count();
             let publishes: Vec<Publish> = state.publishes.drain(..count).collect();
@@ -170,7 +166,7 @@ impl SharedBus {
     pub(super) fn connection_failed(&self, failure: QueryError) {
         let error = self.unavailable(failure.message());
         let is_refused = matches!(failure, QueryError::Refused(_));
-        if self.state().last_failure.replace(failure).is_none() {
+        if lock(&self.state).last_failure.replace(failure).is_none() {
             tracing::warn!(%error, "the event bus lost its connection to the server; retrying");
         }
         self.fail(is_refused, &error);
@@ -178,14 +174,14 @@ impl SharedBus {
 
     /// Fails the work that has timed out while a connection is still being opened.
     pub(super) fn fail_expired(&self) {
-        let failure = self.state().last_failure.clone();
+        let failure = lock(&self.state).last_failure.clone();
         let unanswered = "cannot connect: the server is not responding";
         let message = failure.as_ref().map_or(unanswered, QueryError::message);
         self.fail(false, &self.unavailable(message));
     }
 
     pub(super) fn connection_succeeded(&self) {
-        self.state().last_failure = None;
+        lock(&self.state).last_failure = None;
     }
 
     pub(super) fn unavailable(&self, reason: &str) -> EventBusError {
@@ -212,16 +208,16 @@ impl SharedBus {
     }
 
     pub(super) fn members(&self) -> Vec<Arc<Member>> {
-        self.state().members.values().cloned().collect()
+        lock(&self.state).members.values().cloned().collect()
     }
 
     pub(super) fn member(&self, id: SubscriptionId) -> Option<Arc<Member>> {
-        self.state().members.get(&id).cloned()
+        lock(&self.state).members.get(&id).cloned()
     }
 
     /// Adds a member. Returns false if the bus is closed.
     pub(super) fn add_member(&self, member: Arc<Member>) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if !state.is_closed {
             state.members.insert(member.id, member);
         }
@@ -229,12 +225,12 @@ impl SharedBus {
     }
 
     pub(super) fn remove_member(&self, id: SubscriptionId) {
-        self.state().members.remove(&id);
+        lock(&self.state).members.remove(&id);
     }
 
     /// From now on, accepts only leave requests. Returns the members.
     pub(super) fn close(&self) -> Vec<Arc<Member>> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.is_closed = true;
         state.members.values().cloned().collect()
     }

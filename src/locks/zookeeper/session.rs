@@ -15,7 +15,7 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore, SemaphorePermit, watch};
@@ -156,12 +156,8 @@ impl Session {
         self.request_permits.acquire().await.ok()
     }
 
-    fn exhausted(&self) -> MutexGuard<'_, HashSet<String>> {
-        lock(&self.exhausted)
-    }
-
     pub(super) fn is_exhausted(&self, container: &str) -> bool {
-        let exhausted = self.exhausted();
+        let exhausted = lock(&self.exhausted);
         // Avoids hashing in the common case.
         !exhausted.is_empty() && exhausted.contains(container)
     }
@@ -173,7 +169,7 @@ impl Session {
             "the lock's parent node in ZooKeeper has run out of sequence numbers and will be \
              recreated once it is empty"
         );
-        self.exhausted().insert(container.to_owned());
+        lock(&self.exhausted).insert(container.to_owned());
     }
 
     /// Deletes an exhausted container once it is empty. The next request recreates it.
@@ -183,7 +179,7 @@ impl Session {
             match self.client.delete(container, None).await {
                 Ok(()) | Err(Error::NoNode) => {
                     self.remove_container(container);
-                    self.exhausted().remove(container);
+                    lock(&self.exhausted).remove(container);
                 }
                 Err(Error::NotEmpty) => sleep(RECREATE_PAUSE).await,
                 Err(error) if ErrorKind::of(&error) == ErrorKind::Transient => {}

@@ -40,7 +40,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use self::fence::FenceLog;
 use self::group_commit::{GroupCommitter, Request};
@@ -55,6 +55,7 @@ use super::{
     ParticipantError, PrepareCall,
 };
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::model::ids::{ClusterId, CoordinationId, StoreName};
 use crate::model::operation::Operation;
 use crate::model::outcome::{Acknowledgement, Vote};
@@ -99,7 +100,7 @@ impl FileStore {
     }
 
     fn committer(&self) -> Option<Arc<GroupCommitter>> {
-        self.committer.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.committer).clone()
     }
 
     fn open(&self, cluster: &ClusterId, name: &StoreName) -> io::Result<GroupCommitter> {
@@ -172,7 +173,7 @@ impl Participant for FileStore {
             ParticipantError::new(format!("cannot open the folder {root}: {error}"))
         };
         let committer = Arc::new(self.open(cluster, name).map_err(explain)?);
-        *self.committer.lock().unwrap_or_else(PoisonError::into_inner) = Some(committer);
+        *lock(&self.committer) = Some(committer);
         Ok(())
     }
 
@@ -260,7 +261,7 @@ impl Participant for FileStore {
     }
 
     fn close(&self) {
-        let committer = self.committer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let committer = lock(&self.committer).take();
         if let Some(committer) = committer {
             committer.is_closed.store(true, Ordering::Relaxed);
         }

@@ -9,8 +9,8 @@
 //! Invariants: [`CallError::Refused`] means that nothing was executed; a command that may have been
 //! executed yields [`CallError::Lost`]; no message contains the password.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
@@ -24,6 +24,7 @@ use super::sentinel::ServerAddress;
 use super::settings::Settings;
 use super::sync::Syncer;
 use super::{handshake, rights};
+use crate::base::sync::lock;
 use crate::model::time::Timestamp;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,7 +140,7 @@ impl SharedConnection {
 
     /// The server's settings as of the last handshake, or `None` before the first.
     pub(super) fn settings(&self) -> Option<Arc<Settings>> {
-        self.settings.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.settings).clone()
     }
 
     pub(super) fn open(&self) {
@@ -268,7 +269,7 @@ impl SharedConnection {
         let (connection, server, settings, hashes) =
             greeted.map_err(|what: String| format!("{}: {what}", self.label))?;
         let settings = Arc::new(settings);
-        let mut known = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.settings);
         let is_changed = known.as_ref().is_none_or(|old| old.durability != settings.durability);
         *known = Some(Arc::clone(&settings));
         drop(known);

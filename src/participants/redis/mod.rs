@@ -29,7 +29,7 @@ mod sync;
 #[cfg(test)]
 mod store_test;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -120,7 +120,7 @@ fn deadline(timeout: Duration) -> Instant {
 
 impl Inner {
     fn scope(&self) -> Option<Arc<Scope>> {
-        self.scope.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.scope).clone()
     }
 
     fn error(&self, verb: &str, reason: &str) -> ParticipantError {
@@ -200,7 +200,7 @@ impl Participant for RedisStore {
         let late = |_| Err(inner.error("use", "the server did not respond within 30 s").away());
         attached.unwrap_or_else(late)?;
         let scope = Arc::new(Scope::new(cluster, name));
-        *inner.scope.lock().unwrap_or_else(PoisonError::into_inner) = Some(scope);
+        *lock(&inner.scope) = Some(scope);
         Ok(())
     }
 

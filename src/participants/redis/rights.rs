@@ -6,7 +6,7 @@
 //! Invariant: the check has no side effects.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::connection::describe;
 use super::handshake::text;
 use super::scope::NO_KEY;
+use crate::base::sync::lock;
 
 const SOURCE: &str = include_str!("scripts/rights.lua");
 /// How long a forbidden key is retried before the denial is considered permanent.
@@ -75,7 +76,7 @@ pub(super) struct Denials(Mutex<HashMap<String, Instant>>);
 impl Denials {
     /// Whether work that has just been denied should be retried.
     pub(super) fn should_retry(&self, work: &str) -> bool {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.0);
         // Expire old entries, since work that was later allowed does not remove its own.
         known.retain(|_, since| since.elapsed() < 2 * DENIAL_GRACE);
         known.entry(work.to_owned()).or_insert_with(Instant::now).elapsed() < DENIAL_GRACE

@@ -6,7 +6,7 @@
 //! share a round. Invariants: a request that arrives during a round waits for the next one; a
 //! connection that has failed, or is older than the shared one, is not reused.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, oneshot};
 
 use super::connection::{SharedConnection, describe};
 use super::scope::SYNCED_KEY;
+use crate::base::sync::lock;
 use crate::base::tasks::spawn_boxed;
 
 const SOURCE: &str = include_str!("scripts/sync.lua");
@@ -55,7 +56,7 @@ impl Syncer {
 
     /// Adds a request. Returns true if the caller must start a task to run the rounds.
     fn enter(&self, reply: oneshot::Sender<SyncResult>) -> bool {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         waiting.replies.push(reply);
         !std::mem::replace(&mut waiting.is_running, true)
     }
@@ -71,7 +72,7 @@ impl Syncer {
     }
 
     fn take(&self) -> Option<Vec<oneshot::Sender<SyncResult>>> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         if waiting.replies.is_empty() {
             waiting.is_running = false;
             return None;

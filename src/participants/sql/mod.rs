@@ -24,7 +24,7 @@ pub(super) mod step;
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
@@ -165,7 +165,7 @@ impl<D: Dialect> Store<D> {
     }
 
     fn scope(&self) -> Option<Arc<Scope<D::Names>>> {
-        self.scope.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.scope).clone()
     }
 
     fn attached(&self) -> Result<Arc<Scope<D::Names>>, String> {
@@ -325,7 +325,7 @@ impl<S: SqlParticipant> Participant for S {
             store.handle.block_on(with_default_timeout(S::Dialect::attach(store, cluster, name)));
         let names = names.map_err(|reason| store.error("use", &reason))?;
         let scope = Scope { cluster: cluster.clone(), store: name.clone(), names };
-        *store.scope.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(scope));
+        *lock(&store.scope) = Some(Arc::new(scope));
         Ok(())
     }
 

@@ -31,7 +31,7 @@ mod store_test;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -189,7 +189,7 @@ impl SqliteStore {
 
     /// Interrupts this transaction's statements, if they are running.
     fn interrupt(&self, id: &CoordinationId) {
-        let attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        let attached = lock(&self.attached);
         if let Some(attached) = &*attached {
             attached.interrupter.interrupt(id);
         }
@@ -218,7 +218,7 @@ impl SqliteStore {
     }
 
     fn detach(&self) {
-        let attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let attached = lock(&self.attached).take();
         if let Some(Attached { requests, thread, .. }) = attached {
             // An error means that the thread has already exited.
             drop(requests.send(Request::Stop));
@@ -305,12 +305,12 @@ impl Participant for SqliteStore {
             }
             ParticipantError::new(format!("cannot open the SQLite file {path}: {what}{note}"))
         })?;
-        *self.attached.lock().unwrap_or_else(PoisonError::into_inner) = Some(attached);
+        *lock(&self.attached) = Some(attached);
         Ok(())
     }
 
     fn created_at(&self) -> Option<Timestamp> {
-        self.attached.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.created_at
+        lock(&self.attached).as_ref()?.created_at
     }
 
     fn open_outbox(&self, sink: Arc<dyn OutboxSink>) {

@@ -3,13 +3,14 @@
 //! Invariant: each job gets exactly one response, either from the writer or from
 //! [`QueuedJob::refuse`], which means that nothing was done.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use rusqlite::InterruptHandle;
 
 use super::statement::Statement;
 use crate::base::reply::Reply;
+use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Decision, Vote};
 use crate::model::step::StepAnswer;
@@ -92,13 +93,13 @@ impl Interrupter {
 
     /// Holds the mutex during the interrupt, so that the interrupt cannot hit the next transaction.
     pub(super) fn interrupt(&self, id: &CoordinationId) {
-        let current = self.id.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = lock(&self.id);
         if current.as_ref() == Some(id) {
             self.handle.interrupt();
         }
     }
 
     pub(super) fn set(&self, id: Option<CoordinationId>) {
-        *self.id.lock().unwrap_or_else(PoisonError::into_inner) = id;
+        *lock(&self.id) = id;
     }
 }

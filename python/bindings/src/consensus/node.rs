@@ -3,10 +3,11 @@
 //! Invariants: the node is opened once, and concurrent callers wait for that. After a failure, it
 //! can be opened again. A closed node stays closed, and its port and data directory are released.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use unanimity::base::sync::lock;
 use unanimity::cluster::ReplicatedLog;
 use unanimity::consensus::Consensus;
 use unanimity::consensus::raft::transport::{
@@ -52,10 +53,6 @@ impl Node {
         Self { raft, transport, state: Mutex::new(State::New), lifecycle: Mutex::new(()) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn id(&self) -> &str {
         &self.raft.node_id
     }
@@ -63,7 +60,7 @@ impl Node {
     /// Returns the running node, or an error if it has not been started or is closed.
     pub(super) fn running(&self) -> Result<Arc<Running>, NodeError> {
         let id = self.id();
-        match &*self.state() {
+        match &*lock(&self.state) {
             State::Running(running) => Ok(Arc::clone(running)),
             State::New => Err(NodeError::closed(format!("node {id} is not started"))),
             State::Closed => Err(NodeError::closed(format!("node {id} is closed"))),
@@ -71,21 +68,21 @@ impl Node {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        matches!(*self.state(), State::Running(_))
+        matches!(*lock(&self.state), State::Running(_))
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(*self.state(), State::Closed)
+        matches!(*lock(&self.state), State::Closed)
     }
 
     /// Opens the node, or waits until another thread has opened it. Blocks.
     pub(super) fn start(&self, runtime: &Handle) -> Result<(), NodeError> {
-        let _lifecycle = self.lifecycle.lock().unwrap_or_else(PoisonError::into_inner);
-        if !matches!(*self.state(), State::New) {
+        let _lifecycle = lock(&self.lifecycle);
+        if !matches!(*lock(&self.state), State::New) {
             return self.running().map(drop);
         }
         let running = runtime.block_on(self.open())?;
-        *self.state() = State::Running(Arc::new(running));
+        *lock(&self.state) = State::Running(Arc::new(running));
         Ok(())
     }
 
@@ -105,8 +102,8 @@ impl Node {
 
     /// Closes the node. Blocks.
     pub(super) fn close(&self, runtime: &Handle) {
-        let _lifecycle = self.lifecycle.lock().unwrap_or_else(PoisonError::into_inner);
-        let state = std::mem::replace(&mut *self.state(), State::Closed);
+        let _lifecycle = lock(&self.lifecycle);
+        let state = std::mem::replace(&mut *lock(&self.state), State::Closed);
         if let State::Running(running) = state {
             runtime.block_on(running.close());
         }

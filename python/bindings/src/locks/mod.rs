@@ -14,7 +14,7 @@ mod python;
 mod query;
 mod wait;
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
+use unanimity::base::sync::lock;
 use unanimity::locks::local::LocalLockManager;
 use unanimity::locks::{self, Grant, LockError, LockId};
 use unanimity::model::ids::StoreName;
@@ -277,7 +278,7 @@ impl LockManager {
         let reply = Reply::new(move |closed: Result<bool, LockError>| {
             bridge.complete(future, Box::new(move |py| convert::truth_of(py, closed)));
         });
-        if std::mem::replace(&mut *self.closed(), true) {
+        if std::mem::replace(&mut *lock(&self.closed), true) {
             reply.send(Ok(false));
             return Ok(());
         }
@@ -347,10 +348,6 @@ impl LockManager {
             return Ok(());
         }
         runtime::check_process(py, "this lock manager", self.pid)
-    }
-
-    fn closed(&self) -> std::sync::MutexGuard<'_, bool> {
-        self.closed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

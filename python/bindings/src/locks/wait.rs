@@ -4,10 +4,11 @@
 //! is released. A result that is available immediately needs no future. Cancelling the await
 //! cancels the request in the manager.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
+use unanimity::base::sync::lock;
 use unanimity::locks::{Grant, LockError, LockManager, RequesterId, WaitId};
 
 use super::convert;
@@ -100,13 +101,9 @@ impl Wait {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, WaitState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Receives the manager's result, on any thread.
     fn receive(self: Arc<Self>, answer: Answer) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         match std::mem::replace(&mut *state, WaitState::Cancelled) {
             WaitState::Cancelled => {
                 drop(state);
@@ -125,7 +122,7 @@ impl Wait {
 
     /// Takes the result, if it has already arrived.
     pub(crate) fn take_now(&self) -> Option<Answer> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if matches!(*state, WaitState::Pending) {
             return None;
         }
@@ -137,7 +134,7 @@ impl Wait {
 
     /// Arranges for the result to complete `future`.
     pub(crate) fn wait_in(self: &Arc<Self>, bridge: &Arc<Shared>, future: Py<PyAny>, id: WaitId) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if matches!(*state, WaitState::Pending) {
             *state = WaitState::Waited { bridge: Arc::clone(bridge), future, id };
             return;
@@ -149,7 +146,7 @@ impl Wait {
 
     /// Converts the result for the caller, on the loop's thread.
     fn deliver(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let answer = match std::mem::replace(&mut *state, WaitState::Delivered(None)) {
             WaitState::Answered(answer) => answer,
             other => {
@@ -162,7 +159,7 @@ impl Wait {
         let made = self.make(py, &answer);
         match (made, answer) {
             (Ok(made), answer) => {
-                *self.state() = WaitState::Delivered(answer.ok());
+                *lock(&self.state) = WaitState::Delivered(answer.ok());
                 Ok(made)
             }
             (Err(error), answer) => {
@@ -191,7 +188,7 @@ impl Wait {
     /// Called when the caller stops waiting. If `was_delivered` is set, a result that was already
     /// delivered is kept.
     fn give_up(&self, was_delivered: bool) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if was_delivered && matches!(*state, WaitState::Delivered(_)) {
             return;
         }

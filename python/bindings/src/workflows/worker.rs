@@ -1,11 +1,12 @@
 //! Passes the requests of a run's state machine to the worker in Python, in order.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::sync::lock;
 use unanimity::model::history::CallNumber;
 use unanimity::model::queue::QueueSpec;
 use unanimity::model::value::Text;
@@ -48,7 +49,7 @@ impl<T: Lost> ReplyOnce<T> {
 
     /// Delays the reply until [`Self::thread_ends`]. Returns false if there is a response already.
     pub(super) fn thread_starts(&self) -> bool {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         let is_open = state.reply.is_some() && state.answer.is_none();
         state.threads += usize::from(is_open);
         THREADS.fetch_add(usize::from(is_open), Ordering::SeqCst);
@@ -77,7 +78,7 @@ impl<T: Lost> ReplyOnce<T> {
     }
 
     fn update(&self, change: impl FnOnce(&mut ReplyState<T>)) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         change(&mut state);
         if state.threads == 0
             && let Some(answer) = state.answer.take()
