@@ -28,6 +28,7 @@ use unanimity::participants::{self, Attachment, ExecuteCall, ParticipantError, P
 use crate::answers::{
     acknowledgement_of, decision_status_of, done_of, ids_of, step_answer_of, vote_of,
 };
+use crate::bridge::{Item, Shared};
 use crate::convert::{Class, OnMissingClass, from_value, object_of};
 use crate::traces::TracedCall;
 use crate::{errors, streams};
@@ -107,8 +108,6 @@ pub(crate) enum CallReply {
     DecisionStatus(Reply<DecisionStatus>),
     /// For any other result.
     Callback(ReplyFn),
-    /// The result is discarded. The permit is released when the call completes.
-    Ignored(#[expect(dead_code, reason = "held until it is dropped")] Permit),
 }
 
 /// A slot for one of a limited number of concurrent calls. It is released on drop.
@@ -131,21 +130,70 @@ impl Drop for Permit {
 
 /// A method to be called on the loop.
 pub(crate) struct Call {
-    pub(crate) method: Arc<Method>,
-    pub(crate) argument: Argument,
-    pub(crate) attachment: Option<Attachment>,
-    pub(crate) timeout: Duration,
-    pub(crate) reply: CallReply,
+    method: Arc<Method>,
+    argument: Argument,
+    attachment: Option<Attachment>,
+    timeout: Duration,
+    reply: CallReply,
 }
 
 /// A bound method of a user object.
 pub(crate) struct Method {
-    pub(crate) callable: Py<PyAny>,
-    pub(crate) is_async: bool,
+    bridge: Arc<Shared>,
+    callable: Py<PyAny>,
+    is_async: bool,
     /// The owner's description in messages, such as "store 'payments'".
     pub(crate) owner: String,
     /// The method's name in messages, such as `prepare_transaction`.
     pub(crate) name: &'static str,
+}
+
+impl Method {
+    /// Wraps a function that is called on the loop of this bridge.
+    pub(crate) fn new(
+        bridge: &Arc<Shared>,
+        callable: Py<PyAny>,
+        is_async: bool,
+        owner: &str,
+        name: &'static str,
+    ) -> Arc<Self> {
+        let (bridge, owner) = (Arc::clone(bridge), owner.to_owned());
+        Arc::new(Self { bridge, callable, is_async, owner, name })
+    }
+
+    /// Looks up the bound method with this name, and whether calling it returns a coroutine.
+    pub(crate) fn of(
+        bridge: &Arc<Shared>,
+        object: &Bound<'_, PyAny>,
+        owner: &str,
+        name: &'static str,
+    ) -> PyResult<Arc<Self>> {
+        let callable = object.getattr(name)?;
+        let is_async = is_async(&callable)?;
+        Ok(Self::new(bridge, callable.unbind(), is_async, owner, name))
+    }
+
+    /// Queues a call.
+    pub(crate) fn call(self: &Arc<Self>, argument: Argument, timeout: Duration, reply: CallReply) {
+        self.call_for(None, argument, timeout, reply);
+    }
+
+    /// Queues a call that runs in the context of a request's caller.
+    pub(crate) fn call_for(
+        self: &Arc<Self>,
+        attachment: Option<Attachment>,
+        argument: Argument,
+        timeout: Duration,
+        reply: CallReply,
+    ) {
+        let method = Arc::clone(self);
+        self.bridge.push(Item::Call(Call { method, argument, attachment, timeout, reply }));
+    }
+}
+
+/// Whether calling an object returns a coroutine.
+pub(crate) fn is_async(callable: &Bound<'_, PyAny>) -> PyResult<bool> {
+    callable.py().import("unanimity._stores")?.call_method1("is_async", (callable,))?.is_truthy()
 }
 
 /// The calls that have started but not completed, by token.
@@ -426,7 +474,6 @@ impl PendingCall {
             }
             CallReply::DecisionStatus(reply) => reply.send(decision_status_of(answer)),
             CallReply::Callback(callback) => callback(Ok(answer)),
-            CallReply::Ignored(_) => {}
         }
         Ok(())
     }
@@ -493,7 +540,6 @@ impl PendingCall {
             CallReply::Proposal(reply) => reply.send(Proposal::NotTaken),
             CallReply::DecisionStatus(reply) => reply.send(DecisionStatus::Unknown),
             CallReply::Callback(callback) => callback(Err(message)),
-            CallReply::Ignored(_) => tracing::warn!("{message}"),
         }
     }
 }

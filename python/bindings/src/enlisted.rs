@@ -14,22 +14,18 @@ use unanimity::participants::last_resource::{
     DecideAnswer, DecideCall, Enlisted, encode_read_only,
 };
 
-use crate::bridge::{Item, Shared};
-use crate::call::{Argument, Call, CallReply, Method};
+use crate::bridge::Shared;
+use crate::call::{Argument, CallReply, Method};
 
 /// Wraps a method `(cluster_id, coordination_id, store_name, read_only)`. It returns `"committed"`,
 /// `("refused", why)` if the transaction definitely rolled back, or `("away", why)` if the
 /// connection was lost before the commit.
-pub(crate) struct EnlistedTransaction {
-    bridge: Arc<Shared>,
-    method: Arc<Method>,
-}
+pub(crate) struct EnlistedTransaction(Arc<Method>);
 
 impl EnlistedTransaction {
     pub(crate) fn new(bridge: &Arc<Shared>, callable: Py<PyAny>, store: &StoreName) -> Self {
         let owner = format!("the connection enlisted for '{store}'");
-        let method = Method { callable, is_async: true, owner, name: "commit" };
-        Self { bridge: Arc::clone(bridge), method: Arc::new(method) }
+        Self(Method::new(bridge, callable, true, &owner, "commit"))
     }
 }
 
@@ -42,15 +38,8 @@ impl Enlisted for EnlistedTransaction {
             let values = (cluster.as_str(), id.as_str(), store.as_str(), read_only.as_str());
             values.into_pyobject(py).map(Bound::<PyTuple>::unbind)
         };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.method),
-            argument: Argument::Made(Box::new(arguments)),
-            attachment: work.attachment,
-            timeout: work.timeout,
-            reply: CallReply::Callback(Box::new(move |answer| {
-                reply.send(decide_answer_of(answer));
-            })),
-        }));
+        let reply = CallReply::Callback(Box::new(move |it| reply.send(decide_answer_of(it))));
+        self.0.call_for(work.attachment, Argument::Made(Box::new(arguments)), work.timeout, reply);
     }
 }
 

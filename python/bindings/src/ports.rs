@@ -19,8 +19,8 @@ use unanimity::model::outcome::Decision;
 use unanimity::model::value::Value;
 use unanimity::observe::{Alert, Alerting, Severity, Tally};
 
-use crate::bridge::{Item, Shared};
-use crate::call::{Argument, Call, CallReply, Method, Permit};
+use crate::bridge::Shared;
+use crate::call::{Argument, CallReply, Method, Permit};
 use crate::collector::Collector;
 
 /// The timeout for a call to a consensus service.
@@ -30,20 +30,7 @@ const EVENTS_MAX: usize = 10_000;
 /// The timeout for a call to a bus or an alerting service.
 const LISTENER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Looks up the bound method with this name, and whether calling it returns a coroutine.
-pub(crate) fn method(
-    object: &Bound<'_, PyAny>,
-    owner: &str,
-    name: &'static str,
-) -> PyResult<Arc<Method>> {
-    let callable = object.getattr(name)?;
-    let stores = object.py().import("unanimity._stores")?;
-    let is_async = stores.call_method1("is_async", (&callable,))?.is_truthy()?;
-    Ok(Arc::new(Method { callable: callable.unbind(), is_async, owner: owner.to_owned(), name }))
-}
-
 pub(crate) struct PythonConsensus {
-    bridge: Arc<Shared>,
     propose: Arc<Method>,
     read: Arc<Method>,
 }
@@ -52,9 +39,8 @@ impl PythonConsensus {
     pub(crate) fn adapt(bridge: &Arc<Shared>, object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let owner = "consensus service";
         Ok(Self {
-            bridge: Arc::clone(bridge),
-            propose: method(object, owner, "propose_coordination_decision")?,
-            read: method(object, owner, "get_consensus_status")?,
+            propose: Method::of(bridge, object, owner, "propose_coordination_decision")?,
+            read: Method::of(bridge, object, owner, "get_consensus_status")?,
         })
     }
 }
@@ -67,23 +53,13 @@ impl Consensus for PythonConsensus {
         evidence: Value,
         reply: Reply<Proposal>,
     ) {
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.propose),
-            argument: Argument::Proposal { id: id.clone(), decision, evidence },
-            attachment: None,
-            timeout: CONSENSUS_TIMEOUT,
-            reply: CallReply::Proposal(reply),
-        }));
+        let argument = Argument::Proposal { id: id.clone(), decision, evidence };
+        self.propose.call(argument, CONSENSUS_TIMEOUT, CallReply::Proposal(reply));
     }
 
     fn read(&self, id: &CoordinationId, reply: Reply<DecisionStatus>) {
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.read),
-            argument: Argument::Id(id.clone()),
-            attachment: None,
-            timeout: CONSENSUS_TIMEOUT,
-            reply: CallReply::DecisionStatus(reply),
-        }));
+        let reply = CallReply::DecisionStatus(reply);
+        self.read.call(Argument::Id(id.clone()), CONSENSUS_TIMEOUT, reply);
     }
 }
 
@@ -108,7 +84,6 @@ impl ListenerCounts {
 
 /// The event listeners: the engine's counters, a bus, a collector and an alerting service.
 pub(crate) struct PythonListeners {
-    bridge: Arc<Shared>,
     tally: Arc<Tally>,
     publish: Option<Arc<Method>>,
     alerting: Option<Arc<PythonAlerting>>,
@@ -123,11 +98,12 @@ impl PythonListeners {
         metrics: Option<&Bound<'_, PyAny>>,
         alerting: Option<Arc<PythonAlerting>>,
     ) -> PyResult<Self> {
-        let publish = bus.map(|bus| method(bus, "event bus", "publish_event")).transpose()?;
+        let publish =
+            bus.map(|bus| Method::of(bridge, bus, "event bus", "publish_event")).transpose()?;
         let collector = metrics.map(|metrics| Arc::new(Collector::new(bridge, metrics)));
-        let (bridge, tally) = (Arc::clone(bridge), Arc::clone(tally));
+
         let counts = Arc::new(ListenerCounts { collector, ..ListenerCounts::default() });
-        Ok(Self { bridge, tally, publish, alerting, counts })
+        Ok(Self { tally: Arc::clone(tally), publish, alerting, counts })
     }
 
     pub(crate) fn counts(&self) -> Arc<ListenerCounts> {
@@ -156,19 +132,14 @@ impl PythonListeners {
             return self.note_dropped();
         };
         let counts = Arc::clone(&self.counts);
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(publish),
-            argument: Argument::Map(event.to_value()),
-            attachment: None,
-            timeout: LISTENER_TIMEOUT,
-            reply: CallReply::Callback(Box::new(move |answer| {
-                drop(permit);
-                if let Err(message) = answer {
-                    counts.bus_errors.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!("{message}");
-                }
-            })),
+        let reply = CallReply::Callback(Box::new(move |answer| {
+            drop(permit);
+            if let Err(message) = answer {
+                counts.bus_errors.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!("{message}");
+            }
         }));
+        publish.call(Argument::Map(event.to_value()), LISTENER_TIMEOUT, reply);
     }
 
     /// Counts a dropped event. Logs the first drop, and then each time the count doubles.
@@ -194,16 +165,15 @@ fn deadlock_alert(deadlock: &Deadlock) -> Value {
 }
 
 pub(crate) struct PythonAlerting {
-    bridge: Arc<Shared>,
     send: Arc<Method>,
     in_flight: Arc<AtomicUsize>,
 }
 
 impl PythonAlerting {
     pub(crate) fn adapt(bridge: &Arc<Shared>, object: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let send = method(object, "alerting service", "send_alert")?;
+        let send = Method::of(bridge, object, "alerting service", "send_alert")?;
         let in_flight = Arc::new(AtomicUsize::new(0));
-        Ok(Self { bridge: Arc::clone(bridge), send, in_flight })
+        Ok(Self { send, in_flight })
     }
 }
 
@@ -225,13 +195,13 @@ impl PythonAlerting {
     /// Sends an alert with these keyword arguments. Returns false if too many alerts are in flight.
     pub(crate) fn send(&self, keywords: Value) -> bool {
         let Some(permit) = Permit::take(&self.in_flight, EVENTS_MAX) else { return false };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.send),
-            argument: Argument::Keywords(keywords),
-            attachment: None,
-            timeout: LISTENER_TIMEOUT,
-            reply: CallReply::Ignored(permit),
+        let reply = CallReply::Callback(Box::new(move |answer| {
+            drop(permit);
+            if let Err(message) = answer {
+                tracing::warn!("{message}");
+            }
         }));
+        self.send.call(Argument::Keywords(keywords), LISTENER_TIMEOUT, reply);
         true
     }
 }

@@ -23,14 +23,16 @@ use unanimity::participants::{
 };
 
 use crate::answers::done_of;
-use crate::bridge::{Item, Shared};
-use crate::call::{Argument, Call, CallReply, MakeArguments, Method, ReplyFn};
+use crate::bridge::Shared;
+use crate::call::{Argument, CallReply, MakeArguments, Method, ReplyFn};
 use crate::traces::{TracedCall, Traces};
 use crate::workflows::PythonWorker;
 
+/// The timeout for calls that do not specify one.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Adapts a user's object as a participant.
 pub(crate) struct PythonStore {
-    bridge: Arc<Shared>,
     name: String,
     traces: Option<Arc<Traces>>,
     prepare: Option<Arc<Method>>,
@@ -68,18 +70,13 @@ impl PythonStore {
             adapter.getattr("methods")?.extract()?;
         let mut method = |name: &'static str| {
             let (callable, is_async) = methods.remove(name)?;
-            Some(Arc::new(Method { callable, is_async, owner: owner.clone(), name }))
+            Some(Method::new(bridge, callable, is_async, &owner, name))
         };
-        let cancel = Arc::new(Method {
-            callable: adapter.getattr("cancel")?.unbind(),
-            // It neither blocks nor suspends, so it can run on the loop.
-            is_async: true,
-            owner: owner.clone(),
-            name: "cancel",
-        });
+        // It neither blocks nor suspends, so it can run on the loop.
+        let cancel =
+            Method::new(bridge, adapter.getattr("cancel")?.unbind(), true, &owner, "cancel");
         let worker = Some(adapter.getattr("worker")?).filter(|it| !it.is_none());
         Ok(Self {
-            bridge: Arc::clone(bridge),
             traces,
             prepare: method("prepare_transaction"),
             commit: method("commit_transaction"),
@@ -94,7 +91,7 @@ impl PythonStore {
             compensation_types: adapter.getattr("compensation_types")?.extract()?,
             numbers_operations: adapter.getattr("numbers_operations")?.extract()?,
             is_native_subclass: adapter.getattr("is_native_subclass")?.extract()?,
-            worker: worker.map(|it| PythonWorker::adapt(bridge, it, owner.clone())).transpose()?,
+            worker: worker.map(|it| PythonWorker::adapt(bridge, it, &owner)).transpose()?,
             name,
         })
     }
@@ -133,13 +130,9 @@ impl PythonStore {
             Decision::Commit => observe::Call::Commit,
             Decision::Abort => observe::Call::Abort,
         };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(method),
-            argument: self.traced(&call.id, phase, None, Argument::Id(call.id.clone())),
-            attachment: call.attachment,
-            timeout: call.timeout,
-            reply: CallReply::Acknowledgement(decision, reply),
-        }));
+        let argument = self.traced(&call.id, phase, None, Argument::Id(call.id.clone()));
+        let reply = CallReply::Acknowledgement(decision, reply);
+        method.call_for(call.attachment, argument, call.timeout, reply);
     }
 }
 
@@ -225,18 +218,10 @@ impl Participant for PythonStore {
         };
         let request = Arc::clone(&call.request);
         let reply = if self.numbers_operations { with_request_ids(&call, reply) } else { reply };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(method),
-            attachment: call.attachment.clone(),
-            timeout: call.timeout,
-            argument: self.traced(
-                &request.id,
-                observe::Call::Prepare,
-                None,
-                Argument::Prepare(Box::new(call)),
-            ),
-            reply: CallReply::Vote(reply),
-        }));
+        let (attachment, timeout) = (call.attachment.clone(), call.timeout);
+        let argument = Argument::Prepare(Box::new(call));
+        let argument = self.traced(&request.id, observe::Call::Prepare, None, argument);
+        method.call_for(attachment, argument, timeout, CallReply::Vote(reply));
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
@@ -257,31 +242,18 @@ impl Participant for PythonStore {
             return reply.send(StepAnswer::Failed { message, retryable: false });
         };
         let (request, step, work) = (Arc::clone(&call.request), call.step, call.work);
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(method),
-            attachment: call.attachment.clone(),
-            timeout: call.timeout,
-            argument: self.traced(
-                &request.id,
-                work.into(),
-                Some(&request.operations[step].id),
-                Argument::Execute(Box::new(call)),
-            ),
-            reply: CallReply::Step(work, reply),
-        }));
+        let (attachment, timeout) = (call.attachment.clone(), call.timeout);
+        let (operation, argument) =
+            (&request.operations[step].id, Argument::Execute(Box::new(call)));
+        let argument = self.traced(&request.id, work.into(), Some(operation), argument);
+        method.call_for(attachment, argument, timeout, CallReply::Step(work, reply));
     }
 
     fn cancel(&self, id: &CoordinationId, operation: &str) {
         let (id, operation) = (id.clone(), operation.to_owned());
         let make: MakeArguments =
             Box::new(move |py| Ok((id.as_str(), operation).into_pyobject(py)?.unbind()));
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.cancel),
-            argument: Argument::Made(make),
-            attachment: None,
-            timeout: Duration::from_secs(30),
-            reply: CallReply::Callback(Box::new(|_| {})),
-        }));
+        self.cancel.call(Argument::Made(make), TIMEOUT, CallReply::Callback(Box::new(|_| {})));
     }
 
     fn apply_event(&self, call: EventCall, reply: Reply<StepAnswer>) {
@@ -289,29 +261,15 @@ impl Participant for PythonStore {
             let message = format!("store '{}' has no apply_event()", self.name);
             return reply.send(StepAnswer::Failed { message, retryable: false });
         };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(method),
-            attachment: None,
-            timeout: call.timeout,
-            argument: self.traced(
-                &call.event.coordination,
-                observe::Call::Apply,
-                Some(call.event.stream.as_str()),
-                Argument::Event(Arc::clone(&call.event)),
-            ),
-            reply: CallReply::Applied(reply),
-        }));
+        let (id, stream) = (&call.event.coordination, call.event.stream.as_str());
+        let argument = Argument::Event(Arc::clone(&call.event));
+        let argument = self.traced(id, observe::Call::Apply, Some(stream), argument);
+        method.call(argument, call.timeout, CallReply::Applied(reply));
     }
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
         let Some(method) = &self.list_prepared else { return reply.send(Ok(Vec::new())) };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(method),
-            argument: Argument::Nothing,
-            attachment: None,
-            timeout: Duration::from_secs(30),
-            reply: CallReply::List(reply),
-        }));
+        method.call(Argument::Nothing, TIMEOUT, CallReply::List(reply));
     }
 
     fn clear(&self, over: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
@@ -330,12 +288,6 @@ impl Participant for PythonStore {
             });
             reply.send(done.map_err(ParticipantError::new));
         });
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(method),
-            argument: Argument::Made(make),
-            attachment: None,
-            timeout: Duration::from_secs(30),
-            reply: CallReply::Callback(callback),
-        }));
+        method.call(Argument::Made(make), TIMEOUT, CallReply::Callback(callback));
     }
 }

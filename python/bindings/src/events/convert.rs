@@ -14,7 +14,7 @@ use unanimity::model::value::Value;
 
 use super::subscription::PythonHandler;
 use crate::bridge::Shared;
-use crate::call::{HANDLER, Method};
+use crate::call::{HANDLER, Method, is_async};
 use crate::convert::{Class, from_value, to_value};
 use crate::errors;
 
@@ -94,15 +94,13 @@ pub(super) fn subscribe_request(
     (attempts_max, in_flight_max, seconds): (u32, usize, f64),
 ) -> PyResult<SubscribeRequest> {
     let py = handler.py();
-    let stores = py.import("unanimity._stores")?;
-    let is_async = stores.call_method1("is_async", (handler,))?.is_truthy()?;
+    let is_async = is_async(handler)?;
     let name = handler.getattr("__qualname__");
     let function = name.or_else(|_| handler.get_type().getattr("__qualname__"))?;
     let owner = format!("{function}, subscribed to {:?}", kind.as_deref().unwrap_or("*"));
-    let callable = handler.clone().unbind();
-    let method = Arc::new(Method { callable, is_async, owner, name: HANDLER });
+    let method = Method::new(event_loop, handler.clone().unbind(), is_async, &owner, HANDLER);
     let timeout = time(py, seconds)?;
-    let handler = Arc::new(PythonHandler { bridge: Arc::clone(event_loop), method, timeout });
+    let handler = Arc::new(PythonHandler { method, timeout });
     let timeout = timeout.saturating_add(LOOP_MARGIN);
     Ok(SubscribeRequest { kind, group, handler, attempts_max, in_flight_max, timeout })
 }

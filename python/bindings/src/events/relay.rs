@@ -13,8 +13,8 @@ use unanimity::events::{BusEvent, Delivery, EventBusError, EventHandler, Handled
 use unanimity::model::value::Value;
 use unanimity::protocol::retry::Backoff;
 
-use crate::bridge::{Bridge, Item, Shared};
-use crate::call::{Argument, Call, CallReply, HANDLER, Method, ReplyFn};
+use crate::bridge::Bridge;
+use crate::call::{Argument, CallReply, HANDLER, Method, ReplyFn};
 use crate::futures::{plain, reply_to_future};
 use crate::runtime;
 
@@ -22,17 +22,11 @@ use crate::runtime;
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 /// An async function of the bus, which takes the position of an event.
-struct Callback(Arc<Shared>, Arc<Method>);
+struct Callback(Arc<Method>);
 
 impl Callback {
     fn call(&self, event: &BusEvent, reply: ReplyFn) {
-        self.0.push(Item::Call(Call {
-            method: Arc::clone(&self.1),
-            argument: Argument::Map(event.body.clone()),
-            attachment: None,
-            timeout: NO_TIMEOUT,
-            reply: CallReply::Callback(reply),
-        }));
+        self.0.call(Argument::Map(event.body.clone()), NO_TIMEOUT, CallReply::Callback(reply));
     }
 }
 
@@ -71,11 +65,9 @@ impl Relay {
         attempts_max: u32,
         seed: u64,
     ) -> PyResult<Self> {
-        let callback = |callable| {
-            let owner = "the event bus".to_owned();
-            let method = Method { callable, is_async: true, owner, name: HANDLER };
-            Arc::new(Callback(Arc::clone(&bridge.get().shared), Arc::new(method)))
-        };
+        let bridge = &bridge.get().shared;
+        let callback =
+            |it| Arc::new(Callback(Method::new(bridge, it, true, "the event bus", HANDLER)));
         let settings = RelaySettings {
             attempts_max,
             in_flight_max: usize::MAX,

@@ -12,30 +12,22 @@ use pyo3::prelude::*;
 use unanimity::base::reply::Reply;
 use unanimity::events::{Delivery, EventBus, EventBusError, EventHandler, Handled, SubscriptionId};
 
-use crate::bridge::{Bridge, Item, Shared};
-use crate::call::{Argument, Call, CallReply, Method};
+use crate::bridge::{Bridge, Shared};
+use crate::call::{Argument, CallReply, Method};
 use crate::futures::{plain, reply_to_future};
 
 pub(super) struct PythonHandler {
-    pub(super) bridge: Arc<Shared>,
     pub(super) method: Arc<Method>,
     pub(super) timeout: Duration,
 }
 
 impl EventHandler for PythonHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.method),
-            argument: Argument::Map(delivery.event.body.clone()),
-            attachment: None,
-            timeout: self.timeout,
-            reply: CallReply::Callback(Box::new(move |answer| {
-                reply.send(match answer {
-                    Ok(_) => Handled::Done,
-                    Err(message) => Handled::Failed { message },
-                });
-            })),
+        let reply = CallReply::Callback(Box::new(move |answer| {
+            reply
+                .send(answer.map_or_else(|message| Handled::Failed { message }, |_| Handled::Done));
         }));
+        self.method.call(Argument::Map(delivery.event.body.clone()), self.timeout, reply);
     }
 }
 

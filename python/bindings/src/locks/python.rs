@@ -20,9 +20,8 @@ use unanimity::locks::{
 use unanimity::protocol::lock_client::{Command, Timeouts, Validity, Verdict};
 
 use super::interface;
-use crate::bridge::{Item, Shared};
-use crate::call::{Argument, Call, CallReply, Method};
-use crate::ports::method;
+use crate::bridge::Shared;
+use crate::call::{Argument, CallReply, Method};
 
 /// The timeout used for a request that has none.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -37,7 +36,6 @@ pub(crate) struct PythonLocks {
 }
 
 struct SharedLocks {
-    bridge: Arc<Shared>,
     acquire: Arc<Method>,
     release: Arc<Method>,
     status: Arc<Method>,
@@ -48,11 +46,10 @@ struct SharedLocks {
 impl PythonLocks {
     pub(crate) fn adapt(bridge: &Arc<Shared>, object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let owner = "lock manager";
-        let acquire = method(object, owner, "acquire_lock")?;
-        let release = method(object, owner, "release_lock")?;
-        let status = method(object, owner, "check_lock_status")?;
+        let acquire = Method::of(bridge, object, owner, "acquire_lock")?;
+        let release = Method::of(bridge, object, owner, "release_lock")?;
+        let status = Method::of(bridge, object, owner, "check_lock_status")?;
         let inner = Arc::new_cyclic(|own| SharedLocks {
-            bridge: Arc::clone(bridge),
             acquire,
             release,
             status,
@@ -65,12 +62,6 @@ impl PythonLocks {
 }
 
 impl SharedLocks {
-    fn call(&self, method: &Arc<Method>, argument: Argument, wait: Duration, reply: CallReply) {
-        let (method, attachment) = (Arc::clone(method), None);
-        let timeout = wait + GRACE;
-        self.bridge.push(Item::Call(Call { method, argument, attachment, timeout, reply }));
-    }
-
     fn finish(&self, id: WaitId, requester: &RequesterId, answer: Result<Grant, LockError>) {
         let verdict = self.step(|state| match answer {
             Ok(grant) => state.client.granted(self.now(), id, (grant, ()), self.now()),
@@ -131,10 +122,9 @@ impl SingleLocks for SharedLocks {
                 inner.finish(id, &requester, answer);
             }
         });
-        self.call(
-            &self.acquire,
+        self.acquire.call(
             Argument::Made(Box::new(move |py| interface::acquire_arguments(py, &names, wait))),
-            wait,
+            wait + GRACE,
             CallReply::Callback(Box::new(move |answer| {
                 finish.send(match answer {
                     Ok(answer) => interface::grant_of(answer, &request, started_at, clock::now()),
@@ -148,10 +138,9 @@ impl SingleLocks for SharedLocks {
     fn release_one(&self, lock_id: &LockId, requester: &RequesterId, reply: LockReply<bool>) {
         self.state().client.forget(lock_id, requester);
         let names = (lock_id.to_string(), requester.to_string());
-        self.call(
-            &self.release,
+        self.release.call(
             Argument::Made(Box::new(move |py| Ok(names.into_pyobject(py)?.unbind()))),
-            SHORT_WAIT,
+            SHORT_WAIT + GRACE,
             CallReply::Callback(Box::new(move |answer| {
                 let answer = answer.and_then(|answer| {
                     answer.is_truthy().map_err(|_| "release_lock() must return a bool".to_owned())
@@ -230,10 +219,9 @@ impl LockManager for PythonLocks {
             return reply.send(Err(LockError::Invalid { message }));
         };
         let name = resource.clone();
-        self.inner.call(
-            &self.inner.status,
+        self.inner.status.call(
             Argument::Made(Box::new(move |py| Ok((name.as_str(),).into_pyobject(py)?.unbind()))),
-            SHORT_WAIT,
+            SHORT_WAIT + GRACE,
             CallReply::Callback(Box::new(move |answer| {
                 let infos = answer.and_then(|answer| interface::infos_of(answer, &resource));
                 reply.send(infos.map_err(interface::unavailable));

@@ -17,7 +17,7 @@ use super::activation::Activation;
 use super::dispatch::queue_of;
 use super::task::Task;
 use crate::bridge::{Item, Shared};
-use crate::call::{Argument, Call, CallReply, Method};
+use crate::call::{Argument, CallReply, Method};
 use crate::errors;
 use crate::once::intern;
 
@@ -105,10 +105,10 @@ impl PythonWorker {
     pub(crate) fn adapt(
         bridge: &Arc<Shared>,
         worker: Bound<'_, PyAny>,
-        owner: String,
+        owner: &str,
     ) -> PyResult<Self> {
         let callable = worker.getattr("work")?.unbind();
-        let work = Arc::new(Method { callable, is_async: true, owner, name: "work" });
+        let work = Method::new(bridge, callable, true, owner, "work");
         let queue = queue_of(worker.getattr("queue")?.extract::<Option<String>>()?.as_deref())?;
         let strings = |name| worker.getattr(name)?.extract::<Vec<String>>();
         let step_queues =
@@ -159,14 +159,10 @@ impl WorkflowWorker for PythonWorker {
         let reply = Arc::new(ReplyOnce::new(reply));
         let attachment = run.attachment.clone();
         let task = Task { run, task, reply: Arc::clone(&reply) };
-        self.bridge.push(Item::Call(Call {
-            method: Arc::clone(&self.work),
-            argument: Argument::Made(Box::new(|py| Ok((task,).into_pyobject(py)?.unbind()))),
-            attachment,
-            timeout: NO_TIMEOUT,
-            // A traceback may keep the task alive, so its reply cannot wait for the drop.
-            reply: CallReply::Callback(Box::new(move |_| reply.send(TaskAnswer::Interrupted))),
-        }));
+        let argument = Argument::Made(Box::new(|py| Ok((task,).into_pyobject(py)?.unbind())));
+        // A traceback may keep the task alive, so its reply cannot wait for the drop.
+        let reply = CallReply::Callback(Box::new(move |_| reply.send(TaskAnswer::Interrupted)));
+        self.work.call_for(attachment, argument, NO_TIMEOUT, reply);
     }
 
     fn interrupt(&self, token: u64, call: CallNumber) {
