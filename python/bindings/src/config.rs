@@ -11,7 +11,7 @@ use unanimity::config::{self, Content, Node, Problem};
 use unanimity::db::postgres;
 use unanimity::model::value::Value;
 
-use crate::convert::{from_value, to_value};
+use crate::convert::{from_value, value_or};
 use crate::errors;
 
 /// Reads a file. Returns its tree, whose nodes are built with `make(value, line, text)`, and any
@@ -98,11 +98,8 @@ pub(crate) fn is_postgres_address(text: OsString) -> bool {
 /// Converts a PostgreSQL address to libpq's format. `what` names it in errors.
 #[pyfunction]
 pub(crate) fn libpq_address(py: Python<'_>, text: &str, what: &str) -> PyResult<String> {
-    let refused = |reason| {
-        let message = format!("the address of {what} {reason}");
-        errors::exception(py, "ConfigError", &message, &[])
-    };
-    postgres::for_libpq(text).map_err(refused)
+    postgres::for_libpq(text)
+        .map_err(|reason| errors::config(py, format!("the address of {what} {reason}")))
 }
 
 /// Splits a string into secrets. There are several during a rotation.
@@ -113,8 +110,5 @@ pub(crate) fn secrets_in<'py>(py: Python<'py>, text: &[u8]) -> PyResult<Bound<'p
 }
 
 fn value(given: &Bound<'_, PyAny>, what: &str) -> PyResult<Value> {
-    to_value(given).map(Value::into_plain).map_err(|bad| match bad.raised {
-        Some(raised) => raised,
-        None => errors::exception(given.py(), "ConfigError", &bad.describe(what), &[]),
-    })
+    value_or(given, what, |it| errors::config(given.py(), it)).map(Value::into_plain)
 }

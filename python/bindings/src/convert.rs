@@ -74,6 +74,16 @@ pub(crate) fn to_value(object: &Bound<'_, PyAny>) -> Result<Value, BadValue> {
     value_within(object, &mut Budget::unlimited())
 }
 
+/// Converts a value that is called `what`. `error` creates the exception for an unsupported one.
+pub(crate) fn value_or(
+    object: &Bound<'_, PyAny>,
+    what: &str,
+    error: impl FnOnce(String) -> PyErr,
+) -> PyResult<Value> {
+    to_value(object)
+        .map_err(|mut bad| bad.raised.take().unwrap_or_else(|| error(bad.describe(what))))
+}
+
 /// Converts a value within a budget.
 pub(crate) fn value_within(
     object: &Bound<'_, PyAny>,

@@ -647,8 +647,7 @@ impl Coordinator {
             });
             return Ok(None);
         };
-        let store = StoreName::new(&store)
-            .map_err(|error| errors::exception(py, "InvalidRequest", &error.to_string(), &[]))?;
+        let store = StoreName::new(&store).map_err(|error| errors::invalid(py, error))?;
         let enlisted = EnlistedTransaction::new(&self.bridge, callable, &store);
         let deciding = (&store, Arc::new(enlisted) as _);
         budget.without_python(py, || {
@@ -737,15 +736,13 @@ fn submit_in_thread(coordinator: &Bound<'_, Coordinator>, submission: Submission
 }
 
 pub(crate) fn checked_id(py: Python<'_>, id: &str) -> PyResult<CoordinationId> {
-    CoordinationId::new(id).map_err(|error| {
-        let message = format!("invalid coordination_id: {error}");
-        errors::exception(py, "InvalidRequest", &message, &[])
-    })
+    CoordinationId::new(id)
+        .map_err(|error| errors::invalid(py, format!("invalid coordination_id: {error}")))
 }
 
 pub(crate) fn decision(py: Python<'_>, outcome: &str) -> PyResult<Decision> {
     Decision::parse(outcome).ok_or_else(|| {
         let message = format!("outcome must be \"commit\" or \"abort\", got {outcome:?}");
-        errors::exception(py, "InvalidRequest", &message, &[])
+        errors::invalid(py, message)
     })
 }

@@ -3,6 +3,7 @@
 //! Invariant: the result is always an ordinary `Exception`.
 
 use std::any::Any;
+use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use pyo3::exceptions::{PyKeyboardInterrupt, PySystemExit};
@@ -40,6 +41,16 @@ pub(crate) fn exception(
         Ok(error) => PyErr::from_value(error),
         Err(error) => error,
     }
+}
+
+/// Creates an `InvalidRequest`.
+pub(crate) fn invalid(py: Python<'_>, message: impl Display) -> PyErr {
+    exception(py, "InvalidRequest", &message.to_string(), &[])
+}
+
+/// Creates a `ConfigError`.
+pub(crate) fn config(py: Python<'_>, message: impl Display) -> PyErr {
+    exception(py, "ConfigError", &message.to_string(), &[])
 }
 
 /// Runs `work`, converting a panic into an `InternalError`. A panic is a bug in this package, and

@@ -25,14 +25,10 @@ fn parts_of(request: &Bound<'_, PyAny>) -> PyResult<RequestParts> {
     let read = request_parts(request, &mut Budget::unlimited());
     let (parts, _) = read.map_err(|unreadable| match unreadable {
         Unreadable::Raised(error) => error,
-        Unreadable::Refused(_, message) => refused(request.py(), &message),
+        Unreadable::Refused(_, message) => errors::invalid(request.py(), message),
         Unreadable::Excessive(..) => unreachable!("the budget is unlimited"),
     })?;
     Ok(parts)
-}
-
-fn refused(py: Python<'_>, message: &str) -> PyErr {
-    errors::exception(py, "InvalidRequest", message, &[])
 }
 
 /// Returns `(plan, why, [(store, role, operations)], [lock])`, or raises `InvalidRequest` if the
@@ -43,7 +39,7 @@ pub(crate) fn explain(
     request: &Bound<'_, PyAny>,
 ) -> PyResult<Py<PyAny>> {
     let plan = engine.explain(parts_of(request)?);
-    let plan = plan.map_err(|would| refused(py, &would.message))?;
+    let plan = plan.map_err(|would| errors::invalid(py, would.message))?;
     let part = |part: &StorePart| (part.store.as_str().to_owned(), part.role, part.operations);
     let stores: Vec<(String, &str, usize)> = plan.stores.iter().map(part).collect();
     let parts = (plan.plan, plan.why, stores, plan.locks);

@@ -11,7 +11,7 @@ use unanimity::model::sql::Syntax;
 use unanimity::model::value::Value;
 use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
 
-use crate::convert::{from_value, to_value};
+use crate::convert::{from_value, value_or};
 use crate::coordinator::{Coordinator, checked_id};
 use crate::futures::reply_to_future;
 use crate::rows::Rows;
@@ -254,10 +254,7 @@ pub(crate) fn changes_in(json: &str, syntaxes: BTreeMap<String, String>) -> PyRe
 }
 
 fn value_of(object: &Bound<'_, PyAny>) -> PyResult<Value> {
-    to_value(object).map_err(|mut bad| {
-        let raised = bad.raised.take();
-        raised.unwrap_or_else(|| PyValueError::new_err(bad.describe("the value")))
-    })
+    value_or(object, "the value", PyValueError::new_err)
 }
 
 fn syntaxes_of(names: BTreeMap<String, String>) -> PyResult<Syntaxes> {

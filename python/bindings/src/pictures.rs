@@ -27,7 +27,7 @@ pub(crate) fn draw_waits(
         "svg" => Ok(picture.svg()),
         _ => {
             let message = format!("form must be \"text\", \"dot\" or \"svg\", got {form:?}");
-            Err(errors::exception(py, "InvalidRequest", &message, &[]))
+            Err(errors::invalid(py, message))
         }
     }
 }
@@ -63,7 +63,7 @@ pub(crate) fn draw_steps(
             "there are only {} steps, so the edge from {from} to {to} is out of range",
             boxes.len()
         );
-        return Err(errors::exception(py, "InvalidRequest", &message, &[]));
+        return Err(errors::invalid(py, message));
     }
     Ok(StepDiagram { title, note, boxes, edges }.svg())
 }
@@ -78,8 +78,8 @@ fn state_of(py: Python<'_>, name: &str) -> PyResult<StepState> {
         StepState::Compensated,
         StepState::Parked,
     ];
-    known.into_iter().find(|state| state.as_str() == name).ok_or_else(|| {
-        let message = format!("unknown step state {name:?}");
-        errors::exception(py, "InvalidRequest", &message, &[])
-    })
+    known
+        .into_iter()
+        .find(|state| state.as_str() == name)
+        .ok_or_else(|| errors::invalid(py, format!("unknown step state {name:?}")))
 }

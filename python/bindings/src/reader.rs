@@ -258,8 +258,7 @@ impl JournalReader {
         reason: String,
     ) -> PyResult<Py<PyAny>> {
         let decision = coordinator::decision(py, outcome)?;
-        let id = CoordinationId::new(id)
-            .map_err(|error| errors::exception(py, "InvalidRequest", &error.to_string(), &[]))?;
+        let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
         let journal = Arc::clone(self.for_change(py)?);
         let resolved = py.detach(|| operator::resolve(&journal, &id, decision, &reason));
         let stored = resolved.map_err(|error| errors::of_engine(py, &error))?;

@@ -2,6 +2,10 @@
 //!
 //! They do not derive `FromPyObject`, because the generated code uses the locks that `once` avoids.
 
+use crate::errors;
+
+use std::time::Duration;
+
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 
@@ -34,4 +38,9 @@ pub(crate) fn item<'py, T: FromPyObjectOwned<'py>>(
         let error: PyErr = error.into();
         PyTypeError::new_err(format!("invalid setting {name}: {error}"))
     })
+}
+
+/// Converts seconds that Python has already validated.
+pub(crate) fn time(py: Python<'_>, seconds: f64) -> PyResult<Duration> {
+    Duration::try_from_secs_f64(seconds).map_err(|error| errors::config(py, error))
 }

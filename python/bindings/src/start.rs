@@ -140,7 +140,7 @@ pub(crate) fn named_store(
     let text: String = name.extract()?;
     let name = StoreName::new(&text).map_err(|error| {
         let message = format!("invalid store name {text:?}: {error}");
-        errors::exception(store.py(), "ConfigError", &message, &[])
+        errors::config(store.py(), message)
     })?;
     Ok(match stores::participant(store)? {
         Some(native) => (name, native, true),

@@ -51,7 +51,7 @@ pub(crate) fn make(
     name: &str,
     settings: &Bound<'_, PyDict>,
 ) -> PyResult<Arc<dyn Participant>> {
-    let refused = |error: ParticipantError| config_error(py, &error.message);
+    let refused = |error: ParticipantError| errors::config(py, error.message);
     // A macro, because the stores' constructors have the same signature but share no trait.
     macro_rules! sql_server {
         ($store:ty) => {{
@@ -90,17 +90,13 @@ pub(crate) fn make(
             let store = RedisStore::new(&given.url, name, prefix, waits, runtime::handle(None)?);
             Arc::new(store.map_err(refused)?)
         }
-        _ => return Err(config_error(py, &format!("unknown store kind {kind:?}"))),
+        _ => return Err(errors::config(py, format!("unknown store kind {kind:?}"))),
     })
 }
 
 fn usage(py: Python<'_>, name: &str) -> PyResult<LastResourceUse> {
     LastResourceUse::parse(name).ok_or_else(|| {
         let message = format!("last_resource must be True, False or \"auto\", got {name:?}");
-        config_error(py, &message)
+        errors::config(py, message)
     })
-}
-
-fn config_error(py: Python<'_>, message: &str) -> PyErr {
-    errors::exception(py, "ConfigError", message, &[])
 }

@@ -67,7 +67,7 @@ impl NativeStore {
         self.open(py)?;
         let fences = fencing_tokens.map_or_else(|| Ok(Vec::new()), |given| fences(py, given))?;
         let request = self.request(py, "two_phase_commit", transaction_id, operations, timeout)?;
-        let name = StoreName::new(&self.name).map_err(|error| invalid(py, &error.to_string()))?;
+        let name = StoreName::new(&self.name).map_err(|error| errors::invalid(py, error))?;
         let timeout = request.timeout;
         let call = PrepareCall {
             request: Arc::new(request),
@@ -132,7 +132,7 @@ impl NativeStore {
         let mut request =
             self.request(py, "saga_orchestration", transaction_id, operations.as_any(), timeout)?;
         let results = to_value(results);
-        let results = results.map_err(|bad| invalid(py, &bad.describe("context")))?;
+        let results = results.map_err(|bad| errors::invalid(py, bad.describe("context")))?;
         request.metadata =
             Value::Map(vec![(HOP_KEY.into(), Value::Map(vec![("results".into(), results)]))]);
         let timeout = request.timeout;
@@ -303,8 +303,9 @@ impl NativeStore {
         let mut bodies = Vec::new();
         for (index, operation) in operations.try_iter()?.enumerate() {
             let body = to_value(&operation?);
-            let mut body =
-                body.map_err(|bad| invalid(py, &bad.describe(&format!("operations[{index}]"))))?;
+            let mut body = body.map_err(|bad| {
+                errors::invalid(py, bad.describe(&format!("operations[{index}]")))
+            })?;
             if let Value::Map(entries) = &mut body {
                 entries.retain(|(key, _)| key != "store");
                 entries.push(("store".into(), Value::from(self.name.as_str())));
@@ -320,7 +321,7 @@ impl NativeStore {
             consistency: "session".into(),
             metadata: Value::Map(Vec::new()),
         };
-        CoordinationRequest::check(parts).map_err(|error| invalid(py, &error.to_string()))
+        CoordinationRequest::check(parts).map_err(|error| errors::invalid(py, error))
     }
 
     fn deliver(
@@ -332,7 +333,7 @@ impl NativeStore {
         commit: bool,
     ) -> PyResult<()> {
         self.open(py)?;
-        let id = CoordinationId::new(id).map_err(|error| invalid(py, &error.to_string()))?;
+        let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
         let call =
             DeliveryCall { id, timeout: Duration::from_secs(60), attachment: None, receipt: None };
         let bridge = Arc::clone(bridge);
@@ -389,7 +390,7 @@ pub(crate) fn reply_of<T: Send + 'static>(
 fn fences(py: Python<'_>, tokens: &Bound<'_, PyDict>) -> PyResult<Vec<Fence>> {
     let mut fences = Vec::with_capacity(tokens.len());
     for (resource, token) in tokens {
-        let bad = |what: String| invalid(py, &format!("fencing_tokens {what}"));
+        let bad = |what: String| errors::invalid(py, format!("fencing_tokens {what}"));
         let name: String =
             resource.extract().map_err(|_| bad(format!("keys must be str, got {resource}")))?;
         let resource = ResourceId::new(&name)
@@ -405,10 +406,6 @@ fn fences(py: Python<'_>, tokens: &Bound<'_, PyDict>) -> PyResult<Vec<Fence>> {
         fences.push(Fence { resource, mode, token: number });
     }
     Ok(fences)
-}
-
-fn invalid(py: Python<'_>, message: &str) -> PyErr {
-    errors::exception(py, "InvalidRequest", message, &[])
 }
 
 fn complete_pair(
@@ -498,16 +495,18 @@ pub(crate) fn parameters(py: Python<'_>, given: &Bound<'_, PyAny>) -> PyResult<V
     if is_named || is_set && given.len()? > 1 {
         let kind = given.get_type().name()?;
         let advice = if is_named { NAMED_PARAMETERS } else { "" };
-        return Err(invalid(
+        return Err(errors::invalid(
             py,
-            &format!("parameters must be a list in placeholder order, got {kind}{advice}"),
+            format!("parameters must be a list in placeholder order, got {kind}{advice}"),
         ));
     }
     let mut values = Vec::new();
     for (index, parameter) in given.try_iter()?.enumerate() {
         let value = to_value(&parameter?);
         values.push(
-            value.map_err(|bad| invalid(py, &bad.describe(&format!("parameters[{index}]"))))?,
+            value.map_err(|bad| {
+                errors::invalid(py, bad.describe(&format!("parameters[{index}]")))
+            })?,
         );
     }
     Ok(values)

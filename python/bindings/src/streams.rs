@@ -14,7 +14,7 @@ use unanimity::model::stream::{Snapshot, StreamEvent};
 use unanimity::model::time::Timestamp;
 
 use crate::bridge::Shared;
-use crate::convert::{Class, from_value, to_value};
+use crate::convert::{Class, from_value, value_or};
 use crate::errors;
 use crate::futures::{plain, reply_to_future};
 use crate::runtime::Engine;
@@ -81,11 +81,7 @@ impl Streams {
 }
 
 pub(crate) fn stream_id(py: Python<'_>, id: &str) -> PyResult<StreamId> {
-    StreamId::new(id).map_err(|error| invalid(py, &format!("invalid stream_id: {error}")))
-}
-
-fn invalid(py: Python<'_>, message: &str) -> PyErr {
-    errors::exception(py, "InvalidRequest", message, &[])
+    StreamId::new(id).map_err(|error| errors::invalid(py, format!("invalid stream_id: {error}")))
 }
 
 #[pymethods]
@@ -164,9 +160,7 @@ impl Streams {
         taken_at: i64,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let state = to_value(state).map_err(|mut bad| {
-            bad.raised.take().unwrap_or_else(|| invalid(py, &bad.describe("state")))
-        })?;
+        let state = value_or(state, "state", |message| errors::invalid(py, message))?;
         let (stream, taken_at) = (stream_id(py, stream)?, Timestamp(taken_at));
         let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         let snapshot = Snapshot { stream, version, state, taken_at };
@@ -194,7 +188,7 @@ impl Streams {
 
     fn rebuild(&self, py: Python<'_>, store: &str, future: Py<PyAny>) -> PyResult<()> {
         let store = StoreName::new(store)
-            .map_err(|error| invalid(py, &format!("invalid store_name: {error}")))?;
+            .map_err(|error| errors::invalid(py, format!("invalid store_name: {error}")))?;
         let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         self.engine(py)?.rebuild_projection(store, reply);
         Ok(())

@@ -6,7 +6,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use unanimity::model::value::Value;
 
-use crate::convert::{OnMissingClass, from_value, object_of, to_value};
+use crate::convert::{OnMissingClass, from_value, object_of, value_or};
 
 /// Encodes a value as JSON. `what` names it in errors. If `for_jsonb` is set, the encoding survives
 /// a JSONB column unchanged.
@@ -17,10 +17,7 @@ pub(crate) fn values_to_json(
     what: &str,
     for_jsonb: bool,
 ) -> PyResult<String> {
-    let value = to_value(value).map_err(|mut bad| {
-        let raised = bad.raised.take();
-        raised.unwrap_or_else(|| PyValueError::new_err(bad.describe(what)))
-    })?;
+    let value = value_or(value, what, PyValueError::new_err)?;
     if for_jsonb {
         let value = value.for_jsonb();
         return value

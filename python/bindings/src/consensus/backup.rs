@@ -11,7 +11,7 @@ use pyo3::types::PyDict;
 use unanimity::consensus::raft::{BackupFile, ClusterBackup, RaftError, RaftOptions};
 
 use super::convert::{self, NodeError};
-use crate::runtime;
+use crate::{errors, runtime};
 
 /// The cluster name, node id, node addresses and data directory.
 type NodeParts = (String, String, Vec<String>, PathBuf);
@@ -27,7 +27,7 @@ fn options(py: Python<'_>, parts: NodeParts) -> PyResult<RaftOptions> {
 /// Reads from a backup. Raises if the backup is damaged.
 fn read<T: Send>(py: Python<'_>, read: impl FnOnce() -> Result<T, String> + Send) -> PyResult<T> {
     py.detach(read)
-        .map_err(|words| convert::config_error(py, &format!("the backup cannot be used: {words}")))
+        .map_err(|words| errors::config(py, format!("the backup cannot be used: {words}")))
 }
 
 fn raised(py: Python<'_>, error: RaftError) -> PyErr {

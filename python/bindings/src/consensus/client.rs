@@ -16,7 +16,7 @@ use super::convert::{self, NodeError};
 use super::node::Change;
 use super::spawn_to_future;
 use crate::bridge::Bridge;
-use crate::runtime;
+use crate::{errors, runtime};
 
 /// Calls a cluster's nodes.
 #[pyclass(frozen)]
@@ -123,7 +123,7 @@ async fn backup(
 
 fn timeout(py: Python<'_>, seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
-        .map_err(|_| convert::config_error(py, "timeout must be a non-negative number of seconds"))
+        .map_err(|_| errors::config(py, "timeout must be a non-negative number of seconds"))
 }
 
 impl From<ClientError> for NodeError {

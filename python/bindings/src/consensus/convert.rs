@@ -15,7 +15,7 @@ use unanimity::model::ids::{ClusterId, CoordinationId};
 use unanimity::model::outcome::Decision;
 use unanimity::protocol::replica::StandingDecision;
 
-use crate::convert::{BadValue, from_value};
+use crate::convert::from_value;
 use crate::errors;
 
 /// An error that is converted to a Python exception later.
@@ -86,27 +86,13 @@ impl From<SetupError> for NodeError {
     }
 }
 
-/// The error for an invalid argument that the Python layer did not catch.
-pub(super) fn config_error(py: Python<'_>, message: &str) -> PyErr {
-    errors::exception(py, "ConfigError", message, &[])
-}
-
-/// The error for evidence that cannot be stored.
-pub(super) fn invalid_evidence(py: Python<'_>, bad: BadValue) -> PyErr {
-    let message = bad.describe("evidence");
-    let refused = || errors::exception(py, "InvalidRequest", &message, &[]);
-    bad.raised.unwrap_or_else(refused)
-}
-
 pub(super) fn address(py: Python<'_>, node: &str) -> PyResult<PeerAddress> {
-    node.parse().map_err(|error: unanimity::consensus::raft::transport::AddressError| {
-        config_error(py, &error.to_string())
-    })
+    node.parse::<PeerAddress>().map_err(|error| errors::config(py, error))
 }
 
 pub(super) fn addresses(py: Python<'_>, nodes: &[String]) -> PyResult<Vec<PeerAddress>> {
     if nodes.is_empty() {
-        return Err(config_error(py, "cluster_nodes is empty; it must list at least this node"));
+        return Err(errors::config(py, "cluster_nodes is empty; it must list at least this node"));
     }
     nodes.iter().map(|node| address(py, node)).collect()
 }
@@ -120,10 +106,10 @@ pub(super) fn host_port(py: Python<'_>, listen: &str) -> PyResult<(String, u16)>
 /// Validates a cluster name.
 pub(super) fn cluster(py: Python<'_>, name: &str) -> PyResult<ClusterId> {
     if name.contains(char::is_control) {
-        return Err(config_error(py, "the cluster name must not contain control characters"));
+        return Err(errors::config(py, "the cluster name must not contain control characters"));
     }
     ClusterId::new(name)
-        .map_err(|error| config_error(py, &format!("invalid cluster name {name:?}: {error}")))
+        .map_err(|error| errors::config(py, format!("invalid cluster name {name:?}: {error}")))
 }
 
 /// The TLS files (certificate, key and CA), a secret, a secret file, and whether the node may run
@@ -138,7 +124,7 @@ pub(super) fn security(py: Python<'_>, parts: SecurityParts) -> PyResult<Securit
         }
         (None, Some(secret), ..) => {
             let secrets = Secrets::new(&secret);
-            Security::Secret(secrets.ok_or_else(|| config_error(py, "secret is too short"))?)
+            Security::Secret(secrets.ok_or_else(|| errors::config(py, "secret is too short"))?)
         }
         (None, None, Some(file), _) => Security::SecretFile(file),
         (None, None, None, trusted) => Security::Open { trusted },
@@ -155,7 +141,7 @@ pub(super) fn decision(object: &Bound<'_, PyAny>) -> PyResult<Decision> {
     let text = text.to_str()?;
     Decision::parse(text).ok_or_else(|| {
         let message = format!("decision must be \"COMMIT\" or \"ABORT\", got {text:?}");
-        errors::exception(object.py(), "InvalidRequest", &message, &[])
+        errors::invalid(object.py(), message)
     })
 }
 

@@ -26,7 +26,7 @@ use unanimity::consensus::raft::{RaftOptions, RaftStatus};
 use unanimity::protocol::replica::{Answer, Command, StandingDecision};
 
 use crate::bridge::{Bridge, Make, Shared};
-use crate::convert::to_value;
+use crate::convert::value_or;
 use crate::futures::plain;
 use crate::ports::PythonConsensus;
 use crate::{errors, numbers, runtime, watch};
@@ -63,8 +63,7 @@ impl RaftNode {
     ) -> PyResult<Self> {
         let nodes = convert::addresses(py, &cluster_nodes)?;
         let own = nodes.iter().find(|node| node.id == names.1).cloned();
-        let own =
-            own.ok_or_else(|| convert::config_error(py, "node_id is not in cluster_nodes"))?;
+        let own = own.ok_or_else(|| errors::config(py, "node_id is not in cluster_nodes"))?;
         let mut raft = RaftOptions::new(convert::cluster(py, &names.0)?, &own.id, nodes);
         raft.election_timeout = Duration::from_millis(times.0);
         raft.heartbeat_interval = Duration::from_millis(times.1);
@@ -134,7 +133,7 @@ impl RaftNode {
         let log = self.running(py)?.log();
         let id = convert::id(id)?;
         let decision = convert::decision(decision)?;
-        let evidence = to_value(evidence).map_err(|bad| convert::invalid_evidence(py, bad))?;
+        let evidence = value_or(evidence, "evidence", |it| errors::invalid(py, it))?;
         let shared = Arc::clone(&bridge.get().shared);
         let reply = Reply::new(move |answer: Result<Vec<Answer>, ClusterError>| {
             let is_final = match answer {

@@ -9,13 +9,13 @@ use std::time::Duration;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
-use unanimity::events::{BusEvent, EventBusError, ParkedEvent, SubscribeRequest};
+use unanimity::events::{BusEvent, ParkedEvent, SubscribeRequest};
 use unanimity::model::value::Value;
 
 use super::subscription::PythonHandler;
 use crate::bridge::Shared;
 use crate::call::{HANDLER, Method, is_async};
-use crate::convert::{Class, from_value, to_value};
+use crate::convert::{Class, from_value, value_or};
 use crate::errors;
 
 /// How long after a handler's timeout its response is considered lost. The loop cancels the handler
@@ -26,17 +26,6 @@ fn invalid(py: Python<'_>, message: &str) -> PyErr {
     errors::exception(py, "InvalidRequest", message, &[("code", "events.invalid")])
 }
 
-/// The error for a bus with invalid settings.
-pub(super) fn config_error(py: Python<'_>, error: &EventBusError) -> PyErr {
-    errors::exception(py, "ConfigError", &error.to_string(), &[])
-}
-
-/// Converts seconds that Python has already validated.
-pub(super) fn time(py: Python<'_>, seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|error| errors::exception(py, "ConfigError", &error.to_string(), &[]))
-}
-
 /// Builds an event from its dict. The keys used are `type` (required), `event_id` (generated if
 /// missing) and `stream` (defaults to `coordination_id`, then to the type).
 pub(super) fn event(given: &Bound<'_, PyAny>) -> PyResult<BusEvent> {
@@ -45,10 +34,7 @@ pub(super) fn event(given: &Bound<'_, PyAny>) -> PyResult<BusEvent> {
         let kind = given.get_type().name()?;
         return Err(PyTypeError::new_err(format!("event must be a dict, got {kind}")));
     }
-    let body = to_value(given).map_err(|bad| {
-        let message = bad.describe("event");
-        bad.raised.unwrap_or_else(|| invalid(py, &message))
-    })?;
+    let body = value_or(given, "event", |message| invalid(py, &message))?;
     let Some(kind) = text(py, &body, "type")? else {
         return Err(invalid(py, "event['type'] is required and must be a str"));
     };

@@ -14,8 +14,7 @@ use unanimity::events::journal::JournalEventBus;
 use unanimity::events::nats::{NatsEventBus, NatsOptions};
 use unanimity::events::postgres::{PostgresBusOptions, PostgresEventBus};
 
-use super::convert::{config_error, time};
-use crate::settings::settings;
+use crate::settings::{settings, time};
 use crate::{errors, runtime};
 
 settings! {
@@ -70,7 +69,7 @@ pub(super) fn make(
             let patience = time(py, given.patience_seconds)?;
             let options = PostgresBusOptions { patience, ..PostgresBusOptions::default() };
             let bus = PostgresEventBus::open(&given.dsn, options, runtime);
-            Arc::new(bus.map_err(|error| config_error(py, &error))?)
+            Arc::new(bus.map_err(|error| errors::config(py, error))?)
         }
         #[cfg(not(feature = "wheel"))]
         "nats" => return Err(errors::not_built(py, "NATS")),
@@ -88,11 +87,10 @@ pub(super) fn make(
                 duplicate_window: time(py, given.duplicate_seconds)?,
             };
             let bus = NatsEventBus::new(options, runtime);
-            Arc::new(bus.map_err(|error| config_error(py, &error))?)
+            Arc::new(bus.map_err(|error| errors::config(py, error))?)
         }
         _ => {
-            let message = format!("unknown event bus kind {kind:?}");
-            return Err(errors::exception(py, "ConfigError", &message, &[]));
+            return Err(errors::config(py, format!("unknown event bus kind {kind:?}")));
         }
     })
 }

@@ -52,11 +52,6 @@ pub(crate) fn invalid(py: Python<'_>, message: &str) -> PyErr {
     errors::exception(py, "InvalidRequest", message, &[("code", "lock.invalid")])
 }
 
-/// The error for a manager with invalid settings.
-pub(super) fn config_error(py: Python<'_>, error: &LockError) -> PyErr {
-    errors::exception(py, "ConfigError", &error.to_string(), &[])
-}
-
 /// Checks that an argument is a str.
 pub(crate) fn text<'a>(object: &'a Bound<'_, PyAny>, what: &str) -> PyResult<&'a str> {
     let Ok(text) = object.cast::<PyString>() else {

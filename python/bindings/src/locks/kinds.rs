@@ -19,9 +19,8 @@ use unanimity::locks::zookeeper::{
 };
 use unanimity::locks::{LockManager, ShutdownSignal};
 
-use super::convert;
 use crate::consensus::RaftNode;
-use crate::settings::settings;
+use crate::settings::{settings, time};
 use crate::{errors, runtime};
 
 /// A newly built manager.
@@ -101,7 +100,7 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
                 connections: given.connections,
             };
             let manager = PostgresLockManager::new(&given.dsn, options, runtime::handle(None)?);
-            let manager = manager.map_err(|error| convert::config_error(py, &error))?;
+            let manager = manager.map_err(|error| errors::config(py, error))?;
             let signal = manager.shutdown_signal();
             (Arc::new(manager), signal)
         }
@@ -132,23 +131,16 @@ pub(super) fn make(py: Python<'_>, kind: &str, settings: &Bound<'_, PyDict>) -> 
                 detects: given.detection_interval.is_some(),
             };
             let manager = ZooKeeperLockManager::new(options, runtime::handle(None)?);
-            let manager = manager.map_err(|error| convert::config_error(py, &error))?;
+            let manager = manager.map_err(|error| errors::config(py, error))?;
             let signal = manager.shutdown_signal();
             (Arc::new(manager), signal)
         }
         _ => {
-            let message = format!("unknown lock manager kind {kind:?}");
-            return Err(errors::exception(py, "ConfigError", &message, &[]));
+            return Err(errors::config(py, format!("unknown lock manager kind {kind:?}")));
         }
     };
     runtime::close_at_exit(&manager, signal);
     Ok(Made { manager, local: None })
-}
-
-/// Converts seconds that Python has already validated.
-fn time(py: Python<'_>, seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|error| errors::exception(py, "ConfigError", &error.to_string(), &[]))
 }
 
 /// Even without deadlock detection, the interval is used for other maintenance.

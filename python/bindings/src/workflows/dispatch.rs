@@ -39,7 +39,7 @@ pub(super) fn command_of(command: &Bound<'_, PyAny>) -> PyResult<ScheduleCommand
     let plan: Plan = serde_json::from_str(&plan).map_err(json_error)?;
     Timetable::new(&plan.times).map_err(|problem| {
         let message = format!("cannot define the schedule '{}': {problem}", plan.id);
-        errors::exception(command.py(), "InvalidRequest", &message, &[])
+        errors::invalid(command.py(), message)
     })?;
     let arguments = recordable(&arguments, "input of the schedule", ARGUMENT_BYTES_MAX)?;
     let metadata = recordable(&metadata, "metadata", ARGUMENT_BYTES_MAX)?;
@@ -69,7 +69,7 @@ pub(crate) fn request_of_runs<'py>(
     let request = CoordinationRequest::of_run(id, call, Vec::new(), Timestamp::default());
     let Some(CoordinationRequest { kind, operations, timeout, consistency, .. }) = request else {
         let message = format!("invalid workflow name {workflow:?}; choose a shorter one");
-        return Err(errors::exception(py, "InvalidRequest", &message, &[]));
+        return Err(errors::invalid(py, message));
     };
     let (store, body) = (operations[0].store.as_str(), from_value(py, &operations[0].body)?);
     (kind.as_str(), store, body, timeout.as_secs(), consistency.as_str()).into_pyobject(py)

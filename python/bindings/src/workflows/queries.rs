@@ -281,9 +281,8 @@ pub(crate) fn filter_of(filter: &Bound<'_, PyDict>) -> PyResult<RunFilter> {
     let py = filter.py();
     let item = |key: &str| filter.get_item(key).map(|found| found.filter(|value| !value.is_none()));
     let strings = |key: &str| item(key)?.map_or(Ok(Vec::new()), |it| it.extract::<Vec<String>>());
-    let invalid = |error: String| errors::exception(py, "InvalidRequest", &error, &[]);
     let workflow = item("store")?.map(|store| store.extract::<String>()).transpose()?;
-    let workflow = workflow.map(|name| StoreName::new(&name).map_err(|it| invalid(it.to_string())));
+    let workflow = workflow.map(|name| StoreName::new(&name).map_err(|it| errors::invalid(py, it)));
     let labels = item("labels")?.map(|it| it.extract::<BTreeMap<String, String>>());
     let before = match (item("before_time")?, item("before_id")?) {
         (Some(at), Some(id)) => {

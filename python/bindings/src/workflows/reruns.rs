@@ -60,8 +60,7 @@ pub(crate) fn plan_rerun(
             .map_err(|error| format!("its children or its values are nested too deeply ({error})"))
     });
     let value = planned.map_err(|problem| {
-        let message = format!("the run '{id}' cannot be run again: {problem}");
-        errors::exception(py, "InvalidRequest", &message, &[])
+        errors::invalid(py, format!("the run '{id}' cannot be run again: {problem}"))
     })?;
     from_value(py, &value)
 }

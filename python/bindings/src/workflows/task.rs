@@ -13,6 +13,7 @@ use super::values::{
 };
 use super::worker::ReplyOnce;
 use crate::convert::from_value;
+use crate::errors;
 
 /// Only the first response counts. Without one, the task was interrupted.
 #[pyclass(frozen)]

@@ -14,7 +14,7 @@ use unanimity::model::size::shortened;
 use unanimity::model::traceback::Traceback;
 use unanimity::model::value::{Text, Value};
 
-use crate::convert::{from_value, to_value};
+use crate::convert::{from_value, value_or};
 use crate::errors;
 use crate::once::intern;
 
@@ -38,12 +38,11 @@ pub(super) fn recordable(
     what: &str,
     bytes_max: usize,
 ) -> PyResult<Value> {
-    let invalid = |message: &str| errors::exception(object.py(), "InvalidRequest", message, &[]);
-    let value = to_value(object)
-        .map_err(|mut bad| bad.raised.take().unwrap_or_else(|| invalid(&bad.describe(what))))?;
+    let invalid = |message| errors::invalid(object.py(), message);
+    let value = value_or(object, what, invalid)?;
     match value.json_size_over(bytes_max) {
         None => Ok(value),
-        Some(bytes) => Err(invalid(&format!(
+        Some(bytes) => Err(invalid(format!(
             "the {what} is {} MiB, but the journal's limit for it is {} MiB; store large content \
              elsewhere and pass a reference to it",
             bytes.div_ceil(1 << 20),
