@@ -54,6 +54,12 @@ pub async fn answer_of<T: Lost + Send + 'static>(call: impl FnOnce(Reply<T>)) ->
     answer.await.unwrap_or_else(|_| T::lost())
 }
 
+/// Returns a reply, and a channel that receives its response.
+pub fn channel<T: Lost + Send + 'static>() -> (Reply<T>, std::sync::mpsc::Receiver<T>) {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    (Reply::new(move |answer| drop(sender.send(answer))), receiver)
+}
+
 /// The message for a lost response.
 pub const LOST: &str = "the store dropped the request without responding";
 

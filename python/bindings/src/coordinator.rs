@@ -6,7 +6,6 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
@@ -15,7 +14,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyCFunction, PyDict, PyList};
-use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::reply::{self, Reply};
 use unanimity::base::sync::lock;
 use unanimity::engine::dead_letters::DeadLetter;
 use unanimity::engine::open_work::OpenWork;
@@ -34,7 +33,7 @@ use crate::call::Caller;
 use crate::convert::{Class, from_value, to_value};
 use crate::enlisted::EnlistedTransaction;
 use crate::events::EventBus;
-use crate::futures::{plain, reply_to_future};
+use crate::futures::{none, plain, reply_to_future, wait_for};
 use crate::numbers::{self, Sources};
 use crate::once::intern;
 use crate::ports::{PythonAlerting, PythonListeners};
@@ -76,21 +75,6 @@ pub(crate) struct Coordinator {
     alerting: Option<Arc<PythonAlerting>>,
     alert_counters: Option<Arc<AlertCounters>>,
     numbers: Sources,
-}
-
-/// Makes a call and blocks until its result, which is quick because the engine's threads never wait
-/// for the GIL.
-fn wait_for_engine<T: Send + 'static>(
-    py: Python<'_>,
-    call: impl FnOnce(Reply<Result<T, EngineError>>),
-) -> PyResult<T>
-where
-    Result<T, EngineError>: Lost,
-{
-    let (sender, receiver) = mpsc::channel();
-    call(Reply::new(move |result| drop(sender.send(result))));
-    let result = py.detach(move || receiver.recv()).unwrap_or(Err(EngineError::Closed));
-    result.map_err(|error| errors::of_engine(py, &error))
 }
 
 fn result_to(bridge: &Arc<Shared>, future: Py<PyAny>) -> Waiter {
@@ -204,27 +188,16 @@ impl Coordinator {
         let Some(arguments) = arguments else { return Ok(()) };
         let runtime = runtime::handle(self.workers)?;
         let engine = Arc::clone(&self.engine);
-        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
+        let reply = reply_to_future(&self.bridge, future, none);
         let bridge = Arc::clone(&self.bridge);
         let recovered = Arc::clone(&self.recovered_at_start);
         let cancelled = Arc::clone(&self.is_start_cancelled);
-        thread::Builder::new()
-            .name("unanimity-start".to_owned())
-            .spawn(move || {
-                let start = || {
-                    start::start_engine(arguments, runtime, &bridge, (&engine, &cancelled)).map(
-                        |report| {
-                            *lock(&recovered) = report;
-                        },
-                    )
-                };
-                reply.send(catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
-                    let message = errors::panic_message(panic.as_ref()).to_owned();
-                    Err(EngineError::Internal { message })
-                }));
-            })
-            .map(drop)
-            .map_err(Into::into)
+        runtime::spawn("unanimity-start", move || {
+            let start = || start::start_engine(arguments, runtime, &bridge, (&engine, &cancelled));
+            let started = errors::catch_panic(start)
+                .unwrap_or_else(|message| Err(EngineError::Internal { message }));
+            reply.send(started.map(|report| *lock(&recovered) = report));
+        })
     }
 
     /// Makes `start` fail instead of waiting any longer for a cluster.
@@ -307,7 +280,7 @@ impl Coordinator {
     /// The ids of the coordinations that this process is driving.
     fn active(&self, py: Python<'_>) -> PyResult<Vec<String>> {
         let engine = self.engine(py)?;
-        let ids: Vec<CoordinationId> = wait_for_engine(py, |reply| engine.driven(reply))?;
+        let ids: Vec<CoordinationId> = wait_for(py, |reply| engine.driven(reply))?;
         Ok(ids.iter().map(ToString::to_string).collect())
     }
 
@@ -327,14 +300,14 @@ impl Coordinator {
     fn preview(&self, py: Python<'_>, id: &str, outcome: &str) -> PyResult<Option<Vec<String>>> {
         let (id, decision) = (checked_id(py, id)?, decision(py, outcome)?);
         let engine = self.engine(py)?;
-        wait_for_engine(py, |reply| engine.preview(id, decision, reply))
+        wait_for(py, |reply| engine.preview(id, decision, reply))
     }
 
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
     /// and the number of this process's coordinations that are waiting for the store.
     fn outages(&self, py: Python<'_>) -> PyResult<Vec<(String, i64, String, usize)>> {
         let engine = self.engine(py)?;
-        let found: Vec<Outage> = wait_for_engine(py, |reply| engine.outages(reply))?;
+        let found: Vec<Outage> = wait_for(py, |reply| engine.outages(reply))?;
         let rows = found.into_iter();
         Ok(rows.map(|it| (it.store.to_string(), it.since.0, it.message, it.waiting)).collect())
     }
@@ -359,7 +332,7 @@ impl Coordinator {
         removes: bool,
     ) -> PyResult<()> {
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
-        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
+        let reply = reply_to_future(&self.bridge, future, none);
         self.engine(py)?.clear_stores(age, removes, reply);
         Ok(())
     }
@@ -575,29 +548,23 @@ impl Coordinator {
     fn close(&self, py: Python<'_>, future: Py<PyAny>, timeout: Option<f64>) -> PyResult<()> {
         let engine = Arc::clone(self.engine(py)?);
         let wait = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let reply = reply_to_future::<_, EngineError>(&self.bridge, future, |py, ()| Ok(py.None()));
-        let (sender, idle) = mpsc::channel();
-        engine.close(Reply::new(move |closed: Result<(), EngineError>| {
-            let _ = sender.send(closed);
-        }));
-        thread::Builder::new()
-            .name("unanimity-close".to_owned())
-            .spawn(move || {
-                // Shut down even after a timeout. The next process finishes the remaining work.
-                let _ = idle.recv_timeout(wait.unwrap_or(engine::Coordinator::CLOSE_WAIT));
-                if engine.attempts_running() > 0 {
-                    // Closing the journal would let another process repeat them concurrently.
-                    while engine.attempts_running() > 0 && !engine.has_shut_down() {
-                        thread::sleep(Duration::from_millis(10));
-                    }
-                    // Let the journal record their outcomes.
-                    let _ = idle.recv_timeout(Duration::from_millis(200));
+        let reply = reply_to_future::<(), EngineError>(&self.bridge, future, none);
+        let (closed, idle) = reply::channel();
+        engine.close(closed);
+        runtime::spawn("unanimity-close", move || {
+            // Shut down even after a timeout. The next process finishes the remaining work.
+            let _ = idle.recv_timeout(wait.unwrap_or(engine::Coordinator::CLOSE_WAIT));
+            if engine.attempts_running() > 0 {
+                // Closing the journal would let another process repeat them concurrently.
+                while engine.attempts_running() > 0 && !engine.has_shut_down() {
+                    thread::sleep(Duration::from_millis(10));
                 }
-                engine.shut_down();
-                reply.send(Ok(()));
-            })
-            .map(drop)
-            .map_err(Into::into)
+                // Let the journal record their outcomes.
+                let _ = idle.recv_timeout(Duration::from_millis(200));
+            }
+            engine.shut_down();
+            reply.send(Ok(()));
+        })
     }
 }
 

@@ -23,6 +23,19 @@ fn module(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
     Ok(module.bind(py))
 }
 
+/// An error that has a Python exception.
+pub(crate) trait Raise: Send + 'static {
+    fn raised(&self, py: Python<'_>) -> PyErr;
+}
+
+/// Runs blocking work with the GIL released, and converts its error.
+pub(crate) fn detached<T: Send, E: Raise>(
+    py: Python<'_>,
+    work: impl FnOnce() -> Result<T, E> + Send,
+) -> PyResult<T> {
+    py.detach(work).map_err(|error| error.raised(py))
+}
+
 /// Creates an exception of the named class, which has a stable code.
 pub(crate) fn exception(
     py: Python<'_>,
@@ -57,10 +70,7 @@ pub(crate) fn config(py: Python<'_>, message: impl Display) -> PyErr {
 /// `logging` has already logged it.
 pub(crate) fn guarded<T>(py: Python<'_>, work: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
     // All state that `work` mutates is behind locks that ignore poisoning.
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-        let message = EngineError::Internal { message: panic_message(panic.as_ref()).to_owned() };
-        Err(of_engine(py, &message))
-    })
+    catch_panic(work).unwrap_or_else(|message| Err(EngineError::Internal { message }.raised(py)))
 }
 
 /// Runs `work` without Python. If it panics, returns the panic message.
@@ -68,7 +78,7 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panic_message(panic.as_ref()).to_owned())
 }
 
-pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let words = panic.downcast_ref::<String>().map(String::as_str);
     words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic without a message")
 }
@@ -78,54 +88,61 @@ pub(crate) fn is_exit(py: Python<'_>, error: &PyErr) -> bool {
     error.is_instance_of::<PyKeyboardInterrupt>(py) || error.is_instance_of::<PySystemExit>(py)
 }
 
-pub(crate) fn of_engine(py: Python<'_>, error: &EngineError) -> PyErr {
-    let message = error.to_string();
-    match error {
-        EngineError::Closed => exception(py, "ServiceClosed", &message, &[]),
-        EngineError::Journal(error) => of_journal(py, error),
-        EngineError::Store { store, .. } => {
-            exception(py, "StoreError", &message, &[("store", store)])
+impl Raise for EngineError {
+    fn raised(&self, py: Python<'_>) -> PyErr {
+        let message = self.to_string();
+        match self {
+            EngineError::Closed => exception(py, "ServiceClosed", &message, &[]),
+            EngineError::Journal(error) => error.raised(py),
+            EngineError::Store { store, .. } => {
+                exception(py, "StoreError", &message, &[("store", store)])
+            }
+            EngineError::NotFound { id } => {
+                let details = [("code", "request.not_found"), ("coordination_id", id.as_str())];
+                exception(py, "InvalidRequest", &message, &details)
+            }
+            EngineError::CannotResolve { id, .. } => {
+                let details =
+                    [("code", "request.cannot_resolve"), ("coordination_id", id.as_str())];
+                exception(py, "InvalidRequest", &message, &details)
+            }
+            EngineError::CannotProject { store, .. } => {
+                let details = [("code", "request.cannot_project"), ("store", store.as_str())];
+                exception(py, "InvalidRequest", &message, &details)
+            }
+            EngineError::CannotRedrive { .. } => {
+                let details = [("code", "request.cannot_redrive")];
+                exception(py, "InvalidRequest", &message, &details)
+            }
+            _ => exception(py, "InternalError", &message, &[]),
         }
-        EngineError::NotFound { id } => {
-            let details = [("code", "request.not_found"), ("coordination_id", id.as_str())];
-            exception(py, "InvalidRequest", &message, &details)
-        }
-        EngineError::CannotResolve { id, .. } => {
-            let details = [("code", "request.cannot_resolve"), ("coordination_id", id.as_str())];
-            exception(py, "InvalidRequest", &message, &details)
-        }
-        EngineError::CannotProject { store, .. } => {
-            let details = [("code", "request.cannot_project"), ("store", store.as_str())];
-            exception(py, "InvalidRequest", &message, &details)
-        }
-        EngineError::CannotRedrive { .. } => {
-            let details = [("code", "request.cannot_redrive")];
-            exception(py, "InvalidRequest", &message, &details)
-        }
-        _ => exception(py, "InternalError", &message, &[]),
     }
 }
 
-pub(crate) fn of_journal(py: Python<'_>, error: &JournalError) -> PyErr {
-    let code = match error {
-        JournalError::Open { .. } => "journal.open",
-        JournalError::Foreign { .. } => "journal.foreign",
-        JournalError::Damaged { .. } => "journal.damaged",
-        JournalError::NewerSchema { .. } => "journal.newer_schema",
-        JournalError::Moved { .. } => "journal.moved",
-        JournalError::Closed => "journal.closed",
-        _ => "journal.unavailable",
-    };
-    exception(py, "JournalError", &error.to_string(), &[("code", code)])
+impl Raise for JournalError {
+    fn raised(&self, py: Python<'_>) -> PyErr {
+        let code = match self {
+            JournalError::Open { .. } => "journal.open",
+            JournalError::Foreign { .. } => "journal.foreign",
+            JournalError::Damaged { .. } => "journal.damaged",
+            JournalError::NewerSchema { .. } => "journal.newer_schema",
+            JournalError::Moved { .. } => "journal.moved",
+            JournalError::Closed => "journal.closed",
+            _ => "journal.unavailable",
+        };
+        exception(py, "JournalError", &self.to_string(), &[("code", code)])
+    }
 }
 
-pub(crate) fn of_event_bus(py: Python<'_>, error: &EventBusError) -> PyErr {
-    let code = match error {
-        EventBusError::Refused { .. } => "events.refused",
-        EventBusError::Closed => "events.closed",
-        _ => "events.unavailable",
-    };
-    exception(py, "EventBusError", &error.to_string(), &[("code", code)])
+impl Raise for EventBusError {
+    fn raised(&self, py: Python<'_>) -> PyErr {
+        let code = match self {
+            EventBusError::Refused { .. } => "events.refused",
+            EventBusError::Closed => "events.closed",
+            _ => "events.unavailable",
+        };
+        exception(py, "EventBusError", &self.to_string(), &[("code", code)])
+    }
 }
 
 pub(crate) fn of_store(py: Python<'_>, store: &str, error: &ParticipantError) -> PyErr {

@@ -2,33 +2,17 @@
 //!
 //! Invariant: a result is converted on the thread of the future's event loop.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use unanimity::base::reply::{Lost, Reply};
-use unanimity::engine::EngineError;
-use unanimity::events::EventBusError;
+use unanimity::base::reply::{self, Lost, Reply};
+use unanimity::base::sync::lock;
 
 use crate::bridge::{Make, Shared};
-use crate::errors;
-
-/// An error that has a Python exception.
-pub(crate) trait Raise: Send + 'static {
-    fn raised(self, py: Python<'_>) -> PyErr;
-}
-
-impl Raise for EngineError {
-    fn raised(self, py: Python<'_>) -> PyErr {
-        errors::of_engine(py, &self)
-    }
-}
-
-impl Raise for EventBusError {
-    fn raised(self, py: Python<'_>) -> PyErr {
-        errors::of_event_bus(py, &self)
-    }
-}
+use crate::errors::{self, Raise};
+use crate::runtime;
 
 /// Defers the conversion of a result by `make`, or of an error.
 pub(crate) fn made<T: Send + 'static, E: Raise>(
@@ -57,4 +41,81 @@ pub(crate) fn plain<T: for<'py> IntoPyObject<'py>>(
     value: T,
 ) -> PyResult<Py<PyAny>> {
     value.into_py_any(py)
+}
+
+/// Converts the result of a call that returns nothing.
+#[expect(clippy::unnecessary_wraps, reason = "must match the signature of fallible converters")]
+pub(crate) fn none<T>(py: Python<'_>, _: T) -> PyResult<Py<PyAny>> {
+    Ok(py.None())
+}
+
+/// Makes a call and blocks until its result, with the GIL released.
+pub(crate) fn wait_for<T: Send + 'static, E: Raise>(
+    py: Python<'_>,
+    call: impl FnOnce(Reply<Result<T, E>>) + Send,
+) -> PyResult<T>
+where
+    Result<T, E>: Lost,
+{
+    errors::detached(py, || {
+        let (reply, result) = reply::channel();
+        call(reply);
+        result.recv().unwrap_or_else(|_| Lost::lost())
+    })
+}
+
+/// A result or the reply that is waiting for it, whichever came first.
+enum Half<T: Lost> {
+    Result(T),
+    Reply(Reply<T>),
+}
+
+/// A result that had not arrived when its call returned.
+pub(crate) struct Late<T: Lost>(Arc<Mutex<Option<Half<T>>>>);
+
+/// Makes a call, and returns its result if that is available immediately and so needs no future.
+pub(crate) fn try_now<T: Lost + Send + 'static>(call: impl FnOnce(Reply<T>)) -> Result<T, Late<T>> {
+    let slot = Arc::new(Mutex::new(None));
+    let receiver = Late(Arc::clone(&slot));
+    call(Reply::new(move |result| receiver.meet(Half::Result(result))));
+    let first = lock(&slot).take();
+    if let Some(Half::Result(result)) = first { Ok(result) } else { Err(Late(slot)) }
+}
+
+impl<T: Lost> Late<T> {
+    /// Sends the result to `reply` once it has arrived.
+    pub(crate) fn forward_to(self, reply: Reply<T>) {
+        self.meet(Half::Reply(reply));
+    }
+
+    fn meet(self, half: Half<T>) {
+        let mut slot = lock(&self.0);
+        match (slot.take(), half) {
+            (Some(Half::Result(result)), Half::Reply(reply))
+            | (Some(Half::Reply(reply)), Half::Result(result)) => {
+                drop(slot);
+                reply.send(result);
+            }
+            (_, half) => *slot = Some(half),
+        }
+    }
+}
+
+/// Closes a bus or a lock manager on a separate thread. Replies false if it was already closed.
+pub(crate) fn close_once<E: 'static>(
+    is_closed: &AtomicBool,
+    reply: Reply<Result<bool, E>>,
+    close: impl FnOnce() + Send + 'static,
+) -> PyResult<()>
+where
+    Result<bool, E>: Lost,
+{
+    if is_closed.swap(true, Ordering::SeqCst) {
+        reply.send(Ok(false));
+        return Ok(());
+    }
+    runtime::spawn("unanimity-close", move || {
+        close();
+        reply.send(Ok(true));
+    })
 }

@@ -11,7 +11,6 @@ use std::sync::Mutex;
 use pyo3::prelude::*;
 use unanimity::base::sync::lock;
 use unanimity::db::postgres::copy::TableRows;
-use unanimity::events::EventBusError;
 use unanimity::events::journal::BusDeparture;
 use unanimity::journal::JournalError;
 use unanimity::journal::moving::{ClusterArrival, Departure, Destination, Move, PostgresArrival};
@@ -19,6 +18,7 @@ use unanimity::model::ids::ClusterId;
 
 use crate::consensus::RaftClient;
 use crate::errors;
+use crate::errors::Raise;
 
 /// A move that proceeds step by step.
 #[pyclass(frozen)]
@@ -29,20 +29,11 @@ pub(crate) struct JournalMove {
 }
 
 /// Why a step failed.
-enum Failure {
-    Journal(JournalError),
-    Bus(EventBusError),
-}
+struct Failure(Box<dyn Raise>);
 
-impl From<JournalError> for Failure {
-    fn from(error: JournalError) -> Self {
-        Self::Journal(error)
-    }
-}
-
-impl From<EventBusError> for Failure {
-    fn from(error: EventBusError) -> Self {
-        Self::Bus(error)
+impl<E: Raise> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self(Box::new(error))
     }
 }
 
@@ -53,9 +44,8 @@ impl JournalMove {
         moves_bus: bool,
         open: impl FnOnce(&ClusterId) -> Result<To, JournalError> + Send,
     ) -> PyResult<Self> {
-        let begun =
-            py.detach(|| Move::begin(Departure::open(journal)?, |id| Ok(Box::new(open(id)?))));
-        let step = begun.map_err(|error: JournalError| errors::of_journal(py, &error))?;
+        let begin = || Move::begin(Departure::open(journal)?, |id| Ok(Box::new(open(id)?)));
+        let step = errors::detached::<_, JournalError>(py, begin)?;
         Ok(Self { journal: Path::new(journal).to_owned(), moves_bus, step: Mutex::new(step) })
     }
 
@@ -69,10 +59,7 @@ impl JournalMove {
             // The bus may have been created since the last step.
             work(&mut step, BusDeparture::of(&self.journal).filter(|_| self.moves_bus))
         });
-        done.map_err(|failure| match failure {
-            Failure::Journal(error) => errors::of_journal(py, &error),
-            Failure::Bus(error) => errors::of_event_bus(py, &error),
-        })
+        done.map_err(|failure| failure.0.raised(py))
     }
 }
 
@@ -101,9 +88,8 @@ impl JournalMove {
     /// Whether the event bus next to this journal has any events or groups.
     #[staticmethod]
     fn has_bus(py: Python<'_>, journal: PathBuf) -> PyResult<bool> {
-        let is_empty =
-            py.detach(|| BusDeparture::of(&journal).map_or(Ok(true), |it| it.is_empty()));
-        is_empty.map(|is_empty| !is_empty).map_err(|error| errors::of_event_bus(py, &error))
+        errors::detached(py, || BusDeparture::of(&journal).map_or(Ok(true), |it| it.is_empty()))
+            .map(|is_empty| !is_empty)
     }
 
     /// The new address, without its password.

@@ -4,16 +4,15 @@
 //! format. Invariants: collecting calls no user code, and waits only for the engine, for a bounded
 //! time. A forked child does not query its parent's sources.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyTuple};
-use unanimity::base::reply::Reply;
+use unanimity::base::reply;
 use unanimity::consensus::raft::RaftStatus;
 use unanimity::db::certificate_expiries;
-use unanimity::engine::EngineError;
 use unanimity::observe::Tally;
 use unanimity::observe::metrics::{self, Across, Kind, Sample, Value};
 
@@ -63,16 +62,12 @@ impl Sources {
 }
 
 fn of_engine(engine: &Engine) -> Vec<Sample> {
-    let (sender, receiver) = mpsc::channel();
-    engine.probe_journal(Reply::new(move |_| {
-        let _ = sender.send(());
-    }));
+    let (reply, receiver) = reply::channel();
+    engine.probe_journal(reply);
     // If the journal hangs, the gauges report that after the timeout.
     let _ = receiver.recv_timeout(JOURNAL_WAIT);
-    let (sender, receiver) = mpsc::channel();
-    engine.gauges(Reply::new(move |gauges: Result<Vec<Sample>, EngineError>| {
-        let _ = sender.send(gauges);
-    }));
+    let (reply, receiver) = reply::channel();
+    engine.gauges(reply);
     // The engine responds quickly, because its threads never wait for the GIL.
     match receiver.recv_timeout(ENGINE_WAIT) {
         Ok(Ok(gauges)) => gauges,

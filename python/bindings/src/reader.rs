@@ -5,18 +5,18 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::reply::Reply;
 use unanimity::db::postgres::Server;
 use unanimity::db::postgres::migration::{self, BUS, Change, JOURNAL, LOCKS};
 use unanimity::engine::dead_letters::{dead_letters_of, latest_dead_letters};
 use unanimity::engine::held_locks::held_locks;
-use unanimity::engine::{EngineError, operator};
+use unanimity::engine::operator;
 use unanimity::journal::runs::RunQuery;
 use unanimity::journal::streams::Streams;
 use unanimity::journal::{
@@ -25,6 +25,8 @@ use unanimity::journal::{
 use unanimity::model::ids::CoordinationId;
 use unanimity::model::run::MessageBody;
 
+use crate::errors::Raise;
+use crate::futures::wait_for;
 use crate::{coordinator, errors, locks, records, runtime, streams, workflows};
 
 /// Restores a backup of a PostgreSQL journal into an empty database. Returns the same as
@@ -35,16 +37,14 @@ pub(crate) fn restore_postgres_journal(
     dsn: &str,
     file: PathBuf,
 ) -> PyResult<(u64, Vec<String>)> {
-    let restored = py.detach(|| journal::postgres::restore(dsn, &file));
-    let summary = restored.map_err(|error| errors::of_journal(py, &error))?;
+    let summary = errors::detached(py, || journal::postgres::restore(dsn, &file))?;
     Ok((summary.coordinations, summary.open))
 }
 
 /// Turns a single-file copy into a journal that services accept.
 #[pyfunction]
 pub(crate) fn revive_journal(py: Python<'_>, file: PathBuf) -> PyResult<()> {
-    let revived = py.detach(|| journal::sqlite::revive(&file));
-    revived.map_err(|error| errors::of_journal(py, &error))
+    errors::detached(py, || journal::sqlite::revive(&file))
 }
 
 /// The schema changes for one part's PostgreSQL tables.
@@ -85,7 +85,7 @@ pub(crate) fn migrate_postgres(
         .map_err(|error| PyValueError::new_err(error.to_string()))?;
     let runtime = runtime::handle(None)?;
     let made = py.detach(|| runtime.block_on(migration::make(&server, &changes, patience)));
-    let made = made.map_err(|error| errors::of_journal(py, &error.into()))?;
+    let made = made.map_err(|error| JournalError::from(error).raised(py))?;
     Ok(changes.iter().map(|change| change.table).zip(made).collect())
 }
 
@@ -106,29 +106,25 @@ impl JournalReader {
         if let Some(journal) = opened.get() {
             return Ok(journal);
         }
-        let journal = py.detach(|| journal::open(path, JournalOptions::default(), true));
-        let journal = journal.map_err(|error| errors::of_journal(py, &error))?;
+        let journal =
+            errors::detached(py, || journal::open(path, JournalOptions::default(), true))?;
         Ok(opened.get_or_init(|| journal))
     }
-}
 
-/// Sends a query to the journal and waits for its result.
-fn wait_for_answer<T>(
-    py: Python<'_>,
-    query: impl FnOnce(Reply<Result<T, JournalError>>) + Send,
-) -> PyResult<T>
-where
-    T: Send + 'static,
-    Result<T, JournalError>: Lost,
-{
-    let answer = py.detach(|| {
-        let (sender, receiver) = mpsc::channel();
-        query(Reply::new(move |answer| {
-            let _ = sender.send(answer);
-        }));
-        receiver.recv().unwrap_or(Err(JournalError::Closed))
-    });
-    answer.map_err(|error| errors::of_journal(py, &error))
+    /// Queries the journal's event streams. Fails if it has none.
+    fn query_streams<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        query: impl FnOnce(&dyn Streams, Reply<Result<T, JournalError>>) + Send,
+    ) -> PyResult<T> {
+        wait_for(py, |reply| match self.journal.streams() {
+            Some(streams) => query(streams, reply),
+            None => reply.send(Err(JournalError::Unavailable {
+                path: "of this address".to_owned(),
+                reason: self.journal.lacks_streams().unwrap_or_default().to_owned(),
+            })),
+        })
+    }
 }
 
 /// Converts a duration that the command line has already validated. An invalid one becomes 0.
@@ -139,23 +135,6 @@ fn seconds(age: f64) -> Duration {
 /// Which coordinations `gc` removes: all of them, or only those without steps.
 pub(crate) fn removable(all: bool) -> Removable {
     if all { Removable::All } else { Removable::WithoutSteps }
-}
-
-/// Sends a query to the journal's event streams, if it has any.
-fn streams_of<T>(
-    journal: &Arc<dyn Journal>,
-    reply: Reply<Result<T, JournalError>>,
-    query: impl FnOnce(&dyn Streams, Reply<Result<T, JournalError>>),
-) where
-    Result<T, JournalError>: Lost,
-{
-    match journal.streams() {
-        Some(streams) => query(streams, reply),
-        None => reply.send(Err(JournalError::Unavailable {
-            path: "of this address".to_owned(),
-            reason: journal.lacks_streams().unwrap_or_default().to_owned(),
-        })),
-    }
 }
 
 #[pymethods]
@@ -172,32 +151,31 @@ impl JournalReader {
             projection_interval: NEVER,
             ..JournalOptions::default()
         };
-        let journal = py.detach(|| {
+        let journal = errors::detached(py, || {
             if is_full {
                 journal::open_on_full_disk(&path, options)
             } else {
                 journal::open(&path, options, true)
             }
-        });
-        let journal = journal.map_err(|error| errors::of_journal(py, &error))?;
+        })?;
         Ok(Self { journal, for_changes: is_full.then(|| (path, OnceLock::new())) })
     }
 
     fn status(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let status = wait_for_answer(py, |reply| self.journal.status(reply))?;
+        let status = wait_for(py, |reply| self.journal.status(reply))?;
         records::status(py, &status)
     }
 
     fn history(&self, py: Python<'_>, filter: &Bound<'_, PyDict>) -> PyResult<Py<PyAny>> {
         let filter = records::filter(filter)?;
         let found: Vec<StoredCoordination> =
-            wait_for_answer(py, |reply| self.journal.history(filter, reply))?;
+            wait_for(py, |reply| self.journal.history(filter, reply))?;
         records::list(py, &found)
     }
 
     fn describe(&self, py: Python<'_>, id: &str) -> PyResult<Option<Py<PyAny>>> {
         let Ok(id) = CoordinationId::new(id) else { return Ok(None) };
-        let found = wait_for_answer(py, |reply| self.journal.find(id, reply))?;
+        let found = wait_for(py, |reply| self.journal.find(id, reply))?;
         found.map(|stored| records::stored(py, &stored)).transpose()
     }
 
@@ -206,7 +184,7 @@ impl JournalReader {
         let (Ok(id), Some(runs)) = (CoordinationId::new(id), self.journal.runs()) else {
             return Ok(None);
         };
-        workflows::text_of_log(wait_for_answer(py, |reply| {
+        workflows::text_of_log(wait_for(py, |reply| {
             runs.read_run(id, RunQuery::ALL, reply);
         })?)
     }
@@ -215,7 +193,7 @@ impl JournalReader {
     fn list_runs(&self, py: Python<'_>, filter: &Bound<'_, PyDict>) -> PyResult<Vec<Py<PyAny>>> {
         let Some(runs) = self.journal.runs() else { return Ok(Vec::new()) };
         let filter = workflows::filter_of(filter)?;
-        let found = wait_for_answer(py, |reply| runs.list_runs(filter, reply))?;
+        let found = wait_for(py, |reply| runs.list_runs(filter, reply))?;
         found.iter().map(|stored| workflows::row_of(py, stored)).collect()
     }
 
@@ -230,8 +208,7 @@ impl JournalReader {
         let py = value.py();
         let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
         let body = workflows::body_of(topic, value, journal.request_bytes_max())?;
-        py.detach(|| operator::send(journal, &run, id.into(), body))
-            .map_err(|error| errors::of_engine(py, &error))
+        errors::detached(py, || operator::send(journal, &run, id.into(), body))
     }
 
     /// Ends a step of a workflow run as an operator has decided.
@@ -246,8 +223,7 @@ impl JournalReader {
         let (run, journal) = (coordinator::checked_id(py, run_id)?, self.for_change(py)?);
         let decision = coordinator::decision(py, outcome)?;
         let body = MessageBody::Resolve { call, decision, reason, is_deadlock: false };
-        py.detach(|| operator::send(journal, &run, "".into(), body))
-            .map_err(|error| errors::of_engine(py, &error))
+        errors::detached(py, || operator::send(journal, &run, "".into(), body))
     }
 
     fn resolve(
@@ -259,9 +235,8 @@ impl JournalReader {
     ) -> PyResult<Py<PyAny>> {
         let decision = coordinator::decision(py, outcome)?;
         let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
-        let journal = Arc::clone(self.for_change(py)?);
-        let resolved = py.detach(|| operator::resolve(&journal, &id, decision, &reason));
-        let stored = resolved.map_err(|error| errors::of_engine(py, &error))?;
+        let journal = self.for_change(py)?;
+        let stored = errors::detached(py, || operator::resolve(journal, &id, decision, &reason))?;
         records::stored(py, &stored)
     }
 
@@ -269,9 +244,7 @@ impl JournalReader {
     fn preview(&self, py: Python<'_>, id: &str, outcome: &str) -> PyResult<Vec<String>> {
         let decision = coordinator::decision(py, outcome)?;
         let id = coordinator::checked_id(py, id)?;
-        let journal = Arc::clone(&self.journal);
-        py.detach(|| operator::preview(&journal, &id, decision))
-            .map_err(|error| errors::of_engine(py, &error))
+        errors::detached(py, || operator::preview(&self.journal, &id, decision))
     }
 
     /// Lists the parked steps of all coordinations, of the latest `most`, or of one.
@@ -283,16 +256,10 @@ impl JournalReader {
         coordination_id: Option<&str>,
     ) -> PyResult<Py<PyAny>> {
         let coordination = coordination_id.map(|id| coordinator::checked_id(py, id)).transpose()?;
-        let letters = py.detach(|| {
-            let (sender, receiver) = mpsc::channel();
-            let reply = Reply::new(move |letters| drop(sender.send(letters)));
-            match coordination {
-                Some(id) => dead_letters_of(&*self.journal, id, reply),
-                None => latest_dead_letters(&*self.journal, most.unwrap_or(usize::MAX), reply),
-            }
-            receiver.recv().unwrap_or(Err(EngineError::Closed))
-        });
-        let letters = letters.map_err(|error| errors::of_engine(py, &error))?;
+        let letters = wait_for(py, |reply| match coordination {
+            Some(id) => dead_letters_of(&*self.journal, id, reply),
+            None => latest_dead_letters(&*self.journal, most.unwrap_or(usize::MAX), reply),
+        })?;
         records::dead_letters(py, &letters)
     }
 
@@ -306,9 +273,10 @@ impl JournalReader {
         reason: Option<String>,
     ) -> PyResult<bool> {
         let coordination = coordination_id.map(|id| coordinator::checked_id(py, id)).transpose()?;
-        let journal = Arc::clone(self.for_change(py)?);
-        py.detach(|| operator::redrive(&journal, operation_id, coordination.as_ref(), reason))
-            .map_err(|error| errors::of_engine(py, &error))
+        let journal = self.for_change(py)?;
+        errors::detached(py, || {
+            operator::redrive(journal, operation_id, coordination.as_ref(), reason)
+        })
     }
 
     /// Marks several parked steps to be retried, given their operation and coordination ids.
@@ -323,26 +291,19 @@ impl JournalReader {
             .into_iter()
             .map(|(operation, id)| Ok((operation, coordinator::checked_id(py, &id)?)));
         let steps = steps.collect::<PyResult<Vec<_>>>()?;
-        let journal = Arc::clone(self.for_change(py)?);
-        py.detach(|| operator::redrive_all(&journal, &steps, reason))
-            .map_err(|error| errors::of_engine(py, &error))
+        let journal = self.for_change(py)?;
+        errors::detached(py, || operator::redrive_all(journal, &steps, reason))
     }
 
     /// The locks held by open coordinations.
     fn locks(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let journal = Arc::clone(&self.journal);
-        let held = py.detach(|| held_locks(&journal));
-        locks::infos(py, &held.map_err(|error| errors::of_engine(py, &error))?)
+        locks::infos(py, &errors::detached(py, || held_locks(&self.journal))?)
     }
 
     /// The events of all streams after a position.
     fn events(&self, py: Python<'_>, after: u64, limit: usize) -> PyResult<Py<PyAny>> {
-        let found = wait_for_answer(py, |reply| {
-            streams_of(&self.journal, reply, |streams, reply| {
-                streams.read_all(after, limit, reply);
-            });
-        })?;
-        streams::events(py, &found)
+        let found = self.query_streams(py, |it, reply| it.read_all(after, limit, reply))?;
+        streams::events(py, found)
     }
 
     /// The events of one stream, starting at a version.
@@ -354,40 +315,31 @@ impl JournalReader {
         limit: usize,
     ) -> PyResult<Py<PyAny>> {
         let stream = streams::stream_id(py, stream)?;
-        let read = |reply| {
-            streams_of(&self.journal, reply, |streams, reply| {
-                streams.read_stream(stream, from_version, limit, reply);
-            });
-        };
-        streams::events(py, &wait_for_answer(py, read)?)
+        let found =
+            self.query_streams(py, |it, reply| it.read_stream(stream, from_version, limit, reply))?;
+        streams::events(py, found)
     }
 
     fn stream_version(&self, py: Python<'_>, stream: &str) -> PyResult<u64> {
         let stream = streams::stream_id(py, stream)?;
-        wait_for_answer(py, |reply| {
-            streams_of(&self.journal, reply, |streams, reply| {
-                streams.stream_version(stream, reply);
-            });
-        })
+        self.query_streams(py, |streams, reply| streams.stream_version(stream, reply))
     }
 
     /// The position of the last event.
     fn last_event(&self, py: Python<'_>) -> PyResult<u64> {
-        wait_for_answer(py, |reply| {
-            streams_of(&self.journal, reply, |streams, reply| streams.last_position(reply));
-        })
+        self.query_streams(py, |streams, reply| streams.last_position(reply))
     }
 
     /// The number of coordinations that finished more than `age` seconds ago. Unless `all` is set,
     /// counts only those whose steps no store remembers.
     fn count_ended(&self, py: Python<'_>, age: f64, all: bool) -> PyResult<u64> {
-        wait_for_answer(py, |reply| self.journal.count_ended(seconds(age), removable(all), reply))
+        wait_for(py, |reply| self.journal.count_ended(seconds(age), removable(all), reply))
     }
 
     /// Removes up to `at_most` of those coordinations, and returns the number removed.
     fn remove_ended(&self, py: Python<'_>, age: f64, at_most: u64, all: bool) -> PyResult<u64> {
         let journal = self.for_change(py)?;
-        wait_for_answer(py, |reply| {
+        wait_for(py, |reply| {
             journal.retain_some(seconds(age), removable(all), at_most, reply);
         })
     }
@@ -395,14 +347,14 @@ impl JournalReader {
     /// Reclaims the file's free space, and returns the number of bytes.
     fn shrink(&self, py: Python<'_>) -> PyResult<u64> {
         let journal = self.for_change(py)?;
-        wait_for_answer(py, |reply| journal.shrink(reply))
+        wait_for(py, |reply| journal.shrink(reply))
     }
 
     /// Copies the journal into a new file. Returns the number of coordinations and the ids of the
     /// open ones.
     fn backup(&self, py: Python<'_>, file: PathBuf) -> PyResult<(u64, Vec<String>)> {
         let journal = self.for_change(py)?;
-        let summary = wait_for_answer(py, |reply| journal.backup(file, reply))?;
+        let summary = wait_for(py, |reply| journal.backup(file, reply))?;
         Ok((summary.coordinations, summary.open))
     }
 
@@ -418,7 +370,7 @@ impl JournalReader {
 
     /// The database server's settings, if there is a server.
     fn server_facts(&self, py: Python<'_>) -> PyResult<Vec<(String, String)>> {
-        wait_for_answer(py, |reply| self.journal.server_facts(reply))
+        wait_for(py, |reply| self.journal.server_facts(reply))
     }
 
     /// The journal's id, which stores record with prepared transactions.

@@ -134,6 +134,12 @@ pub(crate) fn handle(workers: Option<usize>) -> PyResult<Handle> {
     Ok(handle)
 }
 
+/// Runs blocking work on a new thread.
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> PyResult<()> {
+    thread::Builder::new().name(name.to_owned()).spawn(work)?;
+    Ok(())
+}
+
 /// Registers a lock manager so that its locks are released at exit. The caller holds the GIL, so no
 /// fork can happen during the call.
 pub(crate) fn close_at_exit(manager: &Arc<dyn LockManager>, signal: ShutdownSignal) {
@@ -173,7 +179,7 @@ fn close_buses(buses: Vec<Weak<dyn EventBus>>) {
             drop(sender);
         };
         // If no thread can be started, the bus is left as it would be after a crash.
-        let _ = thread::Builder::new().name("unanimity-close".to_owned()).spawn(close);
+        let _ = spawn("unanimity-close", close);
     }
     drop(sender);
     let _ = closed.recv_timeout(BUSES_WAIT);

@@ -5,12 +5,12 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use unanimity::base::reply::Reply;
+use unanimity::base::reply;
 use unanimity::consensus::log_table::with_consensus_log;
 use unanimity::engine::{self, EngineError, Options, Ports, RecoveryReport};
 use unanimity::events::EventBus;
@@ -96,10 +96,7 @@ pub(crate) fn start_engine(
         options: arguments.options,
         runtime,
     };
-    let (sender, recovered) = mpsc::channel();
-    let reply = Reply::new(move |report: Result<RecoveryReport, EngineError>| {
-        let _ = sender.send(report);
-    });
+    let (reply, recovered) = reply::channel();
     let engine = match engine::Coordinator::start(ports, reply) {
         Ok(coordinator) => {
             if let Some(cluster) = cluster {

@@ -40,10 +40,10 @@ pub(crate) fn event<'py>(py: Python<'py>, event: &StreamEvent) -> PyResult<Bound
     ))
 }
 
-pub(crate) fn events(py: Python<'_>, found: &[StreamEvent]) -> PyResult<Py<PyAny>> {
+pub(crate) fn events(py: Python<'_>, found: Vec<StreamEvent>) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
     for one in found {
-        list.append(event(py, one)?)?;
+        list.append(event(py, &one)?)?;
     }
     Ok(list.into_any().unbind())
 }
@@ -95,8 +95,7 @@ impl Streams {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
-        let reply =
-            reply_to_future(&self.bridge, future, |py, found: Vec<StreamEvent>| events(py, &found));
+        let reply = reply_to_future(&self.bridge, future, events);
         self.engine(py)?.read_stream(stream, from_version, limit, reply);
         Ok(())
     }
@@ -111,8 +110,7 @@ impl Streams {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let patience = Duration::try_from_secs_f64(patience).unwrap_or_default();
-        let reply =
-            reply_to_future(&self.bridge, future, |py, found: Vec<StreamEvent>| events(py, &found));
+        let reply = reply_to_future(&self.bridge, future, events);
         self.engine(py)?.next_events(after, limit, patience, reply);
         Ok(())
     }
@@ -130,8 +128,7 @@ impl Streams {
     ) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
         let patience = Duration::try_from_secs_f64(patience).unwrap_or_default();
-        let reply =
-            reply_to_future(&self.bridge, future, |py, found: Vec<StreamEvent>| events(py, &found));
+        let reply = reply_to_future(&self.bridge, future, events);
         self.engine(py)?.next_events_of(stream, from_version, limit, patience, reply);
         Ok(())
     }

@@ -4,32 +4,20 @@
 //! result is returned directly if it is ready when the call returns, and otherwise completes the
 //! future.
 
-use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use unanimity::base::reply::{Lost, Reply};
+use unanimity::base::reply::Reply;
 use unanimity::engine::EngineError;
 use unanimity::engine::whole_reads::WholeRead as EngineRead;
 use unanimity::model::ids::StoreName;
 use unanimity::protocol::whole_reads::{Conflict, ReadSet};
 
-use crate::bridge::{Make, Shared};
-use crate::futures::made;
+use crate::bridge::Shared;
+use crate::errors::Raise;
+use crate::futures::{reply_to_future, try_now};
 use crate::runtime::Engine;
-
-/// A result that may arrive before its caller needs a future.
-enum EarlyResult {
-    Awaited,
-    Here(Make),
-    /// The caller is waiting for this future.
-    Promised(Py<PyAny>),
-}
-
-fn lock(early: &Mutex<EarlyResult>) -> MutexGuard<'_, EarlyResult> {
-    early.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Makes a call. Returns its result, or None if the result will complete the future instead.
 fn answer_of<T: Send + 'static>(
@@ -37,25 +25,13 @@ fn answer_of<T: Send + 'static>(
     (bridge, future): (&Arc<Shared>, Py<PyAny>),
     make: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     call: impl FnOnce(Reply<Result<T, EngineError>>),
-) -> PyResult<Py<PyAny>>
-where
-    Result<T, EngineError>: Lost,
-{
-    let early = Arc::new(Mutex::new(EarlyResult::Awaited));
-    let (answered, bridge) = (Arc::clone(&early), Arc::clone(bridge));
-    let reply = Reply::new(move |answer: Result<T, EngineError>| {
-        let done = made(answer, make);
-        let mut early = lock(&answered);
-        match mem::replace(&mut *early, EarlyResult::Awaited) {
-            EarlyResult::Promised(future) => bridge.complete(future, done),
-            EarlyResult::Awaited | EarlyResult::Here(_) => *early = EarlyResult::Here(done),
+) -> PyResult<Py<PyAny>> {
+    match try_now(call) {
+        Ok(result) => make(py, result.map_err(|error| error.raised(py))?),
+        Err(late) => {
+            late.forward_to(reply_to_future(bridge, future, make));
+            Ok(py.None())
         }
-    });
-    call(reply);
-    let before = mem::replace(&mut *lock(&early), EarlyResult::Promised(future));
-    match before {
-        EarlyResult::Here(done) => done(py),
-        EarlyResult::Awaited | EarlyResult::Promised(_) => Ok(py.None()),
     }
 }
 

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
-use unanimity::consensus::raft::{BackupFile, ClusterBackup, RaftError, RaftOptions};
+use unanimity::consensus::raft::{BackupFile, ClusterBackup, RaftOptions};
 
 use super::convert::{self, NodeError};
+use crate::errors::Raise;
 use crate::{errors, runtime};
 
 /// The cluster name, node id, node addresses and data directory.
@@ -28,10 +29,6 @@ fn options(py: Python<'_>, parts: NodeParts) -> PyResult<RaftOptions> {
 fn read<T: Send>(py: Python<'_>, read: impl FnOnce() -> Result<T, String> + Send) -> PyResult<T> {
     py.detach(read)
         .map_err(|words| errors::config(py, format!("the backup cannot be used: {words}")))
-}
-
-fn raised(py: Python<'_>, error: RaftError) -> PyErr {
-    NodeError::from(error).raised(py)
 }
 
 /// Summarizes a backup's contents. Raises if the backup is damaged.
@@ -56,7 +53,7 @@ pub(crate) fn backup_of_node_folder(
 ) -> PyResult<()> {
     let (options, runtime) = (options(py, node)?, runtime::handle(None)?);
     let backup = py.detach(|| runtime.block_on(ClusterBackup::of_folder(&options)));
-    let backup = backup.map_err(|error| raised(py, error))?;
+    let backup = backup.map_err(|error| NodeError::from(error).raised(py))?;
     Ok(py.detach(move || backup.write(&mut BufWriter::new(File::create(file)?)))?)
 }
 
@@ -72,5 +69,5 @@ pub(crate) fn begin_cluster_with(
     let (options, backup) = (options(py, node)?, read(py, || BackupFile::open(&file))?);
     let (members, runtime) = (convert::addresses(py, &members)?, runtime::handle(None)?);
     let begun = py.detach(|| runtime.block_on(backup.begin(&options, &members)));
-    begun.map_err(|error| raised(py, error))
+    begun.map_err(|error| NodeError::from(error).raised(py))
 }

@@ -16,6 +16,8 @@ use super::convert::{self, NodeError};
 use super::node::Change;
 use super::spawn_to_future;
 use crate::bridge::Bridge;
+use crate::errors::Raise;
+use crate::futures::none;
 use crate::{errors, runtime};
 
 /// Calls a cluster's nodes.
@@ -100,7 +102,7 @@ impl RaftClient {
                 Change::Transfer(id) => client.transfer_leadership(&at, &id, timeout).await,
             }
         };
-        spawn_to_future(bridge, future, call, |py, ()| Ok(py.None()))
+        spawn_to_future(bridge, future, call, none)
     }
 }
 

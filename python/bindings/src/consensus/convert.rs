@@ -17,6 +17,7 @@ use unanimity::protocol::replica::StandingDecision;
 
 use crate::convert::from_value;
 use crate::errors;
+use crate::errors::Raise;
 
 /// An error that is converted to a Python exception later.
 pub(super) struct NodeError {
@@ -37,8 +38,10 @@ impl NodeError {
     pub(super) fn internal(words: String) -> Self {
         Self::new("InternalError", "internal", words)
     }
+}
 
-    pub(super) fn raised(self, py: Python<'_>) -> PyErr {
+impl Raise for NodeError {
+    fn raised(&self, py: Python<'_>) -> PyErr {
         errors::exception(py, self.class, &self.message, &[("code", self.code)])
     }
 }

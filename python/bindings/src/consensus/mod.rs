@@ -12,7 +12,6 @@ mod node;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -25,9 +24,10 @@ use unanimity::consensus::raft::transport::{PeerAddress, TransportOptions};
 use unanimity::consensus::raft::{RaftOptions, RaftStatus};
 use unanimity::protocol::replica::{Answer, Command, StandingDecision};
 
-use crate::bridge::{Bridge, Make, Shared};
+use crate::bridge::{Bridge, Shared};
 use crate::convert::value_or;
-use crate::futures::plain;
+use crate::errors::Raise;
+use crate::futures::{made, none, plain};
 use crate::ports::PythonConsensus;
 use crate::{errors, numbers, runtime, watch};
 
@@ -112,12 +112,11 @@ impl RaftNode {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let running = self.running(py)?;
-        let shared = Arc::clone(&bridge.get().shared);
-        runtime::handle(None)?.spawn_boxed(async move {
+        let call = async move {
             running.admitted().await;
-            shared.complete(future, Box::new(|py: Python<'_>| Ok(py.None())));
-        });
-        Ok(())
+            Ok::<_, NodeError>(())
+        };
+        spawn_to_future(bridge, future, call, none)
     }
 
     /// Proposes a decision, and completes the future with whether it is the final one.
@@ -145,7 +144,7 @@ impl RaftNode {
                     | ClusterError::Behind { .. }
                     | ClusterError::Unknown { .. },
                 ) => Ok(false),
-                Err(error) => Err(error),
+                Err(error) => Err(NodeError::from(error)),
             };
             shared.complete(future, made(is_final, plain::<bool>));
         });
@@ -165,7 +164,8 @@ impl RaftNode {
         let id = convert::id(id)?;
         let shared = Arc::clone(&bridge.get().shared);
         log.read(Box::new(move |replica| {
-            let found = cluster::query(replica, |replica| replica.decision(&id));
+            let found =
+                cluster::query(replica, |replica| replica.decision(&id)).map_err(NodeError::from);
             shared.complete(
                 future,
                 made(found, |py, standing: Option<Arc<StandingDecision>>| {
@@ -293,20 +293,8 @@ impl RaftNode {
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let call = async move { running.change(change).await };
-        spawn_to_future(bridge, future, call, |py, ()| Ok(py.None()))
+        spawn_to_future(bridge, future, call, none)
     }
-}
-
-/// Converts a result or error into the value that completes a future.
-fn made<T: Send + 'static, E: Into<NodeError>>(
-    answer: Result<T, E>,
-    make: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
-) -> Make {
-    let answer = answer.map_err(Into::into);
-    Box::new(move |py| match answer {
-        Ok(answer) => make(py, answer),
-        Err(error) => Err(error.raised(py)),
-    })
 }
 
 /// Runs a call on the runtime, and completes the future with its result, converted by `make`.
@@ -318,7 +306,7 @@ fn spawn_to_future<T: Send + 'static, E: Into<NodeError>>(
 ) -> PyResult<()> {
     let shared = Arc::clone(&bridge.get().shared);
     runtime::handle(None)?.spawn_boxed(async move {
-        let result = call.await;
+        let result: Result<T, NodeError> = call.await.map_err(Into::into);
         shared.complete(future, made(result, make));
     });
     Ok(())
@@ -331,12 +319,11 @@ fn spawn_completing(
     work: impl FnOnce() -> Result<(), NodeError> + Send + 'static,
 ) -> PyResult<()> {
     let shared = Arc::clone(&bridge.get().shared);
-    let work = move || {
+    runtime::spawn(name, move || {
         let done =
             errors::catch_panic(work).unwrap_or_else(|message| Err(NodeError::internal(message)));
-        shared.complete(future, made(done, |py, ()| Ok(py.None())));
-    };
-    thread::Builder::new().name(name.to_owned()).spawn(work).map(drop).map_err(Into::into)
+        shared.complete(future, made(done, none));
+    })
 }
 
 /// What makes a service's decisions final.

@@ -92,7 +92,7 @@ pub(super) fn subscribe_request(
 }
 
 /// Converts parked events to tuples for `ParkedEvent.from_engine`.
-pub(super) fn parked_events(py: Python<'_>, parked: &[ParkedEvent]) -> PyResult<Py<PyAny>> {
+pub(super) fn parked_events(py: Python<'_>, parked: Vec<ParkedEvent>) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
     for one in parked {
         let event = from_value(py, &one.event.body)?;

@@ -61,8 +61,7 @@ pub(super) fn make(
         "journal" => {
             let file = JournalEventBus::beside(&settings.extract::<Journal>()?.journal);
             // This is fast, unless another process has locked the file.
-            let bus = py.detach(|| JournalEventBus::open(&file, runtime));
-            Arc::new(bus.map_err(|error| errors::of_event_bus(py, &error))?)
+            Arc::new(errors::detached(py, || JournalEventBus::open(&file, runtime))?)
         }
         "postgres" => {
             let given: Postgres = settings.extract()?;

@@ -11,16 +11,15 @@ mod relay;
 mod subscription;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::sync::atomic::AtomicBool;
 
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
-use unanimity::events::{self, EventBusError, ParkedEvent, SubscriptionId};
+use unanimity::events::{self, EventBusError, SubscriptionId};
 
 use crate::bridge::Bridge;
-use crate::futures::{made, plain, reply_to_future};
+use crate::futures::{close_once, made, none, plain, reply_to_future};
 use crate::runtime;
 
 pub(crate) use relay::Relay;
@@ -58,8 +57,7 @@ impl EventBus {
     ) -> PyResult<()> {
         self.check_process(py)?;
         let event = convert::event(event)?;
-        self.bus
-            .publish(event, reply_to_future(&bridge.get().shared, future, |py, ()| Ok(py.None())));
+        self.bus.publish(event, reply_to_future(&bridge.get().shared, future, none));
         Ok(())
     }
 
@@ -102,11 +100,8 @@ impl EventBus {
         limit: usize,
     ) -> PyResult<()> {
         self.check_process(py)?;
-        let reply =
-            reply_to_future(&bridge.get().shared, future, |py, parked: Vec<ParkedEvent>| {
-                convert::parked_events(py, &parked)
-            });
-        self.bus.parked(limit, reply);
+        self.bus
+            .parked(limit, reply_to_future(&bridge.get().shared, future, convert::parked_events));
         Ok(())
     }
 
@@ -120,11 +115,7 @@ impl EventBus {
         group: String,
     ) -> PyResult<()> {
         self.check_process(py)?;
-        self.bus.redrive(
-            event_id,
-            group,
-            reply_to_future(&bridge.get().shared, future, plain::<bool>),
-        );
+        self.bus.redrive(event_id, group, reply_to_future(&bridge.get().shared, future, plain));
         Ok(())
     }
 
@@ -132,19 +123,8 @@ impl EventBus {
     fn close(&self, py: Python<'_>, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
         self.check_process(py)?;
         let reply = reply_to_future::<bool, EventBusError>(&bridge.get().shared, future, plain);
-        if self.closed.swap(true, Ordering::SeqCst) {
-            reply.send(Ok(false));
-            return Ok(());
-        }
         let bus = Arc::clone(&self.bus);
-        thread::Builder::new()
-            .name("unanimity-close".to_owned())
-            .spawn(move || {
-                bus.close();
-                reply.send(Ok(true));
-            })
-            .map(drop)
-            .map_err(Into::into)
+        close_once(&self.closed, reply, move || bus.close())
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyInt, PyList, PyString};
+use pyo3::types::{PyBool, PyList, PyString};
 use unanimity::locks::{
     Deadlock, Grant, LockError, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
     WaitForGraph,
@@ -17,6 +17,7 @@ use unanimity::model::time::Timestamp;
 use super::Bounds;
 use crate::convert::Class;
 use crate::errors;
+use crate::errors::Raise;
 use crate::once::{OnceCell, intern};
 use crate::rows::Rows;
 
@@ -193,7 +194,7 @@ pub(crate) fn refused(py: Python<'_>, error: &LockError) -> PyResult<Py<PyAny>> 
     let cycle = match error {
         LockError::Timeout { .. } => None,
         LockError::Deadlock(deadlock) => Some(names(&deadlock.cycle)),
-        _ => return Err(raised(py, error)),
+        _ => return Err(error.raised(py)),
     };
     let none = py.None();
     let made = RESULT.get(py)?.call1((false, &none, &none, error.to_string(), &none, cycle))?;
@@ -249,49 +250,37 @@ pub(crate) fn active_many(
 }
 
 /// Converts a lock error to an exception.
-pub(crate) fn raised(py: Python<'_>, error: &LockError) -> PyErr {
-    let message = error.to_string();
-    match error {
-        LockError::Timeout { .. } => errors::exception(py, "LockTimeout", &message, &[]),
-        LockError::Deadlock(deadlock) => {
-            let raised = errors::exception(py, "DeadlockDetected", &message, &[]);
-            let told = raised.value(py).setattr("deadlock_cycle", names(&deadlock.cycle));
-            told.map_or_else(|error| error, |()| raised)
-        }
-        LockError::Lost { lock_id, .. } => {
-            let raised = errors::exception(py, "LockLost", &message, &[]);
-            let told = raised.value(py).setattr("lock_id", lock_id.as_str());
-            told.map_or_else(|error| error, |()| raised)
-        }
-        LockError::Invalid { .. } => invalid(py, &message),
-        _ => {
-            let code = match error {
-                LockError::Closed => "lock.closed",
-                LockError::Cancelled => "lock.cancelled",
-                LockError::Unavailable { .. } => "lock.unavailable",
-                _ => "lock.failed",
-            };
-            errors::exception(py, "LockError", &message, &[("code", code)])
+impl Raise for LockError {
+    fn raised(&self, py: Python<'_>) -> PyErr {
+        let message = self.to_string();
+        match self {
+            LockError::Timeout { .. } => errors::exception(py, "LockTimeout", &message, &[]),
+            LockError::Deadlock(deadlock) => {
+                let raised = errors::exception(py, "DeadlockDetected", &message, &[]);
+                let told = raised.value(py).setattr("deadlock_cycle", names(&deadlock.cycle));
+                told.map_or_else(|error| error, |()| raised)
+            }
+            LockError::Lost { lock_id, .. } => {
+                let raised = errors::exception(py, "LockLost", &message, &[]);
+                let told = raised.value(py).setattr("lock_id", lock_id.as_str());
+                told.map_or_else(|error| error, |()| raised)
+            }
+            LockError::Invalid { .. } => invalid(py, &message),
+            _ => {
+                let code = match self {
+                    LockError::Closed => "lock.closed",
+                    LockError::Cancelled => "lock.cancelled",
+                    LockError::Unavailable { .. } => "lock.unavailable",
+                    _ => "lock.failed",
+                };
+                errors::exception(py, "LockError", &message, &[("code", code)])
+            }
         }
     }
 }
 
 fn names(cycle: &[RequesterId]) -> Vec<&str> {
     cycle.iter().map(RequesterId::as_str).collect()
-}
-
-#[expect(clippy::unnecessary_wraps, reason = "must match the signature of fallible converters")]
-pub(crate) fn truth(py: Python<'_>, answer: bool) -> PyResult<Py<PyAny>> {
-    Ok(PyBool::new(py, answer).to_owned().into_any().unbind())
-}
-
-pub(crate) fn truth_of(py: Python<'_>, answer: Result<bool, LockError>) -> PyResult<Py<PyAny>> {
-    answer.map_err(|error| raised(py, &error)).and_then(|answer| truth(py, answer))
-}
-
-pub(crate) fn count(py: Python<'_>, answer: usize) -> PyResult<Py<PyAny>> {
-    let count: Bound<'_, PyInt> = answer.into_pyobject(py)?;
-    Ok(count.into_any().unbind())
 }
 
 fn info(py: Python<'_>, info: &LockInfo) -> PyResult<Py<PyAny>> {

@@ -1,38 +1,36 @@
 //! The Python class for all built-in lock managers.
 //!
-//! `kinds` builds the managers, `wait` handles requests that may wait for a lock, `query` handles
-//! all other requests, and `python` adapts a user's own manager. A method returns its result if it
-//! is available immediately, and an awaitable otherwise. Invariants: no method blocks. A
-//! manager inherited by a forked child cannot be used. The file is long because it contains all
-//! methods of one class.
+//! `kinds` builds the managers, `wait` handles requests that may wait for a lock, and `python`
+//! adapts a user's own manager. A method returns its result if it is available immediately, and an
+//! awaitable otherwise. Invariants: no method blocks. A manager inherited by a forked child cannot
+//! be used. The file is long because it contains all methods of one class.
 
 mod convert;
 mod interface;
 mod kinds;
 mod listener;
 mod python;
-mod query;
 mod wait;
 
-use std::sync::{Arc, Mutex, OnceLock};
-use std::thread;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::reply::Reply;
-use unanimity::base::sync::lock;
 use unanimity::locks::local::LocalLockManager;
-use unanimity::locks::{self, Grant, LockError, LockId};
+use unanimity::locks::{self, Grant, LockError, LockId, LockReply};
 use unanimity::model::ids::StoreName;
 use unanimity::model::lock::ResourceId;
 
 use crate::bridge::{Bridge, Shared};
+use crate::errors::Raise;
+use crate::futures::{close_once, plain, reply_to_future, try_now};
 use crate::{errors, runtime};
 
 use convert::Names;
-use query::LoopHandle;
 use wait::{Shape, Wait};
 
 pub(crate) use convert::infos;
@@ -53,7 +51,13 @@ pub(crate) struct LockManager {
     event_loop: OnceLock<LoopHandle>,
     forks: u64,
     pid: u32,
-    closed: Mutex<bool>,
+    closed: AtomicBool,
+}
+
+/// The event loop that uses a manager.
+struct LoopHandle {
+    bridge: Arc<Shared>,
+    create_future: Py<PyAny>,
 }
 
 /// Limits that apply to every request to this manager.
@@ -91,7 +95,7 @@ impl LockManager {
             event_loop: OnceLock::new(),
             forks: runtime::forks(),
             pid: std::process::id(),
-            closed: Mutex::new(false),
+            closed: AtomicBool::new(false),
         })
     }
 
@@ -104,7 +108,7 @@ impl LockManager {
     /// Connects to the server. Returns True, or a future of it.
     fn reach(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
-        query::send(py, self.event_loop(py)?, convert::truth, |reply| {
+        self.query(py, plain, |reply| {
             let told = move |reached: Result<(), LockError>| reply.send(reached.map(|()| true));
             self.manager.reach(CONNECT_TIMEOUT, Reply::new(told));
         })
@@ -192,20 +196,16 @@ impl LockManager {
         let lock_id = LockId::from_text(convert::text(lock_id, "lock_id")?);
         let requester = convert::requester(requester)?;
         if let Some(local) = &self.local {
-            return convert::truth(py, local.release_now(&lock_id, &requester));
+            return plain(py, local.release_now(&lock_id, &requester));
         }
-        query::send(py, self.event_loop(py)?, convert::truth, |reply| {
-            self.manager.release(&lock_id, &requester, reply);
-        })
+        self.query(py, plain, |reply| self.manager.release(&lock_id, &requester, reply))
     }
 
     /// Releases all of a requester's locks. Returns their number, or a future of that.
     fn release_all(&self, py: Python<'_>, requester: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
         let requester = convert::requester(requester)?;
-        query::send(py, self.event_loop(py)?, convert::count, |reply| {
-            self.manager.release_all(&requester, reply);
-        })
+        self.query(py, plain, |reply| self.manager.release_all(&requester, reply))
     }
 
     /// Renews a lease. Returns whether the lock is held, or a future of that.
@@ -213,9 +213,7 @@ impl LockManager {
         self.check_process(py)?;
         let lock_id = LockId::from_text(convert::text(lock_id, "lock_id")?);
         let lease = convert::lease(py, lease)?;
-        query::send(py, self.event_loop(py)?, convert::truth, |reply| {
-            self.manager.renew(&lock_id, lease, reply);
-        })
+        self.query(py, plain, |reply| self.manager.renew(&lock_id, lease, reply))
     }
 
     /// Downgrades a lock to a weaker mode. Returns an `ActiveLock`, None if the requester does not
@@ -230,7 +228,7 @@ impl LockManager {
         self.check_process(py)?;
         let lock_id = LockId::from_text(convert::text(lock_id, "lock_id")?);
         let (mode, requester) = (convert::mode(mode)?, convert::requester(requester)?);
-        query::send(py, self.event_loop(py)?, convert::active_if_held, |reply| {
+        self.query(py, convert::active_if_held, |reply| {
             let holder = requester.clone();
             let told = move |changed: Result<Option<Grant>, LockError>| {
                 reply.send(changed.map(|grant| grant.map(|grant| (grant, holder))));
@@ -245,17 +243,13 @@ impl LockManager {
     fn status(&self, py: Python<'_>, resource: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
         let resource = resource.map(convert::resource).transpose()?;
-        query::send(py, self.event_loop(py)?, convert::info_rows, |reply| {
-            self.manager.status(resource, reply);
-        })
+        self.query(py, convert::info_rows, |reply| self.manager.status(resource, reply))
     }
 
     /// Returns the wait-for graph as `Rows` of pairs, or a future of them.
     fn wait_for_graph(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
-        query::send(py, self.event_loop(py)?, convert::graph, |reply| {
-            self.manager.wait_for_graph(reply);
-        })
+        self.query(py, convert::graph, |reply| self.manager.wait_for_graph(reply))
     }
 
     /// The locks that this process holds, as `ActiveLock` objects.
@@ -274,23 +268,9 @@ impl LockManager {
     /// Closes the manager on a separate thread, then completes the future.
     fn close(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
         self.check_process(py)?;
-        let bridge = Arc::clone(&self.event_loop(py)?.bridge);
-        let reply = Reply::new(move |closed: Result<bool, LockError>| {
-            bridge.complete(future, Box::new(move |py| convert::truth_of(py, closed)));
-        });
-        if std::mem::replace(&mut *lock(&self.closed), true) {
-            reply.send(Ok(false));
-            return Ok(());
-        }
+        let reply = reply_to_future::<_, LockError>(&self.event_loop(py)?.bridge, future, plain);
         let manager = Arc::clone(&self.manager);
-        thread::Builder::new()
-            .name("unanimity-close".to_owned())
-            .spawn(move || {
-                manager.close();
-                reply.send(Ok(true));
-            })
-            .map(drop)
-            .map_err(Into::into)
+        close_once(&self.closed, reply, move || manager.close())
     }
 }
 
@@ -333,6 +313,24 @@ impl LockManager {
         let future = event_loop.create_future.bind(py).call0()?.unbind();
         wait.wait_in(&event_loop.bridge, future.clone_ref(py), id);
         Ok(Py::new(py, LockWait::new(wait, future))?.into_any())
+    }
+
+    /// Sends a request that needs no cancellation. Returns the result, converted by `make`, or a
+    /// future of it.
+    fn query<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        make: fn(Python<'_>, T) -> PyResult<Py<PyAny>>,
+        call: impl FnOnce(LockReply<T>),
+    ) -> PyResult<Py<PyAny>> {
+        let LoopHandle { bridge, create_future } = self.event_loop(py)?;
+        let late = match try_now(call) {
+            Ok(result) => return make(py, result.map_err(|error| error.raised(py))?),
+            Err(late) => late,
+        };
+        let future = create_future.call0(py)?;
+        late.forward_to(reply_to_future(bridge, future.clone_ref(py), make));
+        Ok(future)
     }
 
     fn event_loop(&self, py: Python<'_>) -> PyResult<&LoopHandle> {

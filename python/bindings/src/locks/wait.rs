@@ -13,6 +13,7 @@ use unanimity::locks::{Grant, LockError, LockManager, RequesterId, WaitId};
 
 use super::convert;
 use crate::bridge::Shared;
+use crate::errors::Raise;
 
 /// The kind of Python object that the caller receives for a grant.
 pub(crate) enum Shape {
@@ -177,7 +178,7 @@ impl Wait {
     fn make(&self, py: Python<'_>, answer: &Answer) -> PyResult<Py<PyAny>> {
         match (answer, &self.shape) {
             (Err(error), Shape::Result) => convert::refused(py, error),
-            (Err(error), _) => Err(convert::raised(py, error)),
+            (Err(error), _) => Err(error.raised(py)),
             (Ok(Granted::Many(grants)), Shape::Many(order)) => {
                 convert::active_many(py, grants, order, &self.requester)
             }
