@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -16,31 +16,29 @@ use pyo3::prelude::*;
 use pyo3::types::{PyCFunction, PyDict, PyList};
 use unanimity::base::reply::{self, Reply};
 use unanimity::base::sync::lock;
-use unanimity::engine::dead_letters::DeadLetter;
 use unanimity::engine::open_work::OpenWork;
 use unanimity::engine::outages::Outage;
 use unanimity::engine::{self, EngineError, Found, RecoveryReport, Waiter};
-use unanimity::journal::StoredCoordination;
+use unanimity::journal::JournalStatus;
 use unanimity::model::ids::{CoordinationId, StoreName};
 use unanimity::model::outcome::{CoordinationResult, Decision, Outcome, OutcomeKind};
 use unanimity::model::value::Value;
 use unanimity::observe::{AlertCounters, Observer, Tally};
 use unanimity::participants::Attachment;
 
-use crate::bridge::{Bridge, Shared};
+use crate::bridge::Bridge;
 use crate::budget::{Budget, LimitExceeded};
 use crate::call::Caller;
 use crate::convert::{Class, from_value, to_value};
 use crate::enlisted::EnlistedTransaction;
 use crate::events::EventBus;
-use crate::futures::{none, plain, reply_to_future, wait_for};
+use crate::futures::{EngineHandle, none, plain, reply_to_future, wait_for};
 use crate::numbers::{self, Sources};
 use crate::once::intern;
 use crate::ports::{PythonAlerting, PythonListeners};
 use crate::reader::removable;
 use crate::request::{Unreadable, request_parts};
 use crate::rows::Rows;
-use crate::runtime::Engine;
 use crate::start::{self, StartArguments};
 use crate::streams::Streams;
 use crate::traces::Tracer;
@@ -65,9 +63,8 @@ struct Submission {
 /// A coordinator that is bound to one event loop.
 #[pyclass(frozen)]
 pub(crate) struct Coordinator {
-    bridge: Arc<Shared>,
     start_arguments: Mutex<Option<StartArguments>>,
-    engine: Arc<OnceLock<Arc<Engine>>>,
+    pub(crate) engine: EngineHandle,
     is_start_cancelled: Arc<AtomicBool>,
     /// The result of recovery at startup, which the first call to `recover` reports.
     recovered_at_start: Arc<Mutex<RecoveryReport>>,
@@ -77,10 +74,9 @@ pub(crate) struct Coordinator {
     numbers: Sources,
 }
 
-fn result_to(bridge: &Arc<Shared>, future: Py<PyAny>) -> Waiter {
-    reply_to_future(bridge, future, move |py, result: CoordinationResult| {
-        result_to_python(py, &result, None)
-    })
+/// Converts the result of a coordination that has no caller in this process.
+fn result_of(py: Python<'_>, result: CoordinationResult) -> PyResult<Py<PyAny>> {
+    records::result(py, &result, None)
 }
 
 fn count_if_refused(tally: &Tally, result: &CoordinationResult) {
@@ -169,11 +165,10 @@ impl Coordinator {
             observers: counts.chain(traces.map(|traces| traces as _)).collect(),
         };
         Ok(Self {
-            bridge: shared,
             start_arguments: Mutex::new(Some(arguments)),
             is_start_cancelled: Arc::default(),
             recovered_at_start: Arc::default(),
-            engine: Arc::new(OnceLock::new()),
+            engine: EngineHandle { bridge: shared, started: Arc::default() },
             workers: workers.map(|workers| workers.min(2)),
             alerting,
             alert_counters,
@@ -187,9 +182,8 @@ impl Coordinator {
         let arguments = lock(&self.start_arguments).take();
         let Some(arguments) = arguments else { return Ok(()) };
         let runtime = runtime::handle(self.workers)?;
-        let engine = Arc::clone(&self.engine);
-        let reply = reply_to_future(&self.bridge, future, none);
-        let bridge = Arc::clone(&self.bridge);
+        let EngineHandle { bridge, started: engine } = self.engine.clone();
+        let reply = reply_to_future(&bridge, future, none);
         let recovered = Arc::clone(&self.recovered_at_start);
         let cancelled = Arc::clone(&self.is_start_cancelled);
         runtime::spawn("unanimity-start", move || {
@@ -229,17 +223,15 @@ impl Coordinator {
 
     /// Explains how a request would be coordinated. See `explain.rs`.
     fn explain(&self, py: Python<'_>, request: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
-        explain::explain(py, self.engine(py)?, request)
+        explain::explain(py, self.engine.get(py)?, request)
     }
 
     fn status(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
         let Some(id) = self.known_id(py, id, &future) else { return Ok(()) };
-        let reply =
-            reply_to_future(&self.bridge, future, |py, found: Option<CoordinationResult>| {
-                found.map_or_else(|| Ok(py.None()), |result| records::result(py, &result, None))
-            });
-        self.engine(py)?.status(id, reply);
-        Ok(())
+        let make = |py: Python<'_>, found: Option<CoordinationResult>| {
+            found.map_or_else(|| Ok(py.None()), |result| records::result(py, &result, None))
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.status(id, reply))
     }
 
     /// The states of coordinations, by id. Because this blocks, it omits any that the engine does
@@ -254,7 +246,7 @@ impl Coordinator {
                         let _ = sender.send((result.id.to_string(), result.outcome.state.as_str()));
                     }
                 });
-            self.engine(py)?.status(id, reply);
+            self.engine.get(py)?.status(id, reply);
         }
         drop(sender);
         Ok(py.detach(move || {
@@ -266,20 +258,17 @@ impl Coordinator {
 
     fn wait_for(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
         let id = checked_id(py, id)?;
-        self.engine(py)?.wait_for(id, result_to(&self.bridge, future));
-        Ok(())
+        self.engine.ask(py, future, result_of, |engine, reply| engine.wait_for(id, reply))
     }
 
     fn abort(&self, py: Python<'_>, id: &str, reason: String, future: Py<PyAny>) -> PyResult<()> {
         let id = checked_id(py, id)?;
-        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
-        self.engine(py)?.abort(id, reason, reply);
-        Ok(())
+        self.engine.ask(py, future, plain, |engine, reply| engine.abort(id, reason, reply))
     }
 
     /// The ids of the coordinations that this process is driving.
     fn active(&self, py: Python<'_>) -> PyResult<Vec<String>> {
-        let engine = self.engine(py)?;
+        let engine = self.engine.get(py)?;
         let ids: Vec<CoordinationId> = wait_for(py, |reply| engine.driven(reply))?;
         Ok(ids.iter().map(ToString::to_string).collect())
     }
@@ -287,26 +276,25 @@ impl Coordinator {
     /// Like `active`, but includes requests that are about to start and are waiting for the
     /// journal.
     fn list_active(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, |py, ids: Vec<CoordinationId>| {
+        let make = |py: Python<'_>, ids: Vec<CoordinationId>| {
             let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
             Ok(ids.into_pyobject(py)?.into_any().unbind())
-        });
-        self.engine(py)?.active(reply);
-        Ok(())
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.active(reply))
     }
 
     /// Describes what `resolve` would record. Returns `None` if this process is not driving the
     /// coordination.
     fn preview(&self, py: Python<'_>, id: &str, outcome: &str) -> PyResult<Option<Vec<String>>> {
         let (id, decision) = (checked_id(py, id)?, decision(py, outcome)?);
-        let engine = self.engine(py)?;
+        let engine = self.engine.get(py)?;
         wait_for(py, |reply| engine.preview(id, decision, reply))
     }
 
     /// The current outages. Each has the store, the start time in microseconds, the latest error,
     /// and the number of this process's coordinations that are waiting for the store.
     fn outages(&self, py: Python<'_>) -> PyResult<Vec<(String, i64, String, usize)>> {
-        let engine = self.engine(py)?;
+        let engine = self.engine.get(py)?;
         let found: Vec<Outage> = wait_for(py, |reply| engine.outages(reply))?;
         let rows = found.into_iter();
         Ok(rows.map(|it| (it.store.to_string(), it.since.0, it.message, it.waiting)).collect())
@@ -314,11 +302,9 @@ impl Coordinator {
 
     fn recover(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
         let at_start = std::mem::take(&mut *lock(&self.recovered_at_start));
-        let reply = reply_to_future(&self.bridge, future, |py, report: RecoveryReport| {
-            records::report(py, &[at_start, report])
-        });
-        self.engine(py)?.recover(reply);
-        Ok(())
+        let make =
+            |py: Python<'_>, report: RecoveryReport| records::report(py, &[at_start, report]);
+        self.engine.ask(py, future, make, |engine, reply| engine.recover(reply))
     }
 
     /// Asks the stores to forget coordinations that finished more than `age` seconds ago. If
@@ -332,9 +318,7 @@ impl Coordinator {
         removes: bool,
     ) -> PyResult<()> {
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
-        let reply = reply_to_future(&self.bridge, future, none);
-        self.engine(py)?.clear_stores(age, removes, reply);
-        Ok(())
+        self.engine.ask(py, future, none, |engine, reply| engine.clear_stores(age, removes, reply))
     }
 
     fn resolve(
@@ -347,30 +331,29 @@ impl Coordinator {
     ) -> PyResult<()> {
         let id = checked_id(py, id)?;
         let decision = decision(py, outcome)?;
-        let waiter = result_to(&self.bridge, future);
-        self.engine(py)?.resolve(id, decision, reason, waiter);
-        Ok(())
+        self.engine
+            .ask(py, future, result_of, |engine, reply| engine.resolve(id, decision, reason, reply))
     }
 
     /// The current metrics. May be called from any thread.
     fn numbers<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
-        let samples = py.detach(|| self.numbers.samples(self.engine.get()));
+        let samples = py.detach(|| self.numbers.samples(self.engine.started.get()));
         numbers::to_python(py, &samples)
     }
 
     /// Starts a consistent read across stores. See `whole_reads.rs`.
     fn begin_read(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<Py<PyAny>> {
-        whole_reads::begin(py, &self.bridge, self.engine(py)?, future)
+        whole_reads::begin(py, &self.engine.bridge, self.engine.get(py)?, future)
     }
 
     /// The journal's workflow runs.
     fn runs(&self) -> Runs {
-        Runs::new(&self.bridge, &self.engine)
+        Runs { engine: self.engine.clone() }
     }
 
     /// The journal's event streams.
     fn streams(&self) -> Streams {
-        Streams::new(&self.bridge, &self.engine)
+        Streams { engine: self.engine.clone() }
     }
 
     /// Lists the parked steps of all coordinations, of the latest `most`, or of one.
@@ -383,12 +366,11 @@ impl Coordinator {
         coordination_id: Option<&str>,
     ) -> PyResult<()> {
         let coordination = coordination_id.map(|id| checked_id(py, id)).transpose()?;
-        let reply = reply_to_future(&self.bridge, future, |py, letters: Vec<DeadLetter>| {
-            Rows::of(py, letters, records::dead_letter)
-        });
+        let make = |py: Python<'_>, letters| Rows::of(py, letters, records::dead_letter);
         let most = most.unwrap_or(usize::MAX);
-        self.engine(py)?.some_dead_letters(coordination, most, reply);
-        Ok(())
+        self.engine.ask(py, future, make, |engine, reply| {
+            engine.some_dead_letters(coordination, most, reply)
+        })
     }
 
     #[pyo3(signature = (operation_id, coordination_id, future, reason = None))]
@@ -401,48 +383,48 @@ impl Coordinator {
         reason: Option<String>,
     ) -> PyResult<()> {
         let coordination = coordination_id.map(|id| checked_id(py, id)).transpose()?;
-        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
-        self.engine(py)?.redrive(operation_id, coordination, reason, reply);
-        Ok(())
+        self.engine.ask(py, future, plain, |engine, reply| {
+            engine.redrive(operation_id, coordination, reason, reply)
+        })
     }
 
     /// The ids of the journal and of this instance.
     fn identity(&self, py: Python<'_>) -> PyResult<(String, String)> {
-        let (journal, instance) = self.engine(py)?.identity();
+        let (journal, instance) = self.engine.get(py)?.identity();
         Ok((journal.to_string(), instance.to_string()))
     }
 
     /// Pauses a store. Returns false if the service has no such store.
     fn pause(&self, py: Python<'_>, store: &str, reason: String) -> PyResult<bool> {
-        let engine = self.engine(py)?;
+        let engine = self.engine.get(py)?;
         Ok(StoreName::new(store).is_ok_and(|store| engine.pause(&store, reason)))
     }
 
     /// Resumes a paused store. Returns false if it was not paused.
     fn resume(&self, py: Python<'_>, store: &str) -> PyResult<bool> {
-        let engine = self.engine(py)?;
+        let engine = self.engine.get(py)?;
         Ok(StoreName::new(store).is_ok_and(|store| engine.resume(&store)))
     }
 
     /// Why the journal is not writable, or None if no problem is known.
     fn journal_trouble(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        Ok(self.engine(py)?.journal_error())
+        Ok(self.engine.get(py)?.journal_error())
     }
 
     /// Why the process must be restarted, or None if it need not be.
     fn needs_restart(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        Ok(self.engine(py)?.needs_restart())
+        Ok(self.engine.get(py)?.needs_restart())
     }
 
     /// The stores that have been unreachable since startup, each with the reason.
     fn late_stores(&self, py: Python<'_>) -> PyResult<Vec<(String, String)>> {
-        let late = self.engine(py)?.late_stores().into_iter();
+        let late = self.engine.get(py)?.late_stores().into_iter();
         Ok(late.map(|(store, reason)| (store.to_string(), reason)).collect())
     }
 
     /// The paused stores, each with the operator's reason.
     fn paused(&self, py: Python<'_>) -> PyResult<Vec<(String, String)>> {
-        let paused = self.engine(py)?.paused().into_iter();
+        let paused = self.engine.get(py)?.paused().into_iter();
         Ok(paused.map(|(store, reason)| (store.to_string(), reason)).collect())
     }
 
@@ -453,40 +435,32 @@ impl Coordinator {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let filter = records::filter(filter)?;
-        let reply = reply_to_future(&self.bridge, future, |py, found: Vec<StoredCoordination>| {
-            Rows::of(py, found, records::stored)
-        });
-        self.engine(py)?.history(filter, reply);
-        Ok(())
+        let make = |py: Python<'_>, found| Rows::of(py, found, records::stored);
+        self.engine.ask(py, future, make, |engine, reply| engine.history(filter, reply))
     }
 
     /// Removes finished coordinations with their parts. Completes the future with their number, and
     /// the ids that remain.
     fn remove(&self, py: Python<'_>, ids: Vec<String>, future: Py<PyAny>) -> PyResult<()> {
         let ids = ids.iter().map(|id| checked_id(py, id)).collect::<PyResult<Vec<_>>>()?;
-        let reply =
-            reply_to_future(&self.bridge, future, |py, done: (u64, Vec<CoordinationId>)| {
-                let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
-                Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
-            });
-        self.engine(py)?.remove(ids, reply);
-        Ok(())
+        let make = |py: Python<'_>, done: (u64, Vec<CoordinationId>)| {
+            let kept: Vec<&str> = done.1.iter().map(CoordinationId::as_str).collect();
+            Ok((done.0, kept).into_pyobject(py)?.into_any().unbind())
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.remove(ids, reply))
     }
 
     /// Overwrites what the journal's files still have of removed and dropped records.
     fn purge(&self, py: Python<'_>, rewrites: bool, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, |py, _: u64| Ok(py.None()));
-        self.engine(py)?.purge(rewrites, reply);
-        Ok(())
+        self.engine.ask(py, future, none, |engine, reply| engine.purge(rewrites, reply))
     }
 
     /// Counts the coordinations that finished more than `age` seconds ago. Unless `all` is set,
     /// counts only those without steps.
     fn count_ended(&self, py: Python<'_>, age: f64, all: bool, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
-        self.engine(py)?.count_ended(age, removable(all), reply);
-        Ok(())
+        self.engine
+            .ask(py, future, plain, |engine, reply| engine.count_ended(age, removable(all), reply))
     }
 
     /// Erases the data of the events at these positions, and completes the future with the number
@@ -497,35 +471,29 @@ impl Coordinator {
         positions: Vec<u64>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
-        self.engine(py)?.remove_event_data(positions, reply);
-        Ok(())
+        self.engine
+            .ask(py, future, plain, |engine, reply| engine.remove_event_data(positions, reply))
     }
 
     fn describe(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
         let Some(id) = self.known_id(py, id, &future) else { return Ok(()) };
-        let reply = reply_to_future(&self.bridge, future, |py, found: Option<Found>| {
+        let make = |py: Python<'_>, found: Option<Found>| {
             found.map_or_else(|| Ok(py.None()), |found| records::stored(py, &found.stored))
-        });
-        self.engine(py)?.describe(id, reply);
-        Ok(())
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.describe(id, reply))
     }
 
     /// Reads the alert rule inputs: the events since the last reading, and open work older than
     /// `age` seconds.
     fn read_alerts(&self, py: Python<'_>, age: f64, future: Py<PyAny>) -> PyResult<()> {
-        // Get the engine before creating the reply, because dropping the reply would also complete
-        // the future.
-        let engine = self.engine(py)?;
         let (alert_counters, node) =
             (self.alert_counters.clone(), self.numbers.node.as_ref().and_then(|it| it()));
-        let reply = reply_to_future(&self.bridge, future, move |py, open: OpenWork| {
+        let make = move |py: Python<'_>, open: OpenWork| {
             let counts = alert_counters.map(|counters| counters.read()).unwrap_or_default();
             watch::reading(py, &counts, &open, node.as_ref())
-        });
+        };
         let age = Duration::try_from_secs_f64(age).unwrap_or_default();
-        engine.open_work(age, reply);
-        Ok(())
+        self.engine.ask(py, future, make, |engine, reply| engine.open_work(age, reply))
     }
 
     /// Sends an alert. Returns false if too many alerts are in flight.
@@ -536,19 +504,17 @@ impl Coordinator {
     }
 
     fn journal_status(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let reply =
-            reply_to_future(&self.bridge, future, |py, status| records::status(py, &status));
-        self.engine(py)?.journal_status(reply);
-        Ok(())
+        let make = |py: Python<'_>, status: JournalStatus| records::status(py, &status);
+        self.engine.ask(py, future, make, |engine, reply| engine.journal_status(reply))
     }
 
     /// Waits up to `timeout` seconds for running coordinations, and for as long as steps are
     /// running. Then closes the journal.
     #[pyo3(signature = (future, timeout))]
     fn close(&self, py: Python<'_>, future: Py<PyAny>, timeout: Option<f64>) -> PyResult<()> {
-        let engine = Arc::clone(self.engine(py)?);
+        let engine = Arc::clone(self.engine.get(py)?);
         let wait = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let reply = reply_to_future::<(), EngineError>(&self.bridge, future, none);
+        let reply = reply_to_future::<(), EngineError>(&self.engine.bridge, future, none);
         let (closed, idle) = reply::channel();
         engine.close(closed);
         runtime::spawn("unanimity-close", move || {
@@ -586,7 +552,7 @@ impl Coordinator {
         submission: Submission,
         budget: &mut Budget,
     ) -> PyResult<Option<Submission>> {
-        let engine = self.engine(py)?;
+        let engine = self.engine.get(py)?;
         let (mut parts, operations) = match request_parts(submission.request.bind(py), budget) {
             Ok(read) => read,
             Err(Unreadable::Excessive(_, LimitExceeded::Work)) => return Ok(Some(submission)),
@@ -615,7 +581,7 @@ impl Coordinator {
             return Ok(None);
         };
         let store = StoreName::new(&store).map_err(|error| errors::invalid(py, error))?;
-        let enlisted = EnlistedTransaction::new(&self.bridge, callable, &store);
+        let enlisted = EnlistedTransaction::new(&self.engine.bridge, callable, &store);
         let deciding = (&store, Arc::new(enlisted) as _);
         budget.without_python(py, || {
             engine.coordinate_enlisted(parts, deciding, Some(attachment), waiter, is_nested);
@@ -627,11 +593,11 @@ impl Coordinator {
     fn submit_large(&self, py: Python<'_>, submission: Submission) {
         let future = submission.future.clone_ref(py);
         let submitted = errors::guarded(py, || {
-            let bytes_max = self.engine(py)?.request_bytes_max();
+            let bytes_max = self.engine.get(py)?.request_bytes_max();
             self.submit(py, submission, &mut Budget::in_chunks(bytes_max))
         });
         if let Err(error) = submitted {
-            self.bridge.complete(future, Box::new(move |_| Err(error)));
+            self.engine.bridge.complete(future, Box::new(move |_| Err(error)));
         }
     }
 
@@ -653,21 +619,10 @@ impl Coordinator {
     /// Returns a waiter that converts the result for the caller, and counts rejected requests.
     fn counted(&self, future: Py<PyAny>, attachment: Option<Attachment>) -> Waiter {
         let tally = Arc::clone(&self.numbers.tally);
-        reply_to_future(&self.bridge, future, move |py, result: CoordinationResult| {
+        reply_to_future(&self.engine.bridge, future, move |py, result: CoordinationResult| {
             count_if_refused(&tally, &result);
             result_to_python(py, &result, attachment.as_ref())
         })
-    }
-
-    fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
-        self.engine.get().ok_or_else(|| errors::not_started(py))
-    }
-
-    pub(crate) fn engine_and_bridge(
-        &self,
-        py: Python<'_>,
-    ) -> PyResult<(&Arc<Engine>, &Arc<Shared>)> {
-        Ok((self.engine(py)?, &self.bridge))
     }
 
     /// Parses an id. If it is invalid, no coordination can have it, so the future is completed with
@@ -675,7 +630,7 @@ impl Coordinator {
     fn known_id(&self, py: Python<'_>, id: &str, future: &Py<PyAny>) -> Option<CoordinationId> {
         let known = CoordinationId::new(id).ok();
         if known.is_none() {
-            self.bridge.complete(future.clone_ref(py), Box::new(|py| Ok(py.None())));
+            self.engine.bridge.complete(future.clone_ref(py), Box::new(|py| Ok(py.None())));
         }
         known
     }

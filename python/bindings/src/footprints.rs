@@ -13,7 +13,7 @@ use unanimity::protocol::footprint::{self, Fate, Ids, Subject, Syntaxes};
 
 use crate::convert::{from_value, value_or};
 use crate::coordinator::{Coordinator, checked_id};
-use crate::futures::reply_to_future;
+use crate::futures::plain;
 use crate::rows::Rows;
 
 /// The footprint of one operation. See `footprint::Change`.
@@ -134,6 +134,14 @@ fn event(py: Python<'_>, traced: &TracedEvent) -> PyResult<Py<PyAny>> {
     Ok(row.into_pyobject(py)?.into_any().unbind())
 }
 
+fn traces(py: Python<'_>, found: Vec<Traced>) -> PyResult<Py<PyAny>> {
+    Rows::of(py, found, trace)
+}
+
+fn events(py: Python<'_>, found: Vec<TracedEvent>) -> PyResult<Py<PyAny>> {
+    Rows::of(py, found, event)
+}
+
 /// A search for one person. See `search::Search`.
 #[pyclass(frozen)]
 pub(crate) struct Search(Arc<search::Search>);
@@ -176,17 +184,15 @@ impl Search {
         service: &Bound<'_, Coordinator>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
-        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
-        engine.find_traces(Arc::clone(&self.0), names, reply);
-        Ok(())
+        service.get().engine.ask(service.py(), future, traces, |engine, reply| {
+            engine.find_traces(Arc::clone(&self.0), names, reply);
+        })
     }
 
     fn find_continued(&self, service: &Bound<'_, Coordinator>, future: Py<PyAny>) -> PyResult<()> {
-        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
-        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
-        engine.find_continued(Arc::clone(&self.0), reply);
-        Ok(())
+        service.get().engine.ask(service.py(), future, traces, |engine, reply| {
+            engine.find_continued(Arc::clone(&self.0), reply);
+        })
     }
 
     fn read(
@@ -195,11 +201,10 @@ impl Search {
         service: &Bound<'_, Coordinator>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
         let ids = ids.iter().map(|id| checked_id(service.py(), id)).collect::<PyResult<_>>()?;
-        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, trace));
-        engine.read_traces(Arc::clone(&self.0), ids, reply);
-        Ok(())
+        service.get().engine.ask(service.py(), future, traces, |engine, reply| {
+            engine.read_traces(Arc::clone(&self.0), ids, reply);
+        })
     }
 
     fn find_events(
@@ -208,10 +213,9 @@ impl Search {
         service: &Bound<'_, Coordinator>,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
-        let reply = reply_to_future(bridge, future, |py, found| Rows::of(py, found, event));
-        engine.find_events(Arc::clone(&self.0), streams, reply);
-        Ok(())
+        service.get().engine.ask(service.py(), future, events, |engine, reply| {
+            engine.find_events(Arc::clone(&self.0), streams, reply);
+        })
     }
 }
 
@@ -222,14 +226,13 @@ pub(crate) fn erase_snapshots(
     service: &Bound<'_, Coordinator>,
     future: Py<PyAny>,
 ) -> PyResult<()> {
-    let (engine, bridge) = service.get().engine_and_bridge(service.py())?;
     let streams: Result<_, _> = streams.iter().map(|it| StreamId::new(it)).collect();
     let streams = streams.map_err(|error| PyValueError::new_err(error.to_string()))?;
-    let reply = reply_to_future(bridge, future, |py, changed: Vec<StreamId>| {
-        Ok(changed.len().into_pyobject(py)?.into_any().unbind())
-    });
-    engine.erase_snapshots(streams, reply);
-    Ok(())
+    let make = |py: Python<'_>, changed: Vec<StreamId>| plain(py, changed.len());
+    service
+        .get()
+        .engine
+        .ask(service.py(), future, make, |it, reply| it.erase_snapshots(streams, reply))
 }
 
 /// Whether an id is a number that may as well be a quantity, or the id of something else.

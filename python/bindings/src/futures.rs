@@ -3,16 +3,18 @@
 //! Invariant: a result is converted on the thread of the future's event loop.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use unanimity::base::reply::{self, Lost, Reply};
 use unanimity::base::sync::lock;
+use unanimity::engine::EngineError;
 
 use crate::bridge::{Make, Shared};
 use crate::errors::{self, Raise};
 use crate::runtime;
+use crate::runtime::Engine;
 
 /// Defers the conversion of a result by `make`, or of an error.
 pub(crate) fn made<T: Send + 'static, E: Raise>(
@@ -118,4 +120,33 @@ where
         close();
         reply.send(Ok(true));
     })
+}
+
+/// A service's engine, which is set once it has started, and the bridge to the service's loop.
+#[derive(Clone)]
+pub(crate) struct EngineHandle {
+    pub(crate) bridge: Arc<Shared>,
+    pub(crate) started: Arc<OnceLock<Arc<Engine>>>,
+}
+
+impl EngineHandle {
+    /// Returns the engine. Raises if it has not started.
+    pub(crate) fn get(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
+        self.started.get().ok_or_else(|| errors::not_started(py))
+    }
+
+    /// Calls the engine, and completes the future with the result, converted by `make`.
+    pub(crate) fn ask<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        future: Py<PyAny>,
+        make: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+        call: impl FnOnce(&Engine, Reply<Result<T, EngineError>>),
+    ) -> PyResult<()> {
+        // Get the engine before creating the reply, because dropping the reply would also complete
+        // the future.
+        let engine = self.get(py)?;
+        call(engine, reply_to_future(&self.bridge, future, make));
+        Ok(())
+    }
 }

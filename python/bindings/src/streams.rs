@@ -3,7 +3,6 @@
 //! Invariant: every event that Python receives is built by
 //! `unanimity._coordination.streams.event_of`.
 
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -13,17 +12,14 @@ use unanimity::model::ids::{StoreName, StreamId};
 use unanimity::model::stream::{Snapshot, StreamEvent};
 use unanimity::model::time::Timestamp;
 
-use crate::bridge::Shared;
 use crate::convert::{Class, from_value, value_or};
 use crate::errors;
-use crate::futures::{plain, reply_to_future};
-use crate::runtime::Engine;
+use crate::futures::{EngineHandle, plain};
 
 /// The streams of a coordinator's journal.
 #[pyclass(frozen)]
 pub(crate) struct Streams {
-    bridge: Arc<Shared>,
-    engine: Arc<OnceLock<Arc<Engine>>>,
+    pub(crate) engine: EngineHandle,
 }
 
 /// Converts an event to its public class.
@@ -48,7 +44,7 @@ pub(crate) fn events(py: Python<'_>, found: Vec<StreamEvent>) -> PyResult<Py<PyA
     Ok(list.into_any().unbind())
 }
 
-fn snapshot(py: Python<'_>, found: Option<&Snapshot>) -> PyResult<Py<PyAny>> {
+fn snapshot(py: Python<'_>, found: Option<Snapshot>) -> PyResult<Py<PyAny>> {
     let Some(found) = found else { return Ok(py.None()) };
     let state = from_value(py, &found.state)?;
     let row = (found.version, state, found.taken_at.0).into_pyobject(py)?;
@@ -56,7 +52,7 @@ fn snapshot(py: Python<'_>, found: Option<&Snapshot>) -> PyResult<Py<PyAny>> {
 }
 
 /// The rows for `ProjectionRecord`.
-fn projections(py: Python<'_>, found: &[ProjectionStatus]) -> PyResult<Py<PyAny>> {
+fn projections(py: Python<'_>, found: Vec<ProjectionStatus>) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
     for ProjectionStatus { projection, trouble } in found {
         let parked = projection.parked.as_ref();
@@ -68,16 +64,6 @@ fn projections(py: Python<'_>, found: &[ProjectionStatus]) -> PyResult<Py<PyAny>
         ))?;
     }
     Ok(list.into_any().unbind())
-}
-
-impl Streams {
-    pub(crate) fn new(bridge: &Arc<Shared>, engine: &Arc<OnceLock<Arc<Engine>>>) -> Self {
-        Self { bridge: Arc::clone(bridge), engine: Arc::clone(engine) }
-    }
-
-    fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
-        self.engine.get().ok_or_else(|| errors::not_started(py))
-    }
 }
 
 pub(crate) fn stream_id(py: Python<'_>, id: &str) -> PyResult<StreamId> {
@@ -95,9 +81,9 @@ impl Streams {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
-        let reply = reply_to_future(&self.bridge, future, events);
-        self.engine(py)?.read_stream(stream, from_version, limit, reply);
-        Ok(())
+        self.engine.ask(py, future, events, |engine, reply| {
+            engine.read_stream(stream, from_version, limit, reply)
+        })
     }
 
     /// Reads the events after a position, waiting up to `patience` seconds for some to arrive.
@@ -110,9 +96,9 @@ impl Streams {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let patience = Duration::try_from_secs_f64(patience).unwrap_or_default();
-        let reply = reply_to_future(&self.bridge, future, events);
-        self.engine(py)?.next_events(after, limit, patience, reply);
-        Ok(())
+        self.engine.ask(py, future, events, |engine, reply| {
+            engine.next_events(after, limit, patience, reply)
+        })
     }
 
     /// Reads the events of one stream, starting at a version.
@@ -128,23 +114,19 @@ impl Streams {
     ) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
         let patience = Duration::try_from_secs_f64(patience).unwrap_or_default();
-        let reply = reply_to_future(&self.bridge, future, events);
-        self.engine(py)?.next_events_of(stream, from_version, limit, patience, reply);
-        Ok(())
+        self.engine.ask(py, future, events, |engine, reply| {
+            engine.next_events_of(stream, from_version, limit, patience, reply)
+        })
     }
 
     fn version(&self, py: Python<'_>, stream: &str, future: Py<PyAny>) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
-        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
-        self.engine(py)?.stream_version(stream, reply);
-        Ok(())
+        self.engine.ask(py, future, plain, |engine, reply| engine.stream_version(stream, reply))
     }
 
     /// The position of the last event across all streams.
     fn last_position(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
-        self.engine(py)?.last_position(reply);
-        Ok(())
+        self.engine.ask(py, future, plain, |engine, reply| engine.last_position(reply))
     }
 
     #[expect(clippy::too_many_arguments, reason = "the Python method's parameters")]
@@ -159,35 +141,23 @@ impl Streams {
     ) -> PyResult<()> {
         let state = value_or(state, "state", |message| errors::invalid(py, message))?;
         let (stream, taken_at) = (stream_id(py, stream)?, Timestamp(taken_at));
-        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
         let snapshot = Snapshot { stream, version, state, taken_at };
-        self.engine(py)?.save_snapshot(snapshot, reply);
-        Ok(())
+        self.engine.ask(py, future, plain, |engine, reply| engine.save_snapshot(snapshot, reply))
     }
 
     /// Loads a snapshot's version, state and time.
     fn load_snapshot(&self, py: Python<'_>, stream: &str, future: Py<PyAny>) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
-        let reply = reply_to_future(&self.bridge, future, |py, found: Option<Snapshot>| {
-            snapshot(py, found.as_ref())
-        });
-        self.engine(py)?.load_snapshot(stream, reply);
-        Ok(())
+        self.engine.ask(py, future, snapshot, |engine, reply| engine.load_snapshot(stream, reply))
     }
 
     fn projections(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let reply = reply_to_future(&self.bridge, future, |py, found: Vec<ProjectionStatus>| {
-            projections(py, &found)
-        });
-        self.engine(py)?.projections(reply);
-        Ok(())
+        self.engine.ask(py, future, projections, |engine, reply| engine.projections(reply))
     }
 
     fn rebuild(&self, py: Python<'_>, store: &str, future: Py<PyAny>) -> PyResult<()> {
         let store = StoreName::new(store)
             .map_err(|error| errors::invalid(py, format!("invalid store_name: {error}")))?;
-        let reply = reply_to_future(&self.bridge, future, plain::<u64>);
-        self.engine(py)?.rebuild_projection(store, reply);
-        Ok(())
+        self.engine.ask(py, future, plain, |engine, reply| engine.rebuild_projection(store, reply))
     }
 }

@@ -1,7 +1,7 @@
 //! The engine's methods for workflow runs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use pyo3::IntoPyObjectExt;
@@ -23,30 +23,18 @@ use super::history::text_of_log;
 use super::streams::{VALUE_BYTES_MAX, page_of};
 use super::task::Task;
 use super::values::{body_of, json_error, recordable};
-use crate::bridge::Shared;
 use crate::coordinator::{checked_id, decision};
 use crate::errors;
-use crate::futures::{plain, reply_to_future};
+use crate::futures::{EngineHandle, none, plain};
 use crate::rows::Rows;
-use crate::runtime::Engine;
 
 /// The workflow runs of a coordinator.
 #[pyclass(frozen)]
 pub(crate) struct Runs {
-    bridge: Arc<Shared>,
-    engine: Arc<OnceLock<Arc<Engine>>>,
+    pub(crate) engine: EngineHandle,
 }
 
 impl Runs {
-    pub(crate) fn new(bridge: &Arc<Shared>, engine: &Arc<OnceLock<Arc<Engine>>>) -> Self {
-        Self { bridge: Arc::clone(bridge), engine: Arc::clone(engine) }
-    }
-
-    fn engine(&self, py: Python<'_>) -> PyResult<&Arc<Engine>> {
-        let closed = || errors::not_started(py);
-        self.engine.get().ok_or_else(closed)
-    }
-
     fn send_body(
         &self,
         py: Python<'_>,
@@ -54,10 +42,8 @@ impl Runs {
         body: MessageBody,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let (engine, run) = (self.engine(py)?, checked_id(py, run)?);
-        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
-        engine.send(run, id, body, reply);
-        Ok(())
+        let run = checked_id(py, run)?;
+        self.engine.ask(py, future, plain, |engine, reply| engine.send(run, id, body, reply))
     }
 }
 
@@ -66,25 +52,24 @@ impl Runs {
     /// The maximum sizes of a call's arguments and of its result. For the worker of a run.
     fn limits(&self, py: Python<'_>) -> (usize, usize) {
         // The engine may activate a run just before the thread that has started it stores it.
-        let engine = py.detach(|| self.engine.wait());
+        let engine = py.detach(|| self.engine.started.wait());
         (engine.request_bytes_max(), engine.result_bytes_max())
     }
 
     /// The time of runs.
     fn time(&self, py: Python<'_>) -> PyResult<i64> {
-        Ok(self.engine(py)?.run_time().0)
+        Ok(self.engine.get(py)?.run_time().0)
     }
 
     /// Completes the future with the time at which a transaction was decided.
     fn commit_time(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
-        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
-        let reply = reply_to_future(&self.bridge, future, |py, at: Timestamp| at.0.into_py_any(py));
-        engine.commit_time(id, reply);
-        Ok(())
+        let id = checked_id(py, id)?;
+        let make = |py: Python<'_>, at: Timestamp| at.0.into_py_any(py);
+        self.engine.ask(py, future, make, |engine, reply| engine.commit_time(id, reply))
     }
 
     fn attempts_running(&self, py: Python<'_>) -> PyResult<usize> {
-        Ok(self.engine(py)?.attempts_running())
+        Ok(self.engine.get(py)?.attempts_running())
     }
 
     /// Completes the future with whether a live process may have this workflow.
@@ -95,24 +80,21 @@ impl Runs {
         warns: bool,
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let engine = self.engine(py)?;
-        let reply = reply_to_future(&self.bridge, future, plain::<bool>);
-        engine.has_worker(workflow, warns, reply);
-        Ok(())
+        self.engine
+            .ask(py, future, plain, |engine, reply| engine.has_worker(workflow, warns, reply))
     }
 
     fn is_enabled(&self, py: Python<'_>) -> PyResult<bool> {
-        Ok(self.engine(py)?.are_runs_enabled())
+        Ok(self.engine.get(py)?.are_runs_enabled())
     }
 
     /// Upgrades the journal for runs if possible. Completes the future with whether a process of an
     /// older release prevents that.
     fn enable(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let engine = self.engine(py)?;
-        engine.enable_runs(reply_to_future(&self.bridge, future, |py, support: RunSupport| {
+        let make = |py: Python<'_>, support: RunSupport| {
             matches!(support, RunSupport::OlderProcess(_)).into_py_any(py)
-        }));
-        Ok(())
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.enable_runs(reply))
     }
 
     fn send(
@@ -124,7 +106,7 @@ impl Runs {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let py = value.py();
-        let body = body_of(topic, value, self.engine(py)?.request_bytes_max())?;
+        let body = body_of(topic, value, self.engine.get(py)?.request_bytes_max())?;
         self.send_body(py, (run_id, id.into()), body, future)
     }
 
@@ -143,20 +125,15 @@ impl Runs {
     }
 
     fn read(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
-        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
-        let reply =
-            reply_to_future(&self.bridge, future, |py, log| text_of_log(log)?.into_py_any(py));
-        engine.read_run(id, reply);
-        Ok(())
+        let id = checked_id(py, id)?;
+        let make = |py: Python<'_>, log: Option<RunLog>| text_of_log(log)?.into_py_any(py);
+        self.engine.ask(py, future, make, |engine, reply| engine.read_run(id, reply))
     }
 
     fn list(&self, filter: &Bound<'_, PyDict>, future: Py<PyAny>) -> PyResult<()> {
-        let (engine, filter) = (self.engine(filter.py())?, filter_of(filter)?);
-        let reply = reply_to_future(&self.bridge, future, |py, found: Vec<StoredCoordination>| {
-            Rows::of(py, found, row_of)
-        });
-        engine.list_runs(filter, reply);
-        Ok(())
+        let (py, filter) = (filter.py(), filter_of(filter)?);
+        let make = |py: Python<'_>, found: Vec<StoredCoordination>| Rows::of(py, found, row_of);
+        self.engine.ask(py, future, make, |engine, reply| engine.list_runs(filter, reply))
     }
 
     fn command_schedule(
@@ -186,17 +163,13 @@ impl Runs {
     }
 
     fn run_schedule_now(&self, py: Python<'_>, name: &str, future: Py<PyAny>) -> PyResult<()> {
-        let engine = self.engine(py)?;
-        let reply = reply_to_future(&self.bridge, future, |py, id: CoordinationId| {
-            id.as_str().into_py_any(py)
-        });
-        engine.run_schedule_now(name, reply);
-        Ok(())
+        let make = |py: Python<'_>, id: CoordinationId| id.as_str().into_py_any(py);
+        self.engine.ask(py, future, make, |engine, reply| engine.run_schedule_now(name, reply))
     }
 
     fn attempt_began(&self, task: &Bound<'_, PyAny>) -> PyResult<()> {
         let (engine, Task { run, task, .. }) =
-            (self.engine(task.py())?, task.cast::<Task>()?.get());
+            (self.engine.get(task.py())?, task.cast::<Task>()?.get());
         engine.attempt_began(run.token, task.call);
         Ok(())
     }
@@ -208,7 +181,7 @@ impl Runs {
         value: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
         let (engine, Task { run, task, .. }) =
-            (self.engine(task.py())?, task.cast::<Task>()?.get());
+            (self.engine.get(task.py())?, task.cast::<Task>()?.get());
         let value = recordable(value, "published value", VALUE_BYTES_MAX)?;
         engine.publish(run.token, (task.call, task.attempt), stream.into(), value);
         Ok(())
@@ -222,56 +195,51 @@ impl Runs {
         start: (u64, Option<u64>),
         future: Py<PyAny>,
     ) -> PyResult<()> {
-        let (engine, id, (batch, after)) = (self.engine(py)?, checked_id(py, id)?, start);
-        let reply = reply_to_future(&self.bridge, future, move |py, log: Option<RunLog>| {
+        let (id, (batch, after)) = (checked_id(py, id)?, start);
+        let make = move |py: Python<'_>, log: Option<RunLog>| {
             log.map_or_else(|| Ok(py.None()), |log| page_of(py, &log, &stream, after))
-        });
-        engine.read_batches(id, batch, reply);
-        Ok(())
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.read_batches(id, batch, reply))
     }
 
     fn watch(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
-        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
-        engine.watch_run(id, reply_to_future(&self.bridge, future, |py, ()| Ok(py.None())));
-        Ok(())
+        let id = checked_id(py, id)?;
+        self.engine.ask(py, future, none, |engine, reply| engine.watch_run(id, reply))
     }
 
     fn wake_watchers(&self, py: Python<'_>, id: &str) -> PyResult<()> {
-        self.engine(py)?.wake_watchers(&checked_id(py, id)?);
+        self.engine.get(py)?.wake_watchers(&checked_id(py, id)?);
         Ok(())
     }
 
     /// Requests an activation, because something outside the run has woken its function.
     fn wake_function(&self, py: Python<'_>, token: u64) -> PyResult<()> {
-        self.engine(py)?.wake_function(token);
+        self.engine.get(py)?.wake_function(token);
         Ok(())
     }
 
     fn wake_for_older_release(&self, py: Python<'_>, id: &str, future: Py<PyAny>) -> PyResult<()> {
-        let (engine, id) = (self.engine(py)?, checked_id(py, id)?);
-        let reply = reply_to_future(&self.bridge, future, |py, ()| Ok(py.None()));
-        engine.wake_for_older_release(id, reply);
-        Ok(())
+        let id = checked_id(py, id)?;
+        self.engine.ask(py, future, none, |engine, reply| engine.wake_for_older_release(id, reply))
     }
 
     /// Completes the future with whether every run is waiting, and when the first is due.
     fn at_rest(&self, py: Python<'_>, future: Py<PyAny>) -> PyResult<()> {
-        let engine = self.engine(py)?;
-        engine.runs_at_rest(reply_to_future(&self.bridge, future, |py, rest: RunsAtRest| {
+        let make = |py: Python<'_>, rest: RunsAtRest| {
             (rest.is_idle, rest.next_due.map(|at| at.0)).into_py_any(py)
-        }));
-        Ok(())
+        };
+        self.engine.ask(py, future, make, |engine, reply| engine.runs_at_rest(reply))
     }
 
     /// Sets how long the runs that start from now on are idle before a suspension. For tests.
     fn suspend_after(&self, py: Python<'_>, milliseconds: u64) -> PyResult<()> {
         let idle = Duration::from_millis(milliseconds);
-        self.engine(py)?.change_run_settings(|settings| settings.idle_before_suspension = idle);
+        self.engine.get(py)?.change_run_settings(|settings| settings.idle_before_suspension = idle);
         Ok(())
     }
 
     fn skip_time(&self, py: Python<'_>, microseconds: u64) -> PyResult<()> {
-        self.engine(py)?.skip_time(Duration::from_micros(microseconds));
+        self.engine.get(py)?.skip_time(Duration::from_micros(microseconds));
         Ok(())
     }
 }
