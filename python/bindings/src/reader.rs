@@ -27,6 +27,7 @@ use unanimity::model::run::MessageBody;
 
 use crate::errors::Raise;
 use crate::futures::wait_for;
+use crate::rows::list_of;
 use crate::{coordinator, errors, locks, records, runtime, streams, workflows};
 
 /// Restores a backup of a PostgreSQL journal into an empty database. Returns the same as
@@ -170,7 +171,7 @@ impl JournalReader {
         let filter = records::filter(filter)?;
         let found: Vec<StoredCoordination> =
             wait_for(py, |reply| self.journal.history(filter, reply))?;
-        records::list(py, &found)
+        list_of(py, &found, records::stored)
     }
 
     fn describe(&self, py: Python<'_>, id: &str) -> PyResult<Option<Py<PyAny>>> {
@@ -260,7 +261,7 @@ impl JournalReader {
             Some(id) => dead_letters_of(&*self.journal, id, reply),
             None => latest_dead_letters(&*self.journal, most.unwrap_or(usize::MAX), reply),
         })?;
-        records::dead_letters(py, &letters)
+        list_of(py, &letters, records::dead_letter)
     }
 
     /// Marks a parked step to be retried by the service that takes over its coordination.

@@ -17,6 +17,7 @@ use unanimity::model::time::Timestamp;
 
 use crate::convert::{Class, from_value};
 use crate::once::{OnceCell, intern};
+use crate::rows::list_of;
 use crate::workflows;
 
 /// Builds the public result object. `cause` is the first exception raised by a store.
@@ -113,16 +114,8 @@ pub(crate) fn stored(py: Python<'_>, stored: &StoredCoordination) -> PyResult<Py
     let ended = stored.outcome.as_ref().map(|outcome| outcome.message.clone());
     let message = ended.unwrap_or_else(|| stored.reason.as_ref().map(|r| r.message.clone()));
     dict.set_item("error_message", message)?;
-    let stores = PyList::empty(py);
-    for store in &stored.stores {
-        stores.append(summary(py, store)?)?;
-    }
-    dict.set_item("stores", stores)?;
-    let steps = PyList::empty(py);
-    for step in &stored.steps {
-        steps.append(self::step(py, step)?)?;
-    }
-    dict.set_item("steps", steps)?;
+    dict.set_item("stores", list_of(py, &stored.stores, summary)?)?;
+    dict.set_item("steps", list_of(py, &stored.steps, step)?)?;
     dict.set_item("created_at", stored.created_at.0)?;
     dict.set_item("updated_at", stored.updated_at.0)?;
     dict.set_item("completed_at", stored.completed_at.map(|at| at.0))?;
@@ -155,7 +148,7 @@ pub(crate) fn outcome_name(kind: OutcomeKind) -> &'static str {
     }
 }
 
-fn summary<'py>(py: Python<'py>, store: &StoreSummary) -> PyResult<Bound<'py, PyDict>> {
+fn summary(py: Python<'_>, store: &StoreSummary) -> PyResult<Py<PyAny>> {
     let micros = |at: Option<Timestamp>| at.map(|at| at.0);
     let dict = PyDict::new(py);
     dict.set_item("store", store.store.as_str())?;
@@ -166,10 +159,10 @@ fn summary<'py>(py: Python<'py>, store: &StoreSummary) -> PyResult<Bound<'py, Py
     dict.set_item("delivery_asked_at", micros(store.delivery_asked_at))?;
     dict.set_item("acknowledged_at", micros(store.acknowledged_at))?;
     dict.set_item("attempts", store.attempts)?;
-    Ok(dict)
+    Ok(dict.into_any().unbind())
 }
 
-fn step<'py>(py: Python<'py>, step: &StepSummary) -> PyResult<Bound<'py, PyDict>> {
+fn step(py: Python<'_>, step: &StepSummary) -> PyResult<Py<PyAny>> {
     let micros = |at: Option<Timestamp>| at.map(|at| at.0);
     let dict = PyDict::new(py);
     dict.set_item("operation_id", &step.operation_id)?;
@@ -187,18 +180,10 @@ fn step<'py>(py: Python<'py>, step: &StepSummary) -> PyResult<Bound<'py, PyDict>
         let tracebacks = step.tracebacks.iter().map(|it| (it.work.as_str(), it.attempt, &it.text));
         dict.set_item("tracebacks", tracebacks.collect::<Vec<_>>())?;
     }
-    Ok(dict)
+    Ok(dict.into_any().unbind())
 }
 
-/// Converts parked steps to the dicts for `DeadLetter`.
-pub(crate) fn dead_letters(py: Python<'_>, letters: &[DeadLetter]) -> PyResult<Py<PyAny>> {
-    let rows = PyList::empty(py);
-    for letter in letters {
-        rows.append(dead_letter(py, letter)?)?;
-    }
-    Ok(rows.into_any().unbind())
-}
-
+/// Converts a parked step to the dict for `DeadLetter`.
 pub(crate) fn dead_letter(py: Python<'_>, letter: &DeadLetter) -> PyResult<Py<PyAny>> {
     let dict = PyDict::new(py);
     dict.set_item("coordination_id", letter.coordination.as_str())?;
@@ -210,14 +195,6 @@ pub(crate) fn dead_letter(py: Python<'_>, letter: &DeadLetter) -> PyResult<Py<Py
     dict.set_item("error_message", &letter.message)?;
     dict.set_item("parked_at", letter.parked_at.0)?;
     Ok(dict.into_any().unbind())
-}
-
-pub(crate) fn list(py: Python<'_>, found: &[StoredCoordination]) -> PyResult<Py<PyAny>> {
-    let rows = PyList::empty(py);
-    for coordination in found {
-        rows.append(stored(py, coordination)?)?;
-    }
-    Ok(rows.into_any().unbind())
 }
 
 pub(crate) fn status(py: Python<'_>, status: &JournalStatus) -> PyResult<Py<PyAny>> {

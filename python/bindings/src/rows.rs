@@ -6,6 +6,8 @@
 use std::sync::Mutex;
 
 use pyo3::prelude::*;
+
+use crate::futures::plain;
 use unanimity::base::sync::lock;
 
 type Next = Box<dyn FnMut(Python<'_>) -> Option<PyResult<Py<PyAny>>> + Send>;
@@ -37,4 +39,13 @@ impl Rows {
         let next = &mut **rows;
         std::iter::from_fn(|| next(py)).take(most).collect()
     }
+}
+
+/// Converts all rows of a small result immediately.
+pub(crate) fn list_of<T>(
+    py: Python<'_>,
+    rows: &[T],
+    make: fn(Python<'_>, &T) -> PyResult<Py<PyAny>>,
+) -> PyResult<Py<PyAny>> {
+    plain(py, rows.iter().map(|row| make(py, row)).collect::<PyResult<Vec<_>>>()?)
 }

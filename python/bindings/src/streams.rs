@@ -15,6 +15,7 @@ use unanimity::model::time::Timestamp;
 use crate::convert::{Class, from_value, value_or};
 use crate::errors;
 use crate::futures::{EngineHandle, plain};
+use crate::rows::list_of;
 
 /// The streams of a coordinator's journal.
 #[pyclass(frozen)]
@@ -37,11 +38,7 @@ pub(crate) fn event<'py>(py: Python<'py>, event: &StreamEvent) -> PyResult<Bound
 }
 
 pub(crate) fn events(py: Python<'_>, found: Vec<StreamEvent>) -> PyResult<Py<PyAny>> {
-    let list = PyList::empty(py);
-    for one in found {
-        list.append(event(py, &one)?)?;
-    }
-    Ok(list.into_any().unbind())
+    list_of(py, &found, |py, one| event(py, one).map(Bound::unbind))
 }
 
 fn snapshot(py: Python<'_>, found: Option<Snapshot>) -> PyResult<Py<PyAny>> {

@@ -19,7 +19,7 @@ use crate::convert::Class;
 use crate::errors;
 use crate::errors::Raise;
 use crate::once::{OnceCell, intern};
-use crate::rows::Rows;
+use crate::rows::{Rows, list_of};
 
 static RESULT: Class = Class::new("unanimity._locks", "LockAcquisitionResult");
 static ACTIVE: Class = Class::new("unanimity._locks", "ActiveLock");
@@ -299,8 +299,7 @@ fn info(py: Python<'_>, info: &LockInfo) -> PyResult<Py<PyAny>> {
 }
 
 pub(crate) fn infos(py: Python<'_>, infos: &[LockInfo]) -> PyResult<Py<PyAny>> {
-    let made = infos.iter().map(|each| info(py, each)).collect::<PyResult<Vec<_>>>()?;
-    Ok(made.into_pyobject(py)?.into_any().unbind())
+    list_of(py, infos, info)
 }
 
 pub(super) fn info_rows(py: Python<'_>, infos: Vec<LockInfo>) -> PyResult<Py<PyAny>> {
@@ -314,14 +313,9 @@ pub(crate) fn graph(py: Python<'_>, graph: WaitForGraph) -> PyResult<Py<PyAny>> 
 }
 
 pub(crate) fn deadlocks(py: Python<'_>, deadlocks: &[Deadlock]) -> PyResult<Py<PyAny>> {
-    let list = PyList::empty(py);
-    for deadlock in deadlocks {
-        list.append(DEADLOCK.get(py)?.call1((
-            deadlock.victim.as_str(),
-            names(&deadlock.cycle),
-            deadlock.resource.as_str(),
-            to_datetime(py, deadlock.detected_at)?,
-        ))?)?;
-    }
-    Ok(list.into_any().unbind())
+    list_of(py, deadlocks, |py, Deadlock { victim, cycle, resource, detected_at }| {
+        let row =
+            (victim.as_str(), names(cycle), resource.as_str(), to_datetime(py, *detected_at)?);
+        DEADLOCK.get(py)?.call1(row).map(Bound::unbind)
+    })
 }

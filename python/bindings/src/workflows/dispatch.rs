@@ -9,14 +9,13 @@ use unanimity::model::ids::InstanceId;
 use unanimity::model::notes::{CALL_KEY, INCARNATION_KEY, OPTIONS_KEY};
 use unanimity::model::queue::QueueSpec;
 use unanimity::model::request::CoordinationRequest;
-use unanimity::model::run::RunLog;
 use unanimity::model::schedule::{Plan, REMOTE_ARGUMENTS, ScheduleCommand, ScheduleDefinition};
 use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::protocol::workflow::dispatch::{self, Roster, Schedule, Timetable, run_of_schedule};
 
 use super::activation::unknown;
-use super::history::records_of;
+use super::history::log_of;
 use super::values::{COMPACT_TOPIC, json_error, recordable};
 use crate::convert::from_value;
 use crate::coordinator::checked_id;
@@ -82,24 +81,21 @@ pub(crate) fn position_in_queue(
     text: &str,
     run_id: &str,
 ) -> PyResult<Option<usize>> {
-    let ((batches, messages), run) = (records_of(text)?, checked_id(py, run_id)?);
-    let log = RunLog { batches, messages, ..RunLog::default() };
+    let (log, run) = (log_of(text)?, checked_id(py, run_id)?);
     Ok(py.detach(|| dispatch::position_in_queue(&log, &run)))
 }
 
 /// Describes the queue in the result of `read_run`, as JSON.
 #[pyfunction]
 pub(crate) fn queue_in(py: Python<'_>, text: &str) -> PyResult<String> {
-    let (batches, messages) = records_of(text)?;
-    let log = RunLog { batches, messages, ..RunLog::default() };
+    let log = log_of(text)?;
     py.detach(|| serde_json::to_string(&dispatch::load_of_queue(&log))).map_err(json_error)
 }
 
 /// Describes the schedule in the result of `read_run`, as JSON. None if it was deleted.
 #[pyfunction]
 pub(crate) fn schedule_in(text: &str) -> PyResult<Option<String>> {
-    let (batches, messages) = records_of(text)?;
-    let schedule = Schedule::of(&RunLog { batches, messages, ..RunLog::default() });
+    let schedule = Schedule::of(&log_of(text)?);
     let state = schedule.state();
     Ok(state.definition.as_ref().map(|definition| {
         let described = serde_json::json!({
@@ -116,8 +112,7 @@ pub(crate) fn schedule_in(text: &str) -> PyResult<Option<String>> {
 /// The arguments of the next run of the schedule in the result of `read_run`.
 #[pyfunction]
 pub(crate) fn schedule_arguments(py: Python<'_>, text: &str) -> PyResult<Option<Py<PyAny>>> {
-    let (batches, messages) = records_of(text)?;
-    let schedule = Schedule::of(&RunLog { batches, messages, ..RunLog::default() });
+    let schedule = Schedule::of(&log_of(text)?);
     let (at, definition) = (schedule.state().position, schedule.state().definition.as_ref());
     let request = definition.and_then(|it| run_of_schedule(it, (at, false), at));
     let arguments = request.as_ref().and_then(|it| it.operations[0].body.get("arguments"));
@@ -131,9 +126,8 @@ pub(crate) fn workflows_by_roster(
     text: &str,
     alive: Vec<String>,
 ) -> PyResult<Option<(Vec<String>, Vec<String>)>> {
-    let (batches, messages) = records_of(text)?;
     let alive = alive.into_iter().filter_map(|id| InstanceId::new(&id).ok());
-    let roster = Roster::of(&RunLog { batches, messages, ..RunLog::default() }, alive);
+    let roster = Roster::of(&log_of(text)?, alive);
     let names = roster.known.iter().map(ToString::to_string);
     Ok((!roster.has_unlisted).then(|| names.partition(|name| !roster.has(name))))
 }

@@ -32,8 +32,6 @@ fn rows_of(failures: &Failures) -> Vec<FailureRow<'_>> {
     failures.all().iter().map(row).collect()
 }
 
-type Records = (Vec<Arc<[Entry]>>, Vec<Arc<Message>>);
-
 /// Serializes a run's records, so that they can also be sent to another process.
 pub(crate) fn text_of_log(log: Option<RunLog>) -> PyResult<Option<String>> {
     let text = log.map(|log| serde_json::to_string(&(log.batches, log.messages)));
@@ -44,8 +42,10 @@ pub(crate) fn text_of_log(log: Option<RunLog>) -> PyResult<Option<String>> {
 #[pyclass(frozen)]
 pub(crate) struct RunHistory(pub(super) Arc<History>);
 
-pub(super) fn records_of(text: &str) -> PyResult<Records> {
-    serde_json::from_str(text).map_err(json_error)
+/// The inverse of [`text_of_log`].
+pub(super) fn log_of(text: &str) -> PyResult<RunLog> {
+    let (batches, messages) = serde_json::from_str(text).map_err(json_error)?;
+    Ok(RunLog { batches, messages, ..RunLog::default() })
 }
 
 #[pymethods]
@@ -54,14 +54,14 @@ impl RunHistory {
     #[new]
     #[pyo3(signature = (text, converted = None))]
     fn new(text: &str, converted: Option<&Bound<'_, PyList>>) -> PyResult<Self> {
-        let (mut batches, messages) = records_of(text)?;
+        let mut log = log_of(text)?;
         if let Some(converted) = converted {
             let mut entries = entries_of(converted)?;
             let (version, converted) = (HISTORY_VERSION, entries.len());
             entries.push(Entry::started(version, converted, 0));
-            batches = vec![entries.into()];
+            log.batches = vec![entries.into()];
         }
-        Ok(Self(Arc::new(History::of(&RunLog { batches, messages, ..RunLog::default() }))))
+        Ok(Self(Arc::new(History::of(&log))))
     }
 
     /// Whether the run has a history in the current format.

@@ -11,7 +11,7 @@ use unanimity::model::time::Timestamp;
 use unanimity::model::value::Value;
 use unanimity::protocol::workflow::{self, Original};
 
-use super::history::records_of;
+use super::history::log_of;
 use super::values::{json_error, lossy, recordable};
 use crate::convert::from_value;
 use crate::coordinator::checked_id;
@@ -20,12 +20,8 @@ use crate::errors;
 /// The ids of the children in the result of `read_run`.
 #[pyfunction]
 pub(crate) fn children_in(py: Python<'_>, run_id: &str, text: &str) -> PyResult<Vec<String>> {
-    let (batches, messages) = records_of(text)?;
-    let log = RunLog { batches, messages, ..RunLog::default() };
-    Ok(workflow::children_of(&checked_id(py, run_id)?, &log)
-        .iter()
-        .map(ToString::to_string)
-        .collect())
+    let (log, run) = (log_of(text)?, checked_id(py, run_id)?);
+    Ok(workflow::children_of(&run, &log).iter().map(ToString::to_string).collect())
 }
 
 /// Plans the rerun of a finished run. `run` has its id, its incarnation and its own inheritance.

@@ -7,7 +7,7 @@ use unanimity::model::run::RunLog;
 use unanimity::protocol::workflow::dispatch::Roster;
 use unanimity::protocol::workflow::{Examination, Need, Outline, Stall};
 
-use super::history::records_of;
+use super::history;
 use super::values::json_error;
 
 /// The runs and the queues of each cycle that the engine does not break. The two functions take an
@@ -21,8 +21,7 @@ pub(crate) fn slot_stalls(
 ) -> PyResult<Vec<(Vec<String>, Vec<String>)>> {
     let log_of = |id: &CoordinationId| -> PyResult<RunLog> {
         let text: Option<String> = read_run.call1((id.as_str(),))?.extract()?;
-        let (batches, messages) = text.as_deref().map(records_of).transpose()?.unwrap_or_default();
-        Ok(RunLog { batches, messages, ..RunLog::default() })
+        Ok(text.as_deref().map(history::log_of).transpose()?.unwrap_or_default())
     };
     let outline_of = |id: &CoordinationId| -> PyResult<Option<Outline>> {
         let text: Option<String> = read_outline.call1((id.as_str(),))?.extract()?;
