@@ -17,7 +17,8 @@ use unanimity::participants::ParticipantError;
 use crate::convert::{Class, to_value};
 use crate::once::intern;
 
-fn text_of(answer: &Bound<'_, PyAny>, attribute: &str) -> Option<String> {
+/// The attribute with this name, if it is a str.
+pub(crate) fn text_of(answer: &Bound<'_, PyAny>, attribute: &str) -> Option<String> {
     let found = answer.getattr(attribute).ok()?;
     found.cast::<PyString>().ok().map(|text| text.to_string_lossy().into_owned())
 }

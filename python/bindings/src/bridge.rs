@@ -131,11 +131,6 @@ impl Shared {
             }
         }
     }
-
-    /// See [`Queue::next`].
-    fn take(&self) -> Option<Item> {
-        lock(&self.queue).next()
-    }
 }
 
 /// The event loop's end of the bridge.
@@ -198,7 +193,8 @@ impl Bridge {
     /// is_async, timeout)`, after completing any futures queued before it. Returns `None` if the
     /// queue is empty and the runner can stop.
     fn next_call<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyTuple>>> {
-        while let Some(item) = self.shared.take() {
+        loop {
+            let Some(item) = lock(&self.shared.queue).next() else { break };
             match item {
                 Item::Complete { future, make } => self.complete(py, &future, make)?,
                 Item::Run(run) => self.log_unless_exit(py, errors::guarded(py, || run(py)))?,

@@ -147,7 +147,8 @@ impl Coordinator {
         let (bus, collector) = (event_bus.as_ref(), metrics.as_ref());
         let alerting = alerting.map(|a| PythonAlerting::adapt(&shared, &a).map(Arc::new));
         let (alerting, alert_counters) = (alerting.transpose()?, start::alert_counters(config)?);
-        let listeners = PythonListeners::adapt(&shared, &tally, bus, collector, alerting.clone())?;
+        let (alerts, counters) = (alerting.clone(), alert_counters.clone());
+        let listeners = PythonListeners::adapt(&shared, &tally, bus, collector, alerts, counters)?;
         let listener_counts = listeners.counts();
         let node = consensus::status_of(consensus.as_ref());
         let counts = is_measured.then(|| Arc::clone(&tally) as Arc<dyn Observer>).into_iter();
@@ -161,7 +162,6 @@ impl Coordinator {
             event_bus: durable_bus.map(|bus| bus.port()),
             listeners,
             alerting: alerting.clone(),
-            alert_counters: alert_counters.clone(),
             observers: counts.chain(traces.map(|traces| traces as _)).collect(),
         };
         Ok(Self {

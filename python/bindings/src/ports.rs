@@ -17,7 +17,7 @@ use unanimity::model::ids::CoordinationId;
 use unanimity::model::lock::Deadlock;
 use unanimity::model::outcome::Decision;
 use unanimity::model::value::Value;
-use unanimity::observe::{Alert, Alerting, Severity, Tally};
+use unanimity::observe::{Alert, AlertCounters, Alerting, Severity, Tally};
 
 use crate::bridge::Shared;
 use crate::call::{Argument, CallReply, Method, Permit};
@@ -85,6 +85,8 @@ impl ListenerCounts {
 /// The event listeners: the engine's counters, a bus, a collector and an alerting service.
 pub(crate) struct PythonListeners {
     tally: Arc<Tally>,
+    /// The counters for the alert rules, if there are any rules.
+    alert_counters: Option<Arc<AlertCounters>>,
     publish: Option<Arc<Method>>,
     alerting: Option<Arc<PythonAlerting>>,
     counts: Arc<ListenerCounts>,
@@ -97,13 +99,14 @@ impl PythonListeners {
         bus: Option<&Bound<'_, PyAny>>,
         metrics: Option<&Bound<'_, PyAny>>,
         alerting: Option<Arc<PythonAlerting>>,
+        alert_counters: Option<Arc<AlertCounters>>,
     ) -> PyResult<Self> {
         let publish =
             bus.map(|bus| Method::of(bridge, bus, "event bus", "publish_event")).transpose()?;
         let collector = metrics.map(|metrics| Arc::new(Collector::new(bridge, metrics)));
 
         let counts = Arc::new(ListenerCounts { collector, ..ListenerCounts::default() });
-        Ok(Self { tally: Arc::clone(tally), publish, alerting, counts })
+        Ok(Self { tally: Arc::clone(tally), alert_counters, publish, alerting, counts })
     }
 
     pub(crate) fn counts(&self) -> Arc<ListenerCounts> {
@@ -113,6 +116,9 @@ impl PythonListeners {
 
 impl EventSink for PythonListeners {
     fn emit(&self, event: CoordinationEvent) {
+        if let Some(counters) = &self.alert_counters {
+            counters.note(&event);
+        }
         self.tally.note(&event);
         if let Some(collector) = &self.counts.collector {
             collector.note(&event);

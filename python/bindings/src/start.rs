@@ -28,7 +28,7 @@ use crate::ports::{PythonAlerting, PythonListeners};
 use crate::python_store::PythonStore;
 use crate::runtime::Engine;
 use crate::traces::Traces;
-use crate::{errors, stores, watch};
+use crate::{errors, stores};
 
 /// The default for `lock_acquisition_timeout_seconds`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,8 +45,6 @@ pub(crate) struct StartArguments {
     pub(crate) event_bus: Option<Arc<dyn EventBus>>,
     pub(crate) listeners: PythonListeners,
     pub(crate) alerting: Option<Arc<PythonAlerting>>,
-    /// The counters for the alert rules, if there are any rules.
-    pub(crate) alert_counters: Option<Arc<AlertCounters>>,
     /// The observers for metrics and traces.
     pub(crate) observers: Vec<Arc<dyn Observer>>,
 }
@@ -89,7 +87,7 @@ pub(crate) fn start_engine(
         stores: arguments.stores,
         consensus,
         locks: Some(arguments.locks),
-        bus: Some(watch::sink_of(arguments.alert_counters, arguments.listeners)),
+        bus: Some(Arc::new(arguments.listeners)),
         event_bus: given.or(own),
         alerting: arguments.alerting.map(|alerting| alerting as _),
         observers: arguments.observers,

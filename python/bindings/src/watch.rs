@@ -4,43 +4,13 @@
 //! The rules are in `unanimity._observe.alert_rules`. Invariant: an event only increments a counter
 //! when it occurs. Python is entered once per reading, never per event.
 
-use std::sync::Arc;
-
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use unanimity::base::clock::now;
 use unanimity::consensus::raft::RaftStatus;
 use unanimity::engine::open_work::{Backlog, OpenWork};
-use unanimity::events::EventSink;
-use unanimity::model::event::CoordinationEvent;
 use unanimity::model::ids::CoordinationId;
-use unanimity::observe::{AlertCounters, AlertCounts};
-
-use crate::ports::PythonListeners;
-
-/// Counts events and forwards them to the listeners.
-pub(crate) struct Counting {
-    pub(crate) counters: Arc<AlertCounters>,
-    pub(crate) next: PythonListeners,
-}
-
-impl EventSink for Counting {
-    fn emit(&self, event: CoordinationEvent) {
-        self.counters.note(&event);
-        self.next.emit(event);
-    }
-}
-
-/// Builds the event sink: the listeners, preceded by the counters if there are alert rules.
-pub(crate) fn sink_of(
-    counters: Option<Arc<AlertCounters>>,
-    listeners: PythonListeners,
-) -> Arc<dyn EventSink> {
-    match counters {
-        Some(counters) => Arc::new(Counting { counters, next: listeners }),
-        None => Arc::new(listeners),
-    }
-}
+use unanimity::observe::AlertCounts;
 
 /// Builds the dict for `Reading`.
 pub(crate) fn reading(

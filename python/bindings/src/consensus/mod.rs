@@ -113,7 +113,7 @@ impl RaftNode {
     ) -> PyResult<()> {
         let running = self.running(py)?;
         let call = async move {
-            running.admitted().await;
+            running.node.admitted().await;
             Ok::<_, NodeError>(())
         };
         spawn_to_future(bridge, future, call, none)
@@ -129,7 +129,7 @@ impl RaftNode {
         evidence: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
         let py = evidence.py();
-        let log = self.running(py)?.log();
+        let log = self.log(py)?;
         let id = convert::id(id)?;
         let decision = convert::decision(decision)?;
         let evidence = value_or(evidence, "evidence", |it| errors::invalid(py, it))?;
@@ -160,7 +160,7 @@ impl RaftNode {
         future: Py<PyAny>,
         id: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        let log = self.running(py)?.log();
+        let log = self.log(py)?;
         let id = convert::id(id)?;
         let shared = Arc::clone(&bridge.get().shared);
         log.read(Box::new(move |replica| {
@@ -218,7 +218,8 @@ impl RaftNode {
         future: Py<PyAny>,
     ) -> PyResult<()> {
         let running = self.running(py)?;
-        let call = async move { running.status().await.map(|it| (it, running.counts())) };
+        let call =
+            async move { running.node.status().await.map(|it| (it, running.network.counts())) };
         spawn_to_future(bridge, future, call, |py, (it, counts)| convert::status(py, &it, counts))
     }
 
@@ -227,7 +228,7 @@ impl RaftNode {
     fn facts(&self, py: Python<'_>) -> PyResult<convert::Facts> {
         self.check_process(py)?;
         Ok(match self.node.running() {
-            Ok(running) => convert::facts(running.status_now()),
+            Ok(running) => convert::facts(running.node.status_now()),
             Err(_) => {
                 let state = if self.node.is_closed() { "shutdown" } else { "follower" };
                 (0, None, 0, 0, state, None)
@@ -241,7 +242,7 @@ impl RaftNode {
         if self.forks == runtime::forks()
             && let Ok(running) = self.node.running()
         {
-            numbers::of_node(&running.status_now(), &mut samples);
+            numbers::of_node(&running.node.status_now(), &mut samples);
             numbers::of_certificates(&mut samples);
         }
         numbers::to_python(py, &samples)
@@ -249,7 +250,7 @@ impl RaftNode {
 
     /// The alert rule inputs for a node that has no service.
     fn read_alerts<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let status = self.running(py)?.status_now();
+        let status = self.running(py)?.node.status_now();
         let dict = watch::node_reading(py, Some(&status))?;
         let lost = status.trouble.is_some().then(|| (&status.node_id, status.unreachable()));
         dict.set_item("lost_majority", lost)?;
@@ -260,7 +261,7 @@ impl RaftNode {
     fn recent_decisions(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.check_process(py)?;
         match self.node.running() {
-            Ok(running) => convert::recent(py, &running.status_now()),
+            Ok(running) => convert::recent(py, &running.node.status_now()),
             Err(_) => Ok(PyList::empty(py).into_any().unbind()),
         }
     }
@@ -276,7 +277,7 @@ impl RaftNode {
 
     /// The replicated log, for locks and journals.
     pub(crate) fn log(&self, py: Python<'_>) -> PyResult<Arc<dyn ReplicatedLog>> {
-        Ok(self.running(py)?.log())
+        Ok(Arc::clone(&self.running(py)?.node) as _)
     }
 
     fn running(&self, py: Python<'_>) -> PyResult<Arc<Running>> {
@@ -348,11 +349,11 @@ pub(crate) fn decider_of(
     let Ok(own_node) = object.cast::<RaftNode>() else {
         return Ok(Decider::Service(Arc::new(PythonConsensus::adapt(bridge, object)?), None));
     };
-    let running = own_node.get().running(object.py())?;
+    let node = Arc::clone(&own_node.get().running(object.py())?.node);
     Ok(if keeps_journal {
-        Decider::Cluster(running.log())
+        Decider::Cluster(node)
     } else {
-        Decider::Service(running.consensus(), Some(running.log()))
+        Decider::Service(node.clone(), Some(node))
     })
 }
 
@@ -365,7 +366,7 @@ pub(crate) fn status_of(
     let (node, pid) = (Arc::clone(&own_node.node), own_node.pid);
     Some(Box::new(move || {
         let running = (pid == std::process::id()).then(|| node.running().ok()).flatten()?;
-        Some(running.status_now())
+        Some(running.node.status_now())
     }))
 }
 

@@ -8,12 +8,8 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use unanimity::base::sync::lock;
-use unanimity::cluster::ReplicatedLog;
-use unanimity::consensus::Consensus;
-use unanimity::consensus::raft::transport::{
-    Network, PeerAddress, TransportCounts, TransportOptions,
-};
-use unanimity::consensus::raft::{RaftError, RaftNode, RaftOptions, RaftStatus};
+use unanimity::consensus::raft::transport::{Network, PeerAddress, TransportOptions};
+use unanimity::consensus::raft::{RaftError, RaftNode, RaftOptions};
 
 use super::convert::NodeError;
 
@@ -29,8 +25,8 @@ pub(super) enum Change {
 
 /// A running node.
 pub(super) struct Running {
-    node: Arc<RaftNode>,
-    network: Arc<Network>,
+    pub(super) node: Arc<RaftNode>,
+    pub(super) network: Arc<Network>,
 }
 
 enum State {
@@ -53,13 +49,9 @@ impl Node {
         Self { raft, transport, state: Mutex::new(State::New), lifecycle: Mutex::new(()) }
     }
 
-    pub(super) fn id(&self) -> &str {
-        &self.raft.node_id
-    }
-
     /// Returns the running node, or an error if it has not been started or is closed.
     pub(super) fn running(&self) -> Result<Arc<Running>, NodeError> {
-        let id = self.id();
+        let id = &self.raft.node_id;
         match &*lock(&self.state) {
             State::Running(running) => Ok(Arc::clone(running)),
             State::New => Err(NodeError::closed(format!("node {id} is not started"))),
@@ -120,30 +112,6 @@ impl Node {
 }
 
 impl Running {
-    pub(super) fn log(&self) -> Arc<dyn ReplicatedLog> {
-        Arc::clone(&self.node) as _
-    }
-
-    pub(super) fn consensus(&self) -> Arc<dyn Consensus> {
-        Arc::clone(&self.node) as _
-    }
-
-    pub(super) async fn admitted(&self) {
-        self.node.admitted().await;
-    }
-
-    pub(super) fn status_now(&self) -> RaftStatus {
-        self.node.status_now()
-    }
-
-    pub(super) async fn status(&self) -> Result<RaftStatus, NodeError> {
-        self.node.status().await.map_err(Into::into)
-    }
-
-    pub(super) fn counts(&self) -> TransportCounts {
-        self.network.counts()
-    }
-
     pub(super) async fn change(&self, change: Change) -> Result<(), NodeError> {
         let changed = match change {
             Change::Add(address) => self.node.add_node(&address).await,
@@ -152,7 +120,7 @@ impl Running {
         };
         changed.map_err(|error| match error {
             RaftError::NoAnswer(_) => self.classify_no_response(&error),
-            RaftError::Membership(_) if self.status_now().trouble.is_some() => {
+            RaftError::Membership(_) if self.node.status_now().trouble.is_some() => {
                 NodeError::new("NoQuorum", "consensus.no_quorum", error)
             }
             other => other.into(),
@@ -161,7 +129,7 @@ impl Running {
 
     /// Classifies a change that got no response, based on this node's state.
     fn classify_no_response(&self, error: &RaftError) -> NodeError {
-        let status = self.status_now();
+        let status = self.node.status_now();
         let (class, code) = match (status.trouble, status.leader) {
             (Some(_), _) => ("NoQuorum", "consensus.no_quorum"),
             (None, None) => ("NotLeader", "consensus.not_leader"),

@@ -80,12 +80,7 @@ impl EventBus {
         let reply = Reply::new(move |answer: Result<SubscriptionId, EventBusError>| {
             let answer =
                 answer.map(|id| Unclaimed::new(Subscribed::new(bus, id, closed), &event_loop));
-            let make = made(answer, |py, unclaimed: Unclaimed| {
-                let claimed = Py::new(py, EventSubscription::new(unclaimed.subscribed()))?;
-                unclaimed.claimed();
-                Ok(claimed.into_any())
-            });
-            event_loop.complete(future, make);
+            event_loop.complete(future, made(answer, Unclaimed::claim));
         });
         self.bus.subscribe(request, reply);
         Ok(())

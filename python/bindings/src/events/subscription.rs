@@ -62,42 +62,38 @@ impl Subscribed {
 }
 
 /// A new subscription that its caller has not received yet. It ends if it is dropped unclaimed.
-pub(super) struct Unclaimed(Option<Arc<Subscribed>>);
+pub(super) struct Unclaimed {
+    subscribed: Arc<Subscribed>,
+    is_claimed: bool,
+}
 
 impl Unclaimed {
     pub(super) fn new(subscribed: Arc<Subscribed>, event_loop: &Shared) -> Self {
         if !event_loop.remember_subscription(&subscribed) {
             subscribed.end();
         }
-        Self(Some(subscribed))
+        Self { subscribed, is_claimed: false }
     }
 
-    pub(super) fn subscribed(&self) -> Option<Arc<Subscribed>> {
-        self.0.clone()
-    }
-
-    pub(super) fn claimed(mut self) {
-        self.0 = None;
+    /// Hands the subscription to its caller.
+    pub(super) fn claim(py: Python<'_>, mut unclaimed: Self) -> PyResult<Py<PyAny>> {
+        let claimed = Py::new(py, EventSubscription(Arc::clone(&unclaimed.subscribed)))?;
+        unclaimed.is_claimed = true;
+        Ok(claimed.into_any())
     }
 }
 
 impl Drop for Unclaimed {
     fn drop(&mut self) {
-        if let Some(subscribed) = &self.0 {
-            subscribed.end();
+        if !self.is_claimed {
+            self.subscribed.end();
         }
     }
 }
 
 /// The Python object for a subscription. Dropping it does not end the subscription.
 #[pyclass(frozen)]
-pub(crate) struct EventSubscription(Option<Arc<Subscribed>>);
-
-impl EventSubscription {
-    pub(super) fn new(subscribed: Option<Arc<Subscribed>>) -> Self {
-        Self(subscribed)
-    }
-}
+pub(crate) struct EventSubscription(Arc<Subscribed>);
 
 #[pymethods]
 impl EventSubscription {
@@ -105,12 +101,7 @@ impl EventSubscription {
     /// whether the subscription existed.
     fn unsubscribe(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) {
         let reply = reply_to_future::<bool, EventBusError>(&bridge.get().shared, future, plain);
-        match &self.0 {
-            Some(subscribed) => {
-                subscribed.is_over.store(true, Ordering::SeqCst);
-                subscribed.bus.unsubscribe(subscribed.id, reply);
-            }
-            None => reply.send(Ok(false)),
-        }
+        self.0.is_over.store(true, Ordering::SeqCst);
+        self.0.bus.unsubscribe(self.0.id, reply);
     }
 }

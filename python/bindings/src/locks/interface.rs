@@ -6,13 +6,14 @@
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyString, PyTuple};
+use pyo3::types::PyTuple;
 use unanimity::locks::{
     Deadlock, Grant, LockError, LockId, LockInfo, LockMode, LockRequest, RequesterId, ResourceId,
 };
 use unanimity::model::time::Timestamp;
 
 use super::convert;
+use crate::answers::text_of;
 
 /// Builds `(resource_id, lock_type, requester_id, timeout_seconds)`. The timeout is rounded up to
 /// an integer, as the interface requires.
@@ -29,12 +30,6 @@ pub(super) fn acquire_arguments(
 
 pub(super) fn unavailable(message: String) -> LockError {
     LockError::Unavailable { server: "lock manager".to_owned(), message }
-}
-
-/// The attribute `name`, if it is a str.
-fn text_of(answer: &Bound<'_, PyAny>, name: &str) -> Option<String> {
-    let found = answer.getattr(name).ok()?;
-    found.cast::<PyString>().ok().map(|text| text.to_string_lossy().into_owned())
 }
 
 fn unexpected(answer: &Bound<'_, PyAny>, method: &str, expected: &str) -> String {

@@ -12,17 +12,10 @@ use unanimity::locks::{Deadlock, LockId, LockListener, RequesterId};
 use crate::bridge::{Item, Shared};
 
 pub(crate) struct PythonListener {
-    bridge: Arc<Shared>,
-    lost: Arc<Py<PyAny>>,
-    suspended: Arc<Py<PyAny>>,
-    resumed: Arc<Py<PyAny>>,
-}
-
-impl PythonListener {
-    pub(crate) fn new(bridge: Arc<Shared>, [lost, suspended, resumed]: [Py<PyAny>; 3]) -> Self {
-        let [lost, suspended, resumed] = [lost, suspended, resumed].map(Arc::new);
-        Self { bridge, lost, suspended, resumed }
-    }
+    pub(super) bridge: Arc<Shared>,
+    pub(super) lost: Arc<Py<PyAny>>,
+    pub(super) suspended: Arc<Py<PyAny>>,
+    pub(super) resumed: Arc<Py<PyAny>>,
 }
 
 impl LockListener for PythonListener {

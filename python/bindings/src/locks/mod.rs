@@ -31,6 +31,7 @@ use crate::futures::{close_once, plain, reply_to_future, try_now};
 use crate::{errors, runtime};
 
 use convert::Names;
+use listener::PythonListener;
 use wait::{Shape, Wait};
 
 pub(crate) use convert::infos;
@@ -125,8 +126,8 @@ impl LockManager {
         resumed: Py<PyAny>,
     ) -> PyResult<()> {
         let bridge = Arc::clone(&self.event_loop(py)?.bridge);
-        self.manager
-            .listen(Arc::new(listener::PythonListener::new(bridge, [lost, suspended, resumed])));
+        let [lost, suspended, resumed] = [lost, suspended, resumed].map(Arc::new);
+        self.manager.listen(Arc::new(PythonListener { bridge, lost, suspended, resumed }));
         Ok(())
     }
 
@@ -312,7 +313,7 @@ impl LockManager {
         let event_loop = self.event_loop(py)?;
         let future = event_loop.create_future.bind(py).call0()?.unbind();
         wait.wait_in(&event_loop.bridge, future.clone_ref(py), id);
-        Ok(Py::new(py, LockWait::new(wait, future))?.into_any())
+        Ok(Py::new(py, LockWait { wait, future })?.into_any())
     }
 
     /// Sends a request that needs no cancellation. Returns the result, converted by `make`, or a

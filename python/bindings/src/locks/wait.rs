@@ -224,15 +224,9 @@ impl Wait {
 /// A pending request. The caller awaits `future`, and calls `give_up` if it is cancelled.
 #[pyclass(frozen)]
 pub(crate) struct LockWait {
-    wait: Arc<Wait>,
+    pub(super) wait: Arc<Wait>,
     #[pyo3(get)]
-    future: Py<PyAny>,
-}
-
-impl LockWait {
-    pub(crate) fn new(wait: Arc<Wait>, future: Py<PyAny>) -> Self {
-        Self { wait, future }
-    }
+    pub(super) future: Py<PyAny>,
 }
 
 #[pymethods]
