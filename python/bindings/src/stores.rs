@@ -24,6 +24,7 @@ use unanimity::participants::{
 
 use crate::bridge::{Bridge, Shared};
 use crate::convert::{from_value, to_value};
+use crate::futures::{none, plain};
 use crate::snapshots::RowSnapshot;
 use crate::{errors, runtime, store_kinds};
 
@@ -86,7 +87,7 @@ impl NativeStore {
                 | Vote::Unreachable { reason } => ("ABORT", Some(reason)),
                 Vote::Unknown { reason } => ("UNKNOWN", Some(reason)),
             };
-            complete_pair(&bridge, future, vote, reason);
+            bridge.complete(future, Box::new(move |py| plain(py, (vote, reason))));
         });
         py.detach(|| self.store.prepare(call, reply));
         Ok(())
@@ -94,22 +95,20 @@ impl NativeStore {
 
     fn commit(
         &self,
-        py: Python<'_>,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
         transaction_id: &str,
     ) -> PyResult<()> {
-        self.deliver(py, &bridge.get().shared, future, transaction_id, true)
+        self.deliver(bridge, future, transaction_id, true)
     }
 
     fn abort(
         &self,
-        py: Python<'_>,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
         transaction_id: &str,
     ) -> PyResult<()> {
-        self.deliver(py, &bridge.get().shared, future, transaction_id, false)
+        self.deliver(bridge, future, transaction_id, false)
     }
 
     /// Executes or compensates one operation. `results` maps the ids of earlier operations to their
@@ -160,52 +159,30 @@ impl NativeStore {
         Ok(participants::mistake_in(&*self.store, &request.operations[0]))
     }
 
-    fn list_prepared(
-        &self,
-        py: Python<'_>,
-        bridge: &Bound<'_, Bridge>,
-        future: Py<PyAny>,
-    ) -> PyResult<()> {
-        self.open(py)?;
-        let reply = self.reply(bridge, future, |py, ids: Vec<CoordinationId>| {
-            let ids: Vec<&str> = ids.iter().map(CoordinationId::as_str).collect();
-            Ok(ids.into_pyobject(py)?.into_any().unbind())
-        });
-        py.detach(|| self.store.list_prepared(reply));
-        Ok(())
+    fn list_prepared(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
+        let make = |py: Python<'_>, ids: Vec<CoordinationId>| {
+            plain(py, ids.iter().map(CoordinationId::as_str).collect::<Vec<_>>())
+        };
+        self.ask(bridge, future, make, |reply| self.store.list_prepared(reply))
     }
 
-    fn get(
-        &self,
-        py: Python<'_>,
-        bridge: &Bound<'_, Bridge>,
-        future: Py<PyAny>,
-        key: String,
-    ) -> PyResult<()> {
-        self.open(py)?;
-        let reply = self.reply(bridge, future, |py, value: Option<Value>| {
-            value.map_or_else(|| Ok(py.None()), |value| from_value(py, &value))
-        });
-        py.detach(|| self.store.get(key, reply));
-        Ok(())
+    fn get(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>, key: String) -> PyResult<()> {
+        let make =
+            |py: Python<'_>, value: Option<Value>| from_value(py, &value.unwrap_or_default());
+        self.ask(bridge, future, make, |reply| self.store.get(key, reply))
     }
 
     /// Completes the future with a page of keys and the cursor for the next page, which is None
     /// after the last page.
     fn keys(
         &self,
-        py: Python<'_>,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
         prefix: String,
         cursor: Option<String>,
     ) -> PyResult<()> {
-        self.open(py)?;
-        let reply = self.reply(bridge, future, |py, page: KeyPage| {
-            Ok((page.keys, page.next).into_pyobject(py)?.into_any().unbind())
-        });
-        py.detach(|| self.store.keys(prefix, cursor, reply));
-        Ok(())
+        let make = |py: Python<'_>, page: KeyPage| plain(py, (page.keys, page.next));
+        self.ask(bridge, future, make, |reply| self.store.keys(prefix, cursor, reply))
     }
 
     fn fetch(
@@ -218,16 +195,13 @@ impl NativeStore {
     ) -> PyResult<()> {
         self.open(py)?;
         let values = parameters(py, given)?;
-        let reply = self.reply(bridge, future, |py, found: Rows| fetched(py, found));
+        let reply = reply_of((&bridge.get().shared, future), &self.name, fetched);
         py.detach(|| self.store.fetch(statement, values, reply));
         Ok(())
     }
 
-    fn purge(&self, py: Python<'_>, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
-        self.open(py)?;
-        let reply = self.reply(bridge, future, |py, (): ()| Ok(py.None()));
-        py.detach(|| self.store.purge(reply));
-        Ok(())
+    fn purge(&self, bridge: &Bound<'_, Bridge>, future: Py<PyAny>) -> PyResult<()> {
+        self.ask(bridge, future, none, |reply| self.store.purge(reply))
     }
 
     /// Lets `fetch` run without creating the store's own tables.
@@ -326,17 +300,17 @@ impl NativeStore {
 
     fn deliver(
         &self,
-        py: Python<'_>,
-        bridge: &Arc<Shared>,
+        bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
         id: &str,
         commit: bool,
     ) -> PyResult<()> {
+        let py = bridge.py();
         self.open(py)?;
         let id = CoordinationId::new(id).map_err(|error| errors::invalid(py, error))?;
         let call =
             DeliveryCall { id, timeout: Duration::from_secs(60), attachment: None, receipt: None };
-        let bridge = Arc::clone(bridge);
+        let bridge = Arc::clone(&bridge.get().shared);
         let reply = Reply::new(move |answer: Acknowledgement| {
             let (status, message) = match answer {
                 Acknowledgement::Done => ("SUCCESS", None),
@@ -348,7 +322,7 @@ impl NativeStore {
                     ("FAILED", Some("this transaction was never prepared here".to_owned()))
                 }
             };
-            complete_pair(&bridge, future, status, message);
+            bridge.complete(future, Box::new(move |py| plain(py, (status, message))));
         });
         py.detach(|| {
             if commit { self.store.commit(call, reply) } else { self.store.abort(call, reply) }
@@ -356,13 +330,19 @@ impl NativeStore {
         Ok(())
     }
 
-    fn reply<T: Send + 'static>(
+    /// Opens the store and calls it without the GIL. Completes the future with the result, converted
+    /// by `make`.
+    fn ask<T: Send + 'static>(
         &self,
         bridge: &Bound<'_, Bridge>,
         future: Py<PyAny>,
-        make: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
-    ) -> Reply<Result<T, ParticipantError>> {
-        reply_of((&bridge.get().shared, future), &self.name, make)
+        make: fn(Python<'_>, T) -> PyResult<Py<PyAny>>,
+        call: impl FnOnce(Reply<Result<T, ParticipantError>>) + Send,
+    ) -> PyResult<()> {
+        self.open(bridge.py())?;
+        let reply = reply_of((&bridge.get().shared, future), &self.name, make);
+        bridge.py().detach(|| call(reply));
+        Ok(())
     }
 }
 
@@ -375,13 +355,9 @@ pub(crate) fn reply_of<T: Send + 'static>(
 ) -> Reply<Result<T, ParticipantError>> {
     let (bridge, store) = (Arc::clone(bridge), store.to_owned());
     Reply::new(move |answer: Result<T, ParticipantError>| {
-        bridge.complete(
-            future,
-            Box::new(move |py| match answer {
-                Ok(answer) => make(py, answer),
-                Err(error) => Err(errors::of_store(py, &store, &error)),
-            }),
-        );
+        let make =
+            move |py: Python<'_>| make(py, answer.map_err(|it| errors::of_store(py, &store, &it))?);
+        bridge.complete(future, Box::new(make));
     })
 }
 
@@ -408,18 +384,6 @@ fn fences(py: Python<'_>, tokens: &Bound<'_, PyDict>) -> PyResult<Vec<Fence>> {
     Ok(fences)
 }
 
-fn complete_pair(
-    bridge: &Arc<Shared>,
-    future: Py<PyAny>,
-    name: &'static str,
-    message: Option<String>,
-) {
-    bridge.complete(
-        future,
-        Box::new(move |py| Ok((name, message).into_pyobject(py)?.into_any().unbind())),
-    );
-}
-
 fn complete_step(bridge: &Arc<Shared>, future: Py<PyAny>, answer: StepAnswer) {
     let (status, result, message, retryable) = match answer {
         StepAnswer::Raised(raised) => return complete_step(bridge, future, raised.0),
@@ -434,13 +398,9 @@ fn complete_step(bridge: &Arc<Shared>, future: Py<PyAny>, answer: StepAnswer) {
         }
         StepAnswer::Transient { message, .. } => ("FAILED", Value::Null, Some(message), true),
     };
-    bridge.complete(
-        future,
-        Box::new(move |py| {
-            let values = (status, from_value(py, &result)?, message, retryable);
-            Ok(values.into_pyobject(py)?.into_any().unbind())
-        }),
-    );
+    let make =
+        move |py: Python<'_>| plain(py, (status, from_value(py, &result)?, message, retryable));
+    bridge.complete(future, Box::new(make));
 }
 
 /// The maximum number of values converted in one chunk, which takes about a millisecond.
