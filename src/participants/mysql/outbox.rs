@@ -62,9 +62,8 @@ impl MySqlStore {
     #[must_use]
     pub fn with_outbox(mut self) -> Self {
         if let Some(store) = Arc::get_mut(&mut self.store) {
-            store.dialect.has_outbox = true;
+            store.outbox.is_wanted = true;
         }
-        self.outbox.is_wanted = true;
         self
     }
 

@@ -51,7 +51,7 @@ use self::marker_gc::MarkerGc;
 use self::pool::{Connector, Purpose};
 
 use super::last_resource::{DecideAnswer, DecideCall, LastResource, LastResourceUse, RowCall};
-use super::outbox::OutboxSink;
+use super::outbox::{Outbox, OutboxSink, ServedOutbox};
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, Participant, ParticipantError,
     PrepareCall, RowSnapshot, Rows, barrier,
@@ -83,6 +83,7 @@ pub(super) struct Store<D: Dialect> {
     pub(super) dialect: D,
     pub(super) pool: Arc<Pool<D>>,
     pub(super) handle: Handle,
+    pub(super) outbox: ServedOutbox,
     scope: Mutex<Option<Arc<Scope<D::Names>>>>,
     /// Why the store could not be attached.
     attach_error: Mutex<String>,
@@ -100,10 +101,8 @@ pub(super) trait SqlParticipant: Send + Sync {
 
     fn store(&self) -> &Arc<Store<Self::Dialect>>;
 
-    /// Serves the store's outbox, if it has one.
-    fn start_outbox(&self, _sink: Arc<dyn OutboxSink>) {}
-
-    fn stop_outbox(&self) {}
+    /// Starts a task that submits the rows of the store's outbox to the sink.
+    fn outbox(&self, sink: Arc<dyn OutboxSink>) -> Outbox;
 }
 
 /// Returns the first bytes of a string's hash in hexadecimal, for names with a length limit.
@@ -145,6 +144,7 @@ impl<D: Dialect> Store<D> {
             dialect,
             pool: Arc::new(pool),
             handle,
+            outbox: ServedOutbox::default(),
             scope: Mutex::new(None),
             attach_error: Mutex::default(),
             created_at: Mutex::default(),
@@ -334,7 +334,7 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     fn open_outbox(&self, sink: Arc<dyn OutboxSink>) {
-        self.start_outbox(sink);
+        self.store().outbox.start(|| self.outbox(sink));
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
@@ -412,7 +412,7 @@ impl<S: SqlParticipant> Participant for S {
 
     /// Prepared transactions stay prepared, and can be finished on any connection.
     fn close(&self) {
-        self.stop_outbox();
+        self.store().outbox.stop();
         self.store().pool.close();
         self.store().dialect.close();
     }
