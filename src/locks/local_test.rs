@@ -64,9 +64,9 @@ fn infos(manager: &LocalLockManager) -> Vec<LockInfo> {
 }
 
 fn assert_nothing_is_left(manager: &LocalLockManager) {
-    assert!(manager.shared.lock().table.is_empty(), "{:?}", infos(manager));
-    assert!(manager.shared.lock().replies.is_empty());
-    assert_eq!(manager.shared.lock().table.deadline(), None);
+    assert!(lock(&manager.shared.state).table.is_empty(), "{:?}", infos(manager));
+    assert!(lock(&manager.shared.state).replies.is_empty());
+    assert_eq!(lock(&manager.shared.state).table.deadline(), None);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_free_lock_is_granted_before_the_call_returns_and_starts_no_thread() {
     let manager = LocalLockManager::new();
     let grant = acquire(&manager, lock_request("a", "r", Exclusive)).1.try_recv().unwrap().unwrap();
     assert_eq!(LockId::parse(grant.lock_id.as_str()).unwrap().0, resource("r"));
-    assert!(manager.shared.lock().timer.is_none());
+    assert!(lock(&manager.shared.state).timer.is_none());
     assert!(!manager.is_shared());
     assert!(!manager.release_now(&grant.lock_id, &name("b")), "another's");
     assert!(manager.release_now(&grant.lock_id, &name("a")));
@@ -345,7 +345,7 @@ fn closing_answers_every_wait_and_releases_every_lock() {
     assert!(manager.try_acquire(&lock_request("d", "r", Share)).is_none());
     assert!(!manager.release_now(&held.lock_id, &name("a")));
     assert_nothing_is_left(&manager);
-    assert!(manager.shared.lock().timer.is_none(), "its thread has ended");
+    assert!(lock(&manager.shared.state).timer.is_none(), "its thread has ended");
 }
 
 #[test]

@@ -369,7 +369,7 @@ impl Coordinator {
         let make = |py: Python<'_>, letters| Rows::of(py, letters, records::dead_letter);
         let most = most.unwrap_or(usize::MAX);
         self.engine.ask(py, future, make, |engine, reply| {
-            engine.some_dead_letters(coordination, most, reply)
+            engine.some_dead_letters(coordination, most, reply);
         })
     }
 
@@ -384,7 +384,7 @@ impl Coordinator {
     ) -> PyResult<()> {
         let coordination = coordination_id.map(|id| checked_id(py, id)).transpose()?;
         self.engine.ask(py, future, plain, |engine, reply| {
-            engine.redrive(operation_id, coordination, reason, reply)
+            engine.redrive(operation_id, coordination, reason, reply);
         })
     }
 

@@ -13,8 +13,7 @@ use unanimity::engine::EngineError;
 
 use crate::bridge::{Make, Shared};
 use crate::errors::{self, Raise};
-use crate::runtime;
-use crate::runtime::Engine;
+use crate::runtime::{self, Engine};
 
 /// Defers the conversion of a result by `make`, or of an error.
 pub(crate) fn made<T: Send + 'static, E: Raise>(

@@ -17,8 +17,7 @@ use unanimity::journal::moving::{ClusterArrival, Departure, Destination, Move, P
 use unanimity::model::ids::ClusterId;
 
 use crate::consensus::RaftClient;
-use crate::errors;
-use crate::errors::Raise;
+use crate::errors::{self, Raise};
 
 /// A move that proceeds step by step.
 #[pyclass(frozen)]

@@ -6,9 +6,9 @@
 use std::sync::Mutex;
 
 use pyo3::prelude::*;
+use unanimity::base::sync::lock;
 
 use crate::futures::plain;
-use unanimity::base::sync::lock;
 
 type Next = Box<dyn FnMut(Python<'_>) -> Option<PyResult<Py<PyAny>>> + Send>;
 

@@ -2,12 +2,12 @@
 //!
 //! They do not derive `FromPyObject`, because the generated code uses the locks that `once` avoids.
 
-use crate::errors;
-
 use std::time::Duration;
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
+
+use crate::errors;
 
 /// Declares structs whose fields are extracted from the dict items of the same name.
 macro_rules! settings {

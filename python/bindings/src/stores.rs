@@ -330,8 +330,8 @@ impl NativeStore {
         Ok(())
     }
 
-    /// Opens the store and calls it without the GIL. Completes the future with the result, converted
-    /// by `make`.
+    /// Opens the store and calls it without the GIL. Completes the future with the result,
+    /// converted by `make`.
     fn ask<T: Send + 'static>(
         &self,
         bridge: &Bound<'_, Bridge>,

@@ -79,7 +79,7 @@ impl Streams {
     ) -> PyResult<()> {
         let stream = stream_id(py, stream)?;
         self.engine.ask(py, future, events, |engine, reply| {
-            engine.read_stream(stream, from_version, limit, reply)
+            engine.read_stream(stream, from_version, limit, reply);
         })
     }
 
@@ -94,7 +94,7 @@ impl Streams {
     ) -> PyResult<()> {
         let patience = Duration::try_from_secs_f64(patience).unwrap_or_default();
         self.engine.ask(py, future, events, |engine, reply| {
-            engine.next_events(after, limit, patience, reply)
+            engine.next_events(after, limit, patience, reply);
         })
     }
 
@@ -112,7 +112,7 @@ impl Streams {
         let stream = stream_id(py, stream)?;
         let patience = Duration::try_from_secs_f64(patience).unwrap_or_default();
         self.engine.ask(py, future, events, |engine, reply| {
-            engine.next_events_of(stream, from_version, limit, patience, reply)
+            engine.next_events_of(stream, from_version, limit, patience, reply);
         })
     }
 

@@ -56,6 +56,7 @@ impl DeliveryDialect<Self> for Postgres {
                 Decision::Abort => delivery.abort(&mut lease).await,
             };
             if !matches!(answer, Acknowledgement::Unknown { .. }) {
+                drop(lease);
                 store.dialect.places.leave(&call.id, store.dialect.number);
                 return answer;
             }

@@ -59,7 +59,7 @@ pub(super) async fn purge(client: &Client) -> Result<(), Error> {
 impl StepDialect<Self> for Postgres {
     type StepStart = SessionSnapshot;
 
-    /// Begins the transaction, waits for any other step of this operation, and reads the barrier rows.
+    /// Begins the transaction, waits for this operation's other steps, and reads the barrier rows.
     async fn begin_step(
         step: &StepAttempt<'_>,
         lease: &mut Lease,
@@ -114,8 +114,8 @@ impl StepDialect<Self> for Postgres {
         if leaves_type_queries(lease, &description) {
             deallocate_type_queries(lease).await.map_err(failed)?;
         }
-        // The parsed statement is dropped before the transaction ends, so using it is safe even behind
-        // a pooler.
+        // The parsed statement is dropped before the transaction ends, so using it is safe even
+        // behind a pooler.
         let bound = Executions::bind(statement, &description, &declared, true)
             .map_err(|reason| refused(format!("{name} {reason}")))?;
         let client = &lease.session().client;

@@ -207,7 +207,7 @@ impl Writer {
         let is_queued = |id: &CoordinationId| self.waiting.iter().any(|it| it.prepares(id));
         match queued.job {
             Job::Prepare { reply, .. } if queued.statements.is_empty() => {
-                reply.send(Vote::ReadOnly)
+                reply.send(Vote::ReadOnly);
             }
             Job::Prepare { call, reply } if is_held(call.id()) || is_queued(call.id()) => {
                 reply.send(call.already_prepared());

@@ -16,8 +16,7 @@ use unanimity::model::outcome::Decision;
 use unanimity::protocol::replica::StandingDecision;
 
 use crate::convert::from_value;
-use crate::errors;
-use crate::errors::Raise;
+use crate::errors::{self, Raise};
 
 /// An error that is converted to a Python exception later.
 pub(super) struct NodeError {

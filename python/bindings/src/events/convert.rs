@@ -17,6 +17,7 @@ use crate::bridge::Shared;
 use crate::call::{HANDLER, Method, is_async};
 use crate::convert::{Class, from_value, value_or};
 use crate::errors;
+use crate::settings::time;
 
 /// How long after a handler's timeout its response is considered lost. The loop cancels the handler
 /// on time unless it is busy.

@@ -16,8 +16,7 @@ use unanimity::model::time::Timestamp;
 
 use super::Bounds;
 use crate::convert::Class;
-use crate::errors;
-use crate::errors::Raise;
+use crate::errors::{self, Raise};
 use crate::once::{OnceCell, intern};
 use crate::rows::{Rows, list_of};
 

@@ -31,7 +31,7 @@ impl Task {
     }
 
     fn thread_ends(&self, py: Python<'_>) -> PyResult<()> {
-        crate::errors::guarded(py, || {
+        errors::guarded(py, || {
             self.reply.thread_ends();
             Ok(())
         })
