@@ -59,7 +59,7 @@ use self::session::{MySqlConnector, Session};
 use self::xid::Xids;
 
 use super::last_resource::LastResourceUse;
-use super::outbox::{Outbox, OutboxSink};
+use super::outbox::{OutboxSink, ServedOutbox};
 use super::sql::habits::Database;
 use super::sql::pool::Purpose;
 use super::sql::{AttemptError, Dialect, SqlParticipant};
@@ -83,6 +83,7 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// A MySQL or MariaDB database that takes part in coordinations.
 pub struct MySqlStore {
     store: Arc<Store>,
+    outbox: ServedOutbox,
 }
 
 impl MySqlStore {
@@ -111,7 +112,7 @@ impl MySqlStore {
         let connector = MySqlConnector { server, store, has_sequence_readers: None.into() };
         let pool = Pool::new(connector, min_connections, max_connections);
         let store = Store::new(MySql::default(), pool, handle);
-        Ok(Self { store })
+        Ok(Self { store, outbox: ServedOutbox::default() })
     }
 
     /// Sets when the store acts as the last resource. Must be called before the store is added to a
@@ -132,8 +133,12 @@ impl SqlParticipant for MySqlStore {
         &self.store
     }
 
-    fn outbox(&self, sink: Arc<dyn OutboxSink>) -> Outbox {
-        self.serve_outbox(sink)
+    fn start_outbox(&self, sink: Arc<dyn OutboxSink>) {
+        self.outbox.start(|| self.serve_outbox(sink));
+    }
+
+    fn stop_outbox(&self) {
+        self.outbox.stop();
     }
 }
 
@@ -151,6 +156,7 @@ pub(super) struct MySql {
     /// Whether any prepare has had fencing tokens.
     is_fenced: AtomicBool,
     usage: LastResourceUse,
+    has_outbox: bool,
 }
 
 /// Leases a connection for commits, aborts and our own tables. It has a short lock timeout.
@@ -266,7 +272,7 @@ impl Dialect for MySql {
         let mut lease = writer(&store.pool).await?;
         let database = server_check::check(lease.session(), store.server()).await?;
         *lock(&store.created_at) = set_up::set_up(lease.session()).await?;
-        if store.outbox.is_wanted {
+        if store.dialect.has_outbox {
             outbox::set_up(lease.session()).await?;
         }
         lease.mark_clean();

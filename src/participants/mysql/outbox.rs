@@ -62,8 +62,9 @@ impl MySqlStore {
     #[must_use]
     pub fn with_outbox(mut self) -> Self {
         if let Some(store) = Arc::get_mut(&mut self.store) {
-            store.outbox.is_wanted = true;
+            store.dialect.has_outbox = true;
         }
+        self.outbox.is_wanted = true;
         self
     }
 

@@ -50,7 +50,7 @@ use self::places::{Slot, Slots};
 use self::session::PostgresConnector;
 
 use super::last_resource::LastResourceUse;
-use super::outbox::{Outbox, OutboxSink};
+use super::outbox::{OutboxSink, ServedOutbox};
 use super::sql::habits::Database;
 use super::sql::pool::Purpose;
 use super::sql::{AttemptError, Dialect, SqlParticipant};
@@ -90,6 +90,7 @@ pub fn changes() -> Vec<Change> {
 /// A PostgreSQL database that takes part in coordinations.
 pub struct PostgresStore {
     store: Arc<Store>,
+    outbox: ServedOutbox,
 }
 
 impl PostgresStore {
@@ -127,14 +128,16 @@ impl PostgresStore {
             places,
             number: STORES.fetch_add(1, Ordering::Relaxed),
             has_decisions: AtomicBool::new(false),
+            has_outbox: false,
         };
-        Ok(Self { store: Store::new(dialect, pool, handle) })
+        Ok(Self { store: Store::new(dialect, pool, handle), outbox: ServedOutbox::default() })
     }
 
     /// Enables the outbox, which is served while the store is attached to a service.
     #[must_use]
-    pub fn with_outbox(self) -> Self {
-        self.with(|store| store.outbox.is_wanted = true)
+    pub fn with_outbox(mut self) -> Self {
+        self.outbox.is_wanted = true;
+        self.with(|dialect| dialect.has_outbox = true)
     }
 
     /// Sets when the store acts as the last resource. By default it only does so for enlisted
@@ -143,12 +146,12 @@ impl PostgresStore {
     /// added to a service.
     #[must_use]
     pub fn with_last_resource(self, usage: LastResourceUse) -> Self {
-        self.with(|store| store.dialect.usage = Some(usage))
+        self.with(|dialect| dialect.usage = Some(usage))
     }
 
-    fn with(mut self, change: impl FnOnce(&mut Store)) -> Self {
+    fn with(mut self, change: impl FnOnce(&mut Postgres)) -> Self {
         if let Some(store) = Arc::get_mut(&mut self.store) {
-            change(store);
+            change(&mut store.dialect);
         }
         self
     }
@@ -161,8 +164,12 @@ impl SqlParticipant for PostgresStore {
         &self.store
     }
 
-    fn outbox(&self, sink: Arc<dyn OutboxSink>) -> Outbox {
-        self.serve_outbox(sink)
+    fn start_outbox(&self, sink: Arc<dyn OutboxSink>) {
+        self.outbox.start(|| self.serve_outbox(sink));
+    }
+
+    fn stop_outbox(&self) {
+        self.outbox.stop();
     }
 }
 
@@ -183,6 +190,7 @@ pub(super) struct Postgres {
     number: usize,
     /// Whether the decision table exists.
     has_decisions: AtomicBool,
+    has_outbox: bool,
 }
 
 impl Dialect for Postgres {
@@ -232,7 +240,7 @@ impl Dialect for Postgres {
     async fn attach(store: &Store, cluster: &ClusterId, name: &StoreName) -> Result<Gids, String> {
         store.pool.warm().await?;
         let mut lease = store.pool.lease(Purpose::Delivery).await?;
-        if store.outbox.is_wanted {
+        if store.dialect.has_outbox {
             outbox::check(&store.pool.connector.server, &mut lease).await?;
         }
         let client = &lease.session().client;
@@ -249,7 +257,7 @@ impl Dialect for Postgres {
             _ => decision_row::set_up(client).await.map(|()| true)?,
         };
         store.dialect.has_decisions.store(has_decisions, Ordering::Relaxed);
-        if store.outbox.is_wanted {
+        if store.dialect.has_outbox {
             let made = outbox::set_up(client).await;
             made.map_err(|error| {
                 format!("cannot set up the table unanimity_outbox: {}", describe(&error))

@@ -51,7 +51,7 @@ use self::marker_gc::MarkerGc;
 use self::pool::{Connector, Purpose};
 
 use super::last_resource::{DecideAnswer, DecideCall, LastResource, LastResourceUse, RowCall};
-use super::outbox::{Outbox, OutboxSink, ServedOutbox};
+use super::outbox::OutboxSink;
 use super::{
     Abilities, DeliveryCall, EndedCoordination, ExecuteCall, Participant, ParticipantError,
     PrepareCall, RowSnapshot, Rows, barrier,
@@ -83,7 +83,6 @@ pub(super) struct Store<D: Dialect> {
     pub(super) dialect: D,
     pub(super) pool: Arc<Pool<D>>,
     pub(super) handle: Handle,
-    pub(super) outbox: ServedOutbox,
     scope: Mutex<Option<Arc<Scope<D::Names>>>>,
     /// Why the store could not be attached.
     attach_error: Mutex<String>,
@@ -101,8 +100,10 @@ pub(super) trait SqlParticipant: Send + Sync {
 
     fn store(&self) -> &Arc<Store<Self::Dialect>>;
 
-    /// Starts a task that submits the rows of the store's outbox to the sink.
-    fn outbox(&self, sink: Arc<dyn OutboxSink>) -> Outbox;
+    /// Serves the store's outbox, if it has one.
+    fn start_outbox(&self, _sink: Arc<dyn OutboxSink>) {}
+
+    fn stop_outbox(&self) {}
 }
 
 /// Returns the first bytes of a string's hash in hexadecimal, for names with a length limit.
@@ -144,7 +145,6 @@ impl<D: Dialect> Store<D> {
             dialect,
             pool: Arc::new(pool),
             handle,
-            outbox: ServedOutbox::default(),
             scope: Mutex::new(None),
             attach_error: Mutex::default(),
             created_at: Mutex::default(),
@@ -334,7 +334,7 @@ impl<S: SqlParticipant> Participant for S {
     }
 
     fn open_outbox(&self, sink: Arc<dyn OutboxSink>) {
-        self.store().outbox.start(|| self.outbox(sink));
+        self.start_outbox(sink);
     }
 
     fn prepare(&self, call: PrepareCall, reply: Reply<Vote>) {
@@ -412,7 +412,7 @@ impl<S: SqlParticipant> Participant for S {
 
     /// Prepared transactions stay prepared, and can be finished on any connection.
     fn close(&self) {
-        self.store().outbox.stop();
+        self.stop_outbox();
         self.store().pool.close();
         self.store().dialect.close();
     }
