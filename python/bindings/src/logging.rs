@@ -5,7 +5,7 @@
 //! thread ever waits. Every record has the fields `coordination_id`, `store` and `code` (possibly
 //! `None`), so that a format string can rely on them.
 
-use std::fmt::{Debug, Write as _};
+use std::fmt::{self, Debug, Display, Formatter, Write as _};
 use std::panic;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, Weak};
@@ -16,10 +16,8 @@ use tracing_core::field::Visit;
 use tracing_core::span::{Attributes, Id, Record};
 use tracing_core::{Event, Level, Metadata, Subscriber, dispatcher};
 use unanimity::base::sync::lock;
-use unanimity::model::value::Value;
 
 use crate::bridge::Shared;
-use crate::convert::from_value;
 
 const RECORDS_MAX: usize = 4_096;
 
@@ -37,8 +35,26 @@ struct LogRecord {
     level: u8,
     target: &'static str,
     message: Option<String>,
-    /// Each field's name, its text for the message, and its value for `extra`.
-    fields: Vec<(&'static str, String, Value)>,
+    fields: Vec<(&'static str, Field)>,
+}
+
+/// The value of a field in `extra`.
+enum Field {
+    Text(String),
+    Int(i64),
+    Float(f64),
+    Bool(bool),
+}
+
+impl Display for Field {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Text(text) => formatter.write_str(text),
+            Self::Int(number) => write!(formatter, "{number}"),
+            Self::Float(number) => write!(formatter, "{number}"),
+            Self::Bool(truth) => write!(formatter, "{truth}"),
+        }
+    }
 }
 
 pub(crate) struct Pending {
@@ -141,28 +157,28 @@ impl Visit for LogRecord {
         if field.name() == "message" && self.message.is_none() {
             self.message = Some(format!("{value:?}"));
         } else {
-            self.record_str(field, &format!("{value:?}"));
+            self.fields.push((field.name(), Field::Text(format!("{value:?}"))));
         }
     }
 
     fn record_str(&mut self, field: &tracing_core::Field, value: &str) {
-        self.fields.push((field.name(), value.to_owned(), value.into()));
+        self.fields.push((field.name(), Field::Text(value.to_owned())));
     }
 
     fn record_i64(&mut self, field: &tracing_core::Field, value: i64) {
-        self.fields.push((field.name(), value.to_string(), Value::Int(value)));
+        self.fields.push((field.name(), Field::Int(value)));
     }
 
     fn record_u64(&mut self, field: &tracing_core::Field, value: u64) {
-        self.record_i64(field, i64::try_from(value).unwrap_or(i64::MAX));
+        self.fields.push((field.name(), Field::Int(i64::try_from(value).unwrap_or(i64::MAX))));
     }
 
     fn record_f64(&mut self, field: &tracing_core::Field, value: f64) {
-        self.fields.push((field.name(), value.to_string(), Value::Float(value)));
+        self.fields.push((field.name(), Field::Float(value)));
     }
 
     fn record_bool(&mut self, field: &tracing_core::Field, value: bool) {
-        self.fields.push((field.name(), value.to_string(), Value::Bool(value)));
+        self.fields.push((field.name(), Field::Bool(value)));
     }
 }
 
@@ -181,8 +197,8 @@ pub(crate) fn deliver(py: Python<'_>) -> PyResult<()> {
     }
     if dropped > 0 {
         let message = "engine log records were dropped".to_owned();
-        let count = Value::Int(i64::try_from(dropped).unwrap_or(i64::MAX));
-        let fields = vec![("dropped", dropped.to_string(), count)];
+        let dropped = Field::Int(i64::try_from(dropped).unwrap_or(i64::MAX));
+        let fields = vec![("dropped", dropped)];
         let target = module_path!();
         log(&logger, LogRecord { level: 30, target, message: Some(message), fields })?;
     }
@@ -195,13 +211,19 @@ fn log(logger: &Bound<'_, PyAny>, record: LogRecord) -> PyResult<()> {
     let extra = PyDict::new(logger.py());
     extra.set_item("unanimity_target", record.target)?;
     for (name, public) in COMMON {
-        let field = record.fields.iter().find(|(known, ..)| *known == name);
-        extra.set_item(public, field.map(|(_, text, _)| text))?;
+        let field = record.fields.iter().find(|(known, _)| *known == name);
+        extra.set_item(public, field.map(|(_, value)| value.to_string()))?;
     }
     let mut message = record.message.unwrap_or_default();
-    for (name, text, value) in record.fields {
-        let _ = write!(message, " {name}={text}");
-        extra.set_item(format!("unanimity_{name}"), from_value(logger.py(), &value)?)?;
+    for (name, value) in record.fields {
+        let _ = write!(message, " {name}={value}");
+        let key = format!("unanimity_{name}");
+        match value {
+            Field::Text(text) => extra.set_item(key, text),
+            Field::Int(number) => extra.set_item(key, number),
+            Field::Float(number) => extra.set_item(key, number),
+            Field::Bool(truth) => extra.set_item(key, truth),
+        }?;
     }
     let keywords = PyDict::new(logger.py());
     keywords.set_item("extra", extra)?;

@@ -22,7 +22,6 @@ use unanimity::model::value::Value;
 use unanimity::observe::{Activity, Ending, Observation, Observer};
 
 use crate::bridge::{Bridge, Item, Shared};
-use crate::convert::from_value;
 use crate::once::intern;
 use crate::{errors, records};
 
@@ -41,7 +40,13 @@ struct PythonObservation {
     ending: &'static str,
     code: String,
     message: String,
-    details: Vec<(&'static str, Value)>,
+    details: Vec<(&'static str, Detail)>,
+}
+
+enum Detail {
+    Text(String),
+    Number(u64),
+    Truth(bool),
 }
 
 #[derive(Default)]
@@ -166,7 +171,7 @@ impl PythonObservation {
             }
         };
         let (act, mut details) = act_of(&of.act);
-        details.push(("type", of.kind.as_str().into()));
+        details.push(("type", Detail::Text(of.kind.as_str().to_owned())));
         Self {
             act,
             coordination: of.coordination.clone(),
@@ -182,7 +187,11 @@ impl PythonObservation {
     fn into_tuple(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
         let details = PyDict::new(py);
         for (name, detail) in self.details {
-            details.set_item(name, from_value(py, &detail)?)?;
+            match detail {
+                Detail::Text(text) => details.set_item(name, text),
+                Detail::Number(number) => details.set_item(name, number),
+                Detail::Truth(truth) => details.set_item(name, truth),
+            }?;
         }
         let id = self.coordination.as_str();
         let times = (self.began_ns, self.ended_ns);
@@ -192,8 +201,8 @@ impl PythonObservation {
     }
 }
 
-fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Value)>) {
-    let text = |content: &str| Value::from(content);
+fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Detail)>) {
+    let text = |content: &str| Detail::Text(content.to_owned());
     match act {
         Activity::Began { request, is_resumed } => {
             let notes = trace_entries(&request.metadata).filter_map(|(key, value)| {
@@ -201,7 +210,7 @@ fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Value)>) {
                 value.as_text().map(|content| (key, text(content)))
             });
             let mut details: Vec<_> = notes.collect();
-            details.push(("is_resumed", Value::Bool(*is_resumed)));
+            details.push(("is_resumed", Detail::Truth(*is_resumed)));
             let first = request.operations.first().filter(|_| request.is_workflow_run());
             if let Some(operation) = first
                 && let Some(work) = operation.body.get("work").and_then(|work| work.as_text())
@@ -211,7 +220,7 @@ fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Value)>) {
             ("began", details)
         }
         Activity::Locks { count } => {
-            ("locks", vec![("count", Value::Int(i64::try_from(*count).unwrap_or(i64::MAX)))])
+            ("locks", vec![("count", Detail::Number(u64::try_from(*count).unwrap_or(u64::MAX)))])
         }
         Activity::Record { kind } => ("record", vec![("kind", text(kind))]),
         Activity::Propose { decision } => ("propose", vec![("decision", text(decision.as_str()))]),
@@ -219,7 +228,7 @@ fn act_of(act: &Activity<'_>) -> (&'static str, Vec<(&'static str, Value)>) {
         Activity::Call { call, store, operation, attempt } => {
             let mut details = vec![("call", text(call.as_str())), ("store", text(store.as_str()))];
             details.extend(operation.map(|operation| ("operation", text(operation))));
-            details.extend(attempt.map(|attempt| ("attempt", Value::Int(attempt.into()))));
+            details.extend(attempt.map(|attempt| ("attempt", Detail::Number(attempt.into()))));
             ("call", details)
         }
         Activity::Ended { outcome, .. } => {
