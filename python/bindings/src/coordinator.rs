@@ -266,7 +266,8 @@ impl Coordinator {
         self.engine.ask(py, future, plain, |engine, reply| engine.abort(id, reason, reply))
     }
 
-    /// The ids of the coordinations that this process is driving.
+    /// The ids of the coordinations that this process is driving. Blocking is quick, because the
+    /// engine's threads never wait for the GIL.
     fn active(&self, py: Python<'_>) -> PyResult<Vec<String>> {
         let engine = self.engine.get(py)?;
         let ids: Vec<CoordinationId> = wait_for(py, |reply| engine.driven(reply))?;

@@ -243,8 +243,8 @@ impl Participant for PythonStore {
         };
         let (request, step, work) = (Arc::clone(&call.request), call.step, call.work);
         let (attachment, timeout) = (call.attachment.clone(), call.timeout);
-        let (operation, argument) =
-            (&request.operations[step].id, Argument::Execute(Box::new(call)));
+        let operation = &request.operations[step].id;
+        let argument = Argument::Execute(Box::new(call));
         let argument = self.traced(&request.id, work.into(), Some(operation), argument);
         method.call_for(attachment, argument, timeout, CallReply::Step(work, reply));
     }

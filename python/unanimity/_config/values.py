@@ -20,7 +20,7 @@ class InvalidValue(Exception):
 
 
 def value_of(key: Key, node: Node, environment: dict[str, str]) -> Any:
-    """Return a node's value for a key, with `${NAME}` expanded. Raises WrongValue."""
+    """Return a node's value for a key, with `${NAME}` expanded. Raises InvalidValue."""
     if isinstance(node.value, dict) or (isinstance(node.value, list) and key.kind.type != "array"):
         raise InvalidValue(f"is {node.description}", _valid_values(key.kind))
     if isinstance(node.value, list):

@@ -1,6 +1,6 @@
 """An HTTP server for Prometheus that serves only GET /metrics.
 
-It is built on `_control.http_server`. A service's control endpoint also serves /metrics.
+It is built on `_runtime.http_server`. A service's control endpoint also serves /metrics.
 """
 
 from __future__ import annotations

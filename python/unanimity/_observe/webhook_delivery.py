@@ -63,7 +63,7 @@ class Receiver:
     timeout_seconds: float
 
     def post(self, delivery_id: str, body: bytes) -> None:
-        """Send one body. Raises _Refused if the receiver does not accept it."""
+        """Send one body. Raises _DeliveryFailed if the receiver does not accept it."""
         headers = {
             **self.headers,
             "Content-Type": "application/json",

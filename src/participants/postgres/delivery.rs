@@ -87,8 +87,8 @@ impl DeliveryDialect<Self> for Postgres {
     async fn list(lease: &mut Lease, scope: &Scope) -> Result<Vec<CoordinationId>, String> {
         let text = format!(
             "SELECT p.gid, g.coordination_id FROM pg_prepared_xacts p \
-         LEFT JOIN unanimity_gids g ON g.gid = p.gid \
-         WHERE p.database = current_database() AND starts_with(p.gid, '{PREFIX}')"
+             LEFT JOIN unanimity_gids g ON g.gid = p.gid \
+             WHERE p.database = current_database() AND starts_with(p.gid, '{PREFIX}')"
         );
         let answers = lease.session().client.simple_query(&text).await;
         let answers = answers.map_err(|error| describe(&error))?;
@@ -104,7 +104,7 @@ impl DeliveryDialect<Self> for Postgres {
                 tracing::warn!(
                     gid,
                     "cannot identify the coordination of a prepared transaction, because its row \
-                 in unanimity_gids was deleted; roll it back manually with ROLLBACK PREPARED"
+                     in unanimity_gids was deleted; roll it back manually with ROLLBACK PREPARED"
                 );
                 continue;
             };

@@ -24,8 +24,10 @@ pub(super) struct PythonHandler {
 impl EventHandler for PythonHandler {
     fn handle(&self, delivery: Delivery, reply: Reply<Handled>) {
         let reply = CallReply::Callback(Box::new(move |answer| {
-            reply
-                .send(answer.map_or_else(|message| Handled::Failed { message }, |_| Handled::Done));
+            reply.send(match answer {
+                Ok(_) => Handled::Done,
+                Err(message) => Handled::Failed { message },
+            });
         }));
         self.method.call(Argument::Map(delivery.event.body.clone()), self.timeout, reply);
     }
