@@ -35,7 +35,7 @@ from .._stores.outbox import delete_intent, read_intents
 from .._stores.staged_duties import StagedDuties
 from .._types import LockType
 from .._views.model import Facts, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 from ..stores import FileStore, SqlStore
 from .conversations import Conversations
 from .dispatchers import Dispatchers
@@ -83,7 +83,7 @@ class StoreErasure:
 
 
 @dataclass(repr=False)
-class Erasure(Viewed):
+class Erasure(Printed):
     """The receipt from `CoordinationService.erase`. It contains none of the person's data.
 
     `journal` is the number of coordinations removed from the journal. `events` is the number of
@@ -134,9 +134,6 @@ class Erasure(Viewed):
         facts += [("left", words) for words in self.left]
         table = Table("stores", ("store", "deleted", "verified at"), rows)
         return View("", {**vars(self), "is_complete": self.is_complete}, (table, Facts(facts)))
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         return f"Erasure({sum(one.deleted for one in self.stores)} deleted, {len(self.left)} left)"

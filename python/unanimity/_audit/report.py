@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from .._base.formatting import count_of
 from .._views.model import Facts, Section, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 
 KINDS = ("missing", "orphaned", "different")
 
@@ -33,7 +33,7 @@ class Difference:
 
 
 @dataclass(repr=False)
-class Comparison(Viewed):
+class Comparison(Printed):
     """The result of `CoordinationService.compare`.
 
     `keys` is the number of ids in each store, and `counts` is the number of differences in each
@@ -107,9 +107,6 @@ class Comparison(Viewed):
         if self.still_open:
             facts.append(("still open", ", ".join(self.still_open[:5])))
         return facts
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         return f"Comparison({self.total} differences, {self.repaired} repaired)"

@@ -7,10 +7,10 @@ from typing import Any
 
 from .._base.module_names import keep_module_name
 from .._views.model import Facts, State, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 
 
-class ClusterStatus(dict[str, Any], Viewed):
+class ClusterStatus(dict[str, Any], Printed):
     """A cluster's status as one node sees it: a dict that prints as a summary with a member table.
 
     Examples:
@@ -30,9 +30,6 @@ class ClusterStatus(dict[str, Any], Viewed):
     def to_dict(self) -> Any:
         """Return the status as a plain dict."""
         return super().to_dict()
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 _MEMBERS = ("member", "address", "role", "lag")

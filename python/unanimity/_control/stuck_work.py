@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from .._base.module_names import keep_module_name
 from .._history.records import ALL
 from .._views.model import Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 
 if TYPE_CHECKING:
     from .._audit.service import AuditedService
@@ -23,7 +23,7 @@ __all__ = ["StuckWork", "find_stuck"]
 _HEADERS = ("kind", "coordination", "store", "since", "why", "next step")
 
 
-class StuckWork(list["Stuck"], Viewed):
+class StuckWork(list["Stuck"], Printed):
     """Coordinations and steps that are making no progress, most severe cause first.
 
     Each item has a `why` and a `next_step`. `print` shows them as a table.
@@ -45,9 +45,6 @@ class StuckWork(list["Stuck"], Viewed):
             for one in self
         ]
         return View("", list(self), (Table("", _HEADERS, rows, "nothing is stuck"),))
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 async def find_stuck(service: AuditedService, after_seconds: float) -> StuckWork:

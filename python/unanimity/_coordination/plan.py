@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields
 
 from .._base.module_names import keep_module_name
 from .._views.model import Facts, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 
 _PARTS = ("store", "role", "operations")
 
@@ -40,7 +40,7 @@ class StorePart:
 
 
 @dataclass(frozen=True)
-class CoordinationPlan(Viewed):
+class CoordinationPlan(Printed):
     """Describes how a request would be run.
 
     `plan` is "read_only", "one_phase", "last_resource" or "two_phase". For a step-based
@@ -95,9 +95,6 @@ class CoordinationPlan(Viewed):
         rows = [(part.store, part.role, part.operations) for part in self.stores]
         data = {field.name: getattr(self, field.name) for field in fields(self)}
         return View("", data, (Facts(facts), Table("", _PARTS, rows)))
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 keep_module_name(__name__)

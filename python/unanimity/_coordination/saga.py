@@ -389,9 +389,6 @@ class Saga(Drawn):
         data = {"coordination_id": self.coordination_id, "operations": self.operations}
         return View("", data, (Steps(self.coordination_id, self.operations, None),))
 
-    def __str__(self) -> str:
-        return self.to_text()
-
     def __repr__(self) -> str:
         return f"Saga({self.coordination_id!r}, {len(self._operations)} steps)"
 

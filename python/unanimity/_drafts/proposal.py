@@ -11,7 +11,7 @@ from .._base.ids import mint
 from .._base.times import sortable_time
 from .._exceptions import InvalidRequest, RevertConflict
 from .._views.model import DraftState, Facts, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 from .changes import KeyChange, diff_of
 from .conflicts import outdated, revert_conflict
 from .content import Keys
@@ -34,7 +34,7 @@ def outdated_keys(row: Row) -> Keys:
     return [(store, key) for store, key in json.loads(row["outdated_keys"] or "[]")]
 
 
-class Proposal(Viewed):
+class Proposal(Printed):
     """A stored draft, as it was when it was read or last decided through this object.
 
     Examples:
@@ -151,9 +151,6 @@ class Proposal(Viewed):
         data = {name: value for name, value in vars(self).items() if not name.startswith("_")}
         known = Facts([(name, value) for name, value in facts if value is not None])
         return View("", data, (known, diff_of(self.changes)))
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         return f"Proposal({self.id!r}, {self.title!r}, {self.state})"

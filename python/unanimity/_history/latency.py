@@ -17,7 +17,7 @@ from .._base.module_names import keep_module_name
 from .._types import CoordinationType, TransactionState
 from .._views.frames import Column, Framed, milliseconds
 from .._views.model import State, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 
 if TYPE_CHECKING:
     from .records import CoordinationRecord
@@ -48,7 +48,7 @@ class LatencyRow:
     max: timedelta
 
 
-class Latency(Sequence[LatencyRow], Viewed, Framed):
+class Latency(Sequence[LatencyRow], Printed, Framed):
     """A read-only list of latencies by type and final state, most frequent first.
 
     Examples:
@@ -99,9 +99,6 @@ class Latency(Sequence[LatencyRow], Viewed, Framed):
 
     def _frame(self) -> tuple[Sequence[Column], Sequence[LatencyRow]]:
         return _COLUMNS, self._rows
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         rows = ", ".join(

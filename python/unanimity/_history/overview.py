@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from .._base.formatting import count_of
 from .._base.module_names import keep_module_name
 from .._views.model import View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed, Viewed
 from .views import overview_view
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _Shown = TypeVar("_Shown", bound=Viewed)
 
 
-class Overview(Viewed):
+class Overview(Printed):
     """Coordination counts by state, the coordinations active in this process, and the latest ones.
 
     Examples:
@@ -50,9 +50,6 @@ class Overview(Viewed):
 
     def _view(self) -> View:
         return overview_view(self)
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         states = ", ".join(f"{count} {state}" for state, count in self.states.items())

@@ -18,7 +18,7 @@ from .._exceptions import InvalidRequest
 from .._types import CoordinationType, Outcome, TransactionState
 from .._views.frames import Column, Framed, to_arrow, to_pandas
 from .._views.model import View
-from .._views.viewed import Drawn, Viewed
+from .._views.viewed import Drawn, Printed, Viewed
 from .frames import frame_of
 from .steps import StepRecord
 from .timeline import Timeline, timeline_of
@@ -187,9 +187,6 @@ class CoordinationRecord(Drawn):
     # In a notebook, the HTML card already includes the picture.
     _repr_svg_ = None  # type: ignore[assignment]
 
-    def __str__(self) -> str:
-        return self.to_text()
-
     def __repr__(self) -> str:
         took = "open" if self.duration is None else duration(self.duration)
         return (
@@ -198,7 +195,7 @@ class CoordinationRecord(Drawn):
         )
 
 
-class History(Sequence[CoordinationRecord], Viewed, Framed):
+class History(Sequence[CoordinationRecord], Printed, Framed):
     """A read-only list of coordinations, newest first.
 
     Examples:
@@ -254,9 +251,6 @@ class History(Sequence[CoordinationRecord], Viewed, Framed):
 
     def __repr__(self) -> str:
         return f"History({len(self)} coordinations)" if len(self) > 50 else str(self)
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 @dataclass(frozen=True, repr=False)

@@ -70,9 +70,6 @@ class Timeline(list[TimelineEntry], Drawn):
     def _view(self) -> View:
         return View("", list(self), (self.lanes, self.table()))
 
-    def __str__(self) -> str:
-        return self.to_text()
-
     def __repr__(self) -> str:
         return f"Timeline({self.lanes.title!r}, {count_of(len(self), 'entry', 'entries')})"
 

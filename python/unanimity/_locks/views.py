@@ -14,13 +14,13 @@ from .._base.module_names import keep_module_name
 from .._views.frames import Column, Framed
 from .._views.graphs import draw_waits, wait_circles
 from .._views.model import Facts, State, Table, View, Waits
-from .._views.viewed import Drawn, Viewed
+from .._views.viewed import Drawn, Printed
 from . import LockInfo
 
 _HEADERS = ("resource", "state", "lock", "requester", "since", "until", "token")
 
 
-class LockTable(list[LockInfo], Viewed, Framed):
+class LockTable(list[LockInfo], Printed, Framed):
     """A list of lock holders and waiting requests that prints as a table.
 
     Examples:
@@ -62,9 +62,6 @@ class LockTable(list[LockInfo], Viewed, Framed):
 
     def _frame(self) -> tuple[Sequence[Column], Sequence[LockInfo]]:
         return _COLUMNS, self
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         return f"LockTable({self._title()})"
@@ -129,9 +126,6 @@ class WaitGraph(dict[str, list[str]], Drawn):
     def to_text(self) -> str:
         """Format the graph for a terminal: one line per wait, followed by the cycles."""
         return draw_waits(self, self.wants, "text")
-
-    def __str__(self) -> str:
-        return self.to_text()
 
     def __repr__(self) -> str:
         circles = count_of(len(self.circles()), "deadlock")

@@ -19,7 +19,7 @@ from .._audit.keys import keys_of
 from .._base.batches import batches
 from .._exceptions import InvalidRequest
 from .._views.model import Facts, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 from .graph_comparison import GraphComparer
 from .unindexed import unindexed_among
 from .vectors import VectorDatabase, VectorTable
@@ -35,7 +35,7 @@ _EMBED_BATCH = 256
 
 
 @dataclass(repr=False)
-class Adoption(Viewed):
+class Adoption(Printed):
     """The existing data and the remaining work. `done` counts the work that this run did."""
 
     rows: int = 0
@@ -82,9 +82,6 @@ class Adoption(Viewed):
                 Facts(facts),
             ),
         )
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 async def adopt(

@@ -13,7 +13,7 @@ from .._engine import values_from_json
 from .._exceptions import InvalidRequest, StoreError
 from .._facts.change_log import FORMAT, ChangeLog
 from .._views.model import Facts, View
-from .._views.viewed import Viewed, ViewedList
+from .._views.viewed import Printed, ViewedList
 from .edits import State, decoded, shown_pair
 from .embeddings import embedding_in
 from .transitions import Transition, apply_transitions, inverse
@@ -26,7 +26,7 @@ __all__ = ["MemoryChange", "list_changes", "log_of", "revert"]
 
 
 @dataclass(frozen=True)
-class MemoryChange(Viewed):
+class MemoryChange(Printed):
     """One call, transaction or applied draft, with each fact before and after it.
 
     Examples:
@@ -45,9 +45,6 @@ class MemoryChange(Viewed):
     def _view(self) -> View:
         facts = Facts([("change", self.id), ("at", self.at)])
         return View("", vars(self), (facts, diff_of(self.changes)))
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 def log_of(stores: MemoryStores) -> ChangeLog:

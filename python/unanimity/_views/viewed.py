@@ -71,7 +71,16 @@ class ViewedList(list[_Item], Viewed):
         return f"<div>{'<hr>'.join(self._each('to_html')) or 'none'}</div>"
 
 
-class Drawn(Viewed):
+class Printed(Viewed):
+    """An object whose `str` is its text."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return self.to_text()
+
+
+class Drawn(Printed):
     """An object that can also be rendered as SVG."""
 
     __slots__ = ()

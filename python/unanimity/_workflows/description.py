@@ -327,9 +327,6 @@ class WorkflowDescription(Drawn):
     # In a notebook, the HTML card already includes the picture.
     _repr_svg_ = None  # type: ignore[assignment]
 
-    def __str__(self) -> str:
-        return self.to_text()
-
 
 def format_counts(counts: Mapping[str, int]) -> str | None:
     """Format names with their counts. Returns None if there are none."""

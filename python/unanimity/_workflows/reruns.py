@@ -28,7 +28,7 @@ from .._engine import (
 )
 from .._exceptions import InvalidRequest
 from .._views.model import Facts, Table, View
-from .._views.viewed import Viewed
+from .._views.viewed import Printed
 from .identity import id_of_rerun
 from .inbox import checked_new_id
 from .legacy import Describe, outcome_of
@@ -66,7 +66,7 @@ class PlannedStep:
 
 
 @dataclass(frozen=True)
-class RerunPlan(Viewed):
+class RerunPlan(Printed):
     """What `run.rerun()` would do, if the workflow makes the same calls as before.
 
     `id` is the id that the rerun would get. `steps` has the calls of the original, in order; calls
@@ -114,9 +114,6 @@ class RerunPlan(Viewed):
         if self.dropped_messages:
             facts.append(("dropped messages", ", ".join(self.dropped_messages)))
         return View("", self, (Facts(facts), self._table()))
-
-    def __str__(self) -> str:
-        return self.to_text()
 
 
 def _link_id(run: CoordinationRecord) -> str:
