@@ -70,6 +70,8 @@ pub(super) struct Submission {
 
 /// A command for the engine, or an event that it must handle.
 pub(super) enum Message {
+    /// An input for a run, if this process drives it.
+    RunInput(CoordinationId, RunInput),
     Submit(Submission),
     JournalAnswered(Vec<(u64, Answer)>),
     LocksAnswered {

@@ -124,6 +124,7 @@ impl EngineState {
             }
             Message::Follow { id, follower } => self.followers.add(&id, vec![follower]),
             Message::Close(reply) => self.close(core, reply),
+            Message::RunInput(id, input) => self.step_run(core, &id, input),
             Message::Work(work) => work(Ok(self), core),
         }
     }

@@ -13,9 +13,9 @@ use crate::protocol::{eventual, saga};
 
 use super::Coordinator;
 use super::core::Core;
-use super::plan::invalid;
+use super::plan::{Refusal, invalid};
 
-pub use super::plan::Refusal;
+pub use super::plan::Refusal as WouldReject;
 
 /// The plan for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct StorePart {
 }
 
 /// Rejects a request that every service would reject. No store is consulted.
-pub fn check(parts: RequestParts) -> Result<(), Refusal> {
+pub fn check(parts: RequestParts) -> Result<(), WouldReject> {
     let request = CoordinationRequest::check(parts).map_err(invalid)?;
     let is_known_to_store = |_: &Operation| true;
     match request.kind {
@@ -61,7 +61,7 @@ pub fn check(parts: RequestParts) -> Result<(), Refusal> {
 
 impl Coordinator {
     /// Explains how a request would be coordinated, without calling any store.
-    pub fn explain(&self, parts: RequestParts) -> Result<Explanation, Refusal> {
+    pub fn explain(&self, parts: RequestParts) -> Result<Explanation, WouldReject> {
         let request = CoordinationRequest::check(parts).map_err(invalid)?;
         self.core.explain(&Arc::new(request))
     }

@@ -62,24 +62,28 @@ impl EngineState {
         for portion in ids.chunks(BATCH_SIZE) {
             let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
                 // An error is safe to ignore, because the next round polls again.
-                core.post_work(|state, core| state.owners_read(core, found.unwrap_or_default()));
+                // The requests are freed here rather than under the engine's lock.
+                let epochs = found.into_iter().flatten().map(|it| {
+                    (it.request.id.clone(), it.epoch, it.run.map_or(0, |run| run.messages))
+                });
+                let epochs = epochs.collect();
+                core.post_work(|state, core| state.owners_read(core, epochs));
             });
             core.ports.journal.find_all(portion.to_vec(), reply);
         }
     }
 
     /// Drops the coordinations for which the journal has a higher epoch.
-    fn owners_read(&mut self, core: &Core, found: Vec<StoredCoordination>) {
-        for StoredCoordination { request, epoch, run, .. } in found {
-            let (id, messages) = (&request.id, run.map_or(0, |run| run.messages));
-            let Some(key) = self.table.recorded(id) else { continue };
+    fn owners_read(&mut self, core: &Core, epochs: Vec<(CoordinationId, u32, u64)>) {
+        for (id, epoch, messages) in epochs {
+            let Some(key) = self.table.recorded(&id) else { continue };
             let is_replaced = |entry: &Entry| {
                 (writes_no_records(entry) || is_parked(entry)) && entry.machine.epoch() < epoch
             };
             if self.table.get(key).is_some_and(is_replaced) {
                 self.deposed(core, key);
             } else if messages > 0 {
-                self.step_run(core, id, RunInput::Notified(messages));
+                self.step_run(core, &id, RunInput::Notified(messages));
             }
         }
     }

@@ -54,18 +54,20 @@ impl EngineState {
         kept.covered = Some(kept.places.len());
         let ids = self.table.entries().filter(|it| is_queued(it)).map(|it| it.id().clone());
         let reply = core.reply(|core, found: Result<Vec<StoredCoordination>, JournalError>| {
-            core.post_work(|state, core| state.queued_owners_read(core, found.ok()));
+            let epoch_of = |it: StoredCoordination| (it.request.id.clone(), it.epoch);
+            let epochs = found.ok().map(|found| found.into_iter().map(epoch_of).collect());
+            core.post_work(|state, core| state.queued_owners_read(core, epochs));
         });
         core.ports.journal.find_all(ids.collect(), reply);
     }
 
     /// Drops the replaced coordinations, and lets the others move up. After a failed read, the
     /// periodic poll tries again.
-    fn queued_owners_read(&mut self, core: &Core, found: Option<Vec<StoredCoordination>>) {
-        let Some((covered, found)) = self.kept_places.covered.take().zip(found) else { return };
+    fn queued_owners_read(&mut self, core: &Core, epochs: Option<Vec<(CoordinationId, u32)>>) {
+        let Some((covered, epochs)) = self.kept_places.covered.take().zip(epochs) else { return };
         // All are dropped in this step, so none of them gets the turn of another.
-        for stored in found {
-            if let Some(key) = self.replaced_in_queue(&stored.request.id, stored.epoch) {
+        for (id, epoch) in epochs {
+            if let Some(key) = self.replaced_in_queue(&id, epoch) {
                 self.stop_driving(core, key);
             }
         }

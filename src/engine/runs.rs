@@ -235,7 +235,7 @@ impl Core {
 
     /// Queues an input for a run, if this process drives it.
     pub(super) fn post_to_run(&self, id: CoordinationId, input: RunInput) {
-        self.post_work(move |state, core| state.step_run(core, &id, input));
+        self.post(Message::RunInput(id, input));
     }
 
     pub(super) fn message_arrived(&self, run: &CoordinationId, messages: u64, is_suspended: bool) {

@@ -10,7 +10,7 @@
 //!
 //! Tables: `table_writer` and `portion` apply the log to them, and `table`, `operation_table`,
 //! `lock_rows` and `event_table` define their rows. `scattered_ids` keeps them fast for random ids.
-//! `streams` assigns versions to events. `serve`, `serve_streams`
+//! `streams` assigns versions to events. This module, `serve`, `serve_streams`
 //! and `query` handle requests, `ahead` overlays the records not yet applied, and `full_disk` reads
 //! a journal on a full disk. `deliveries` uses the `outline` of each record to detect commits that
 //! overlap a read of the stores. `runs`, `run_table` and `doorbell` store workflow runs.

@@ -683,6 +683,7 @@ impl Saga {
         let progress = &mut self.steps.progress[step];
         match record {
             Record::StepStarted { work: Work::Execute, .. } => self.steps.asked(step),
+            // Only the first result of a step counts.
             Record::StepDone { work: Work::Execute, result, .. }
                 if self.steps.results_through[step].is_empty() =>
             {
