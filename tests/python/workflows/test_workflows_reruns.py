@@ -1023,6 +1023,74 @@ async def test_the_notice_of_a_success_does_not_get_the_key_of_the_failure(is_fl
     assert len(set(world.keys["notify"])) == 2
 
 
+@pytest.mark.parametrize("bad", [[0], [1], [3], [0, 2], [0, 1, 2, 3]])
+@pytest.mark.parametrize("place", ["around the branches", "in each branch"])
+async def test_no_notice_of_a_success_gets_the_key_of_a_failure_in_a_branch(place, bad):
+    notices, is_down = {}, True
+
+    @durable.step(max_retries=0)
+    async def ship(item: int) -> None:
+        if is_down and item in bad:
+            raise ValueError("it is broken")
+
+    @durable.step
+    async def notify(state: str) -> None:
+        assert notices.setdefault(durable.idempotency_key(), state) == state
+
+    async def reported(work) -> None:
+        state = "failed"
+        try:
+            await work
+            state = "done"
+        finally:
+            await notify(state)
+
+    @durable.workflow
+    async def order() -> None:
+        if place == "around the branches":
+            return await reported(asyncio.gather(*map(ship, range(4))))
+        for it in await durable.map(
+            lambda it: reported(ship(it)), range(4), return_exceptions=True
+        ):
+            if it is not None:
+                raise it
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        is_down = False
+        with suppress(*[durable.StepFailed] * (place == "in each branch")):
+            await (await run.rerun()).result(30)
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+async def test_a_wait_whose_timeout_has_ended_the_run_begins_again(is_reported):
+    world = World()
+    ask, notify = world.step("ask"), world.step("notify")
+
+    @durable.workflow
+    async def order() -> None:
+        await durable.sleep(60)
+        await ask()
+        try:
+            await durable.receive("answer", timeout_seconds=3_600)
+        except asyncio.TimeoutError:
+            if is_reported:
+                await notify("expired")
+            raise
+        await notify("answered")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await skip_time(service, 4_000)
+        await shows(run, "failed")
+        world.fix()
+        again = await run.rerun()
+        await skip_time(service, 3_000)
+        assert await again.send("answer")
+        await again.result(30)
+    assert world.since_fix == ["notify"] and len(set(world.keys["notify"])) == 1 + is_reported
+
+
 async def test_a_cleanup_is_not_repeated_for_another_error():
     errors, world = ["broken", "refused"], World()
     credit = world.step("credit")

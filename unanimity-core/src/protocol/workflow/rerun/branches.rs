@@ -39,6 +39,10 @@ impl<'a> FromIterator<(&'a str, usize)> for Earliest<'a> {
 }
 
 impl Earliest<'_> {
+    pub(super) fn of(&self, task: &str) -> Option<usize> {
+        self.0.get(task).copied()
+    }
+
     /// Whether a call, made at `moment`, depends on one of the calls that ended at these moments.
     /// `starts` has the moments at which all calls were made.
     pub(super) fn precedes(&self, (path, mut moment): (&str, usize), starts: &Self) -> bool {

@@ -21,8 +21,9 @@ impl Item<'_> {
     }
 }
 
-/// Marks the failures that the error of the run quotes.
-pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) {
+/// Marks the failures that the error of the run quotes. Returns whether a timeout has ended the run
+/// although no call was open, as in a wait for a message.
+pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) -> bool {
     let starts = moments(&*items, |it| it.made);
     let latest: BTreeMap<_, _> = items.iter().filter_map(|it| Some((it.error()?, it))).collect();
     let last_calls: BTreeMap<_, _> = items.iter().map(|it| (it.name(), it)).collect();
@@ -48,22 +49,34 @@ pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) {
             (item.is_fatal, item.ended) = (true, moment);
         }
     }
+    is_timeout && timeout.is_none()
 }
 
 /// Marks the calls with which the function has reacted to the end of the run: those that it made
-/// directly after a fatal failure or a cancellation, and the calls that those have led to.
-pub(super) fn mark_cleanup(items: &mut [Item<'_>], cancelled: Option<usize>) {
+/// directly after a fatal failure or the `interruption`, and the calls that those have led to.
+pub(super) fn mark_cleanup(items: &mut [Item<'_>], interruption: Option<usize>) {
     let task = |it: &Item<'_>| task_of(&it.earlier.path).to_owned();
     let fatal = items.iter().filter(|it| it.is_fatal);
     let mut causes: BTreeMap<_, _> = fatal.map(|it| (it.ended, task(it))).collect();
+    let failed = moments(items.iter().filter(|it| it.is_fatal), |it| it.ended);
+    let received = items.iter().filter(|it| it.call.delivered_as.is_some());
+    let received: BTreeMap<_, _> = received.map(|it| (it.ended, task(it))).collect();
+    // A task that waits for several branches learns of a failure with the outcome of another one.
+    let is_joined = |it: &Item<'_>| {
+        let own = task(it);
+        let is_branch = |other: &String| *other != own && lineage(other).any(|it| it == own);
+        failed.of(&own).is_some_and(|at| at < it.cause)
+            && received.get(&it.cause).is_some_and(is_branch)
+    };
+    let joined: Vec<_> = items.iter().map(is_joined).collect();
     let (mut cleaning, mut begun) = (BTreeSet::new(), BTreeSet::new());
-    for item in items {
+    for (item, is_joined) in items.iter_mut().zip(joined) {
         let own = task(item);
         // A parallel branch may just be resumed by the same event.
         let is_new = begun.insert(own.clone());
         let is_caused =
             causes.get(&item.cause).is_some_and(|it| is_new || lineage(it).any(|it| it == own));
-        if is_caused || cancelled == Some(item.cause) || cleaning.contains(&own) {
+        if is_caused || is_joined || interruption == Some(item.cause) || cleaning.contains(&own) {
             item.earlier.is_cleanup = true;
             causes.insert(item.ended, own.clone());
             cleaning.insert(own);

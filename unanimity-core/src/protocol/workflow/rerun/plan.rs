@@ -130,8 +130,10 @@ pub fn plan(
     }
     let mut items = items_of(original, &history, inherited.as_ref(), &mut children)?;
     keep_applied_drafts(&mut items);
-    failures::mark_fatal(&mut items, history.abort_reason.as_ref().map_or(original.error, |_| ""));
-    failures::mark_cleanup(&mut items, cancelled_at(original.log, &history));
+    let error = history.abort_reason.as_ref().map_or(original.error, |_| "");
+    let has_expired = failures::mark_fatal(&mut items, error);
+    let interruption = interruption(original.log, &history, has_expired);
+    failures::mark_cleanup(&mut items, interruption);
     failures::keep_handled(&mut items);
     let mut unused = unused_calls(&history, inherited.as_ref());
     if unused.iter().any(|it| it.may_change() && it.fate.keeps_key()) {
@@ -161,21 +163,30 @@ pub fn plan(
         let missed = inherited.messages.into_iter().filter(|it| history.message(&it.id).is_none());
         messages.splice(..0, missed);
     }
-    write_script(&mut plan, &mut items, &history, messages)?;
+    write_script(&mut plan, &mut items, &history, messages, has_expired)?;
     let again = items.iter().filter(|it| it.earlier.fate != Fate::Reused);
     plan.taken_ids.extend(again.filter_map(|it| it.earlier.target.id.clone()));
     plan.calls = items.into_iter().map(|it| it.earlier).chain(unused).collect();
     Ok(plan)
 }
 
-/// When the function received a cancellation.
-fn cancelled_at(log: &RunLog, history: &History) -> Option<usize> {
-    log.batches.iter().flat_map(|it| it.iter()).position(|entry| match entry {
-        Entry::Delivered { event: Event::Message(id), .. } => {
-            matches!(history.message(id).map(|it| &it.body), Some(MessageBody::Cancel { .. }))
-        }
-        _ => false,
-    })
+/// When the function received a cancellation, or the timer with which a wait has expired.
+fn interruption(log: &RunLog, history: &History, has_expired: bool) -> Option<usize> {
+    let entries = log.batches.iter().flat_map(|it| it.iter()).enumerate();
+    let mut events = entries.filter_map(|(moment, entry)| match entry {
+        Entry::Delivered { event, .. } => Some((moment, event)),
+        _ => None,
+    });
+    let is_cancellation = |event: &Event| {
+        let Event::Message(id) = event else { return false };
+        matches!(history.message(id).map(|it| &it.body), Some(MessageBody::Cancel { .. }))
+    };
+    let found = if has_expired {
+        events.filter(|it| *it.1 == Event::Time).last()
+    } else {
+        events.find(|it| is_cancellation(it.1))
+    };
+    found.map(|it| it.0)
 }
 
 fn own_seed(request: &CoordinationRequest, history: &History) -> Seed {
@@ -391,6 +402,7 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let is_source =
         |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
     let stale = dependents(items, is_source);
+    let after_fatal = dependents(items, |it| it.is_fatal);
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
     let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
     let is_reaction = |it: &Item<'_>| it.earlier.is_cleanup || overruled.contains(&it.cause);
@@ -405,12 +417,14 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
         }
         // Several calls of one step are the work on several items rather than a cleanup.
         let is_single = is_reaction(item) && reactions[item.name()] == 1;
-        if is_single && item.earlier.child.is_none() && (has_effect || is_in_doubt) {
+        let is_plain = item.earlier.child.is_none();
+        if is_single && is_plain && (has_effect || is_in_doubt) {
             item.earlier.wording = item.arguments(history).as_ref().map(wording);
-            if has_effect {
-                // With this key, a provider would drop a report of the success.
-                item.earlier.if_changed = IfChanged::Fail;
-            }
+        }
+        // With the key of a report of the failure, a provider would drop that of the success.
+        let may_report = is_single || !stale[index] && (is_reaction(item) || after_fatal[index]);
+        if may_report && is_plain && has_effect {
+            item.earlier.if_changed = IfChanged::Fail;
         }
     }
     // A child that runs again must be awaited again. Its messages keep their ids.
@@ -432,6 +446,7 @@ fn write_script(
     items: &mut [Item<'_>],
     history: &History,
     messages: Vec<Arc<Message>>,
+    has_expired: bool,
 ) -> Result<(), String> {
     let fresh = items.iter().find(|it| it.earlier.fate.is_fresh_start());
     let fresh_at = fresh.map(|it| it.call.scheduled.at);
@@ -440,7 +455,8 @@ fn write_script(
     let begins_fresh = fresh.is_some_and(|it| it.events == 0);
     let unfinished =
         items.iter().find(|it| it.earlier.fate != Fate::Reused && it.call.delivered_as.is_none());
-    let timers_until = unfinished.map_or(usize::MAX, |it| it.events);
+    let expiry = history.events.iter().rposition(|it| has_expired && it.0 == Event::Time);
+    let timers_until = unfinished.map(|it| it.events).into_iter().chain(expiry).min();
     let early: BTreeSet<_> = history
         .events
         .iter()
@@ -466,8 +482,8 @@ fn write_script(
         let cue = match event {
             Event::Result(call) => Cue::Call(*calls.get(call)?),
             Event::Message(id) => Cue::Message(*kept.get(id)?),
-            // This may be the timeout that has ended a call.
-            Event::Time if position < timers_until => Cue::Time,
+            // This may be the timeout that has ended a call, or the run.
+            Event::Time if timers_until.is_none_or(|it| position < it) => Cue::Time,
             Event::Time | Event::FunctionEnded => return None,
         };
         Some((cue, *at))
