@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::runtime::Handle;
 
-use super::claims::{Claims, Park, StreamBatch};
+use super::claims::{Claims, Park, Report, StreamBatch};
 use super::relay::{Offer, Relay, RelaySettings, ResumeGuard, Settle};
 use super::{Delivery, EventHandler, Handled, SubscribeRequest, SubscriptionId};
 use crate::base::clock;
@@ -40,7 +40,7 @@ impl Member {
     /// Starts a subscription. The relay's timer runs on `runtime`.
     pub(super) fn start(
         id: SubscriptionId,
-        group: i64,
+        (group, ack_floor): (i64, Option<i64>),
         request: &SubscribeRequest,
         wake: Wake,
         runtime: &Handle,
@@ -48,7 +48,7 @@ impl Member {
         let member = Arc::new(Self {
             id,
             group: AtomicI64::new(group),
-            ack_floor: AtomicI64::new(-1),
+            ack_floor: AtomicI64::new(ack_floor.unwrap_or(-1)),
             name: request.group.clone(),
             kind: request.kind.clone(),
             attempts_max: request.attempts_max.max(1),
@@ -90,6 +90,12 @@ impl Member {
 
     pub(super) fn claims(&self) -> MutexGuard<'_, Claims> {
         lock(&self.claims)
+    }
+
+    /// Takes the reports to store.
+    pub(super) fn with_reports(self: Arc<Self>) -> (Arc<Self>, Vec<Report>) {
+        let reports = self.claims().reports();
+        (self, reports)
     }
 
     /// Passes claimed events to the relay.

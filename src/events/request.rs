@@ -1,9 +1,31 @@
-//! Requests that durable buses queue for their store.
+//! The queue between a durable bus's callers and the thread or tasks that work on its store.
+//!
+//! Invariants: events are stored in publish order, and at most [`PUBLISHES_MAX`] can be queued;
+//! after [`BusQueue::close`], only leave requests from members are accepted; no reply is sent
+//! while the backlog is locked.
 
-use std::sync::Arc;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, MutexGuard};
+use std::time::Instant;
 
-use super::member::Member;
-use super::{BusReply, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
+use tokio::runtime::Handle;
+
+use super::check::{check_event, check_subscription};
+use super::member::{Member, Wake};
+use super::{BusEvent, BusReply, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
+
+const PUBLISHES_MAX: usize = 65_536;
+
+pub(super) struct Publish {
+    pub(super) event: BusEvent,
+    pub(super) reply: BusReply<()>,
+    pub(super) queued_at: Instant,
+}
+
+pub(super) struct PendingRequest {
+    pub(super) request: Request,
+    pub(super) queued_at: Instant,
+}
 
 /// Any request other than a publish.
 pub(super) enum Request {
@@ -25,5 +47,164 @@ impl Request {
             Self::Leave(_, reply) | Self::Redrive { reply, .. } => reply.send(Err(error)),
             Self::Parked(_, reply) => reply.send(Err(error)),
         }
+    }
+}
+
+/// The store's response to a [`Request`].
+pub(super) enum RequestResult {
+    /// The group's id, and the position up to which it has handled all events, if that was read.
+    Joined(i64, Option<i64>),
+    Left,
+    Parked(Vec<ParkedEvent>),
+    Redriven(bool),
+}
+
+/// The queued work and the members of a bus.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub(super) publishes: VecDeque<Publish>,
+    pub(super) requests: VecDeque<PendingRequest>,
+    pub(super) members: HashMap<SubscriptionId, Arc<Member>>,
+    last_id: u64,
+    /// Whether a member has results to report, or there may be lines to claim.
+    pub(super) is_woken: bool,
+    pub(super) is_closed: bool,
+    /// Whether even leave requests are rejected.
+    pub(super) is_finished: bool,
+}
+
+/// A [`Backlog`], and the means to wake whatever works on it.
+pub(super) trait BusQueue: Send + Sync + 'static {
+    /// What queued events wait for, as shown in messages.
+    const WAITING: &str;
+
+    /// The bus, as shown in messages.
+    fn label(&self) -> &str;
+
+    fn backlog(&self) -> MutexGuard<'_, Backlog>;
+
+    /// Signals that an event was queued.
+    fn notify_publish(&self);
+
+    /// Signals any other work.
+    fn notify_work(&self);
+
+    /// Queues an event, or replies with the reason it was rejected.
+    fn publish(&self, event: BusEvent, reply: BusReply<()>) {
+        if let Err(refusal) = check_event(self.label(), &event) {
+            return reply.send(Err(refusal));
+        }
+        let mut backlog = self.backlog();
+        let refusal = if backlog.is_closed {
+            EventBusError::Closed
+        } else if backlog.publishes.len() >= PUBLISHES_MAX {
+            let reason = format!(
+                "{PUBLISHES_MAX} events are already waiting {}; publish again once some of them \
+                 are acknowledged",
+                Self::WAITING
+            );
+            EventBusError::Refused { bus: self.label().to_owned(), reason }
+        } else {
+            backlog.publishes.push_back(Publish { event, reply, queued_at: Instant::now() });
+            drop(backlog);
+            return self.notify_publish();
+        };
+        drop(backlog);
+        reply.send(Err(refusal));
+    }
+
+    fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
+        match check_subscription(self.label(), &request) {
+            Ok(()) => self.request(Request::Subscribe(request, reply)),
+            Err(refusal) => reply.send(Err(refusal)),
+        }
+    }
+
+    fn unsubscribe(self: &Arc<Self>, id: SubscriptionId, reply: BusReply<bool>) {
+        let member = self.backlog().members.get(&id).cloned();
+        match member {
+            Some(member) => self.leave(&member, reply),
+            None => reply.send(Ok(false)),
+        }
+    }
+
+    /// Stops a member, and removes it once its handlers have responded.
+    fn leave(self: &Arc<Self>, member: &Arc<Member>, reply: BusReply<bool>) {
+        let (queue, leaving) = (self.clone(), member.clone());
+        member.end(move || queue.request(Request::Leave(leaving, reply)));
+    }
+
+    /// Queues a request, or fails it if the bus is closed.
+    fn request(&self, request: Request) {
+        let mut backlog = self.backlog();
+        if backlog.is_finished || backlog.is_closed && !matches!(request, Request::Leave(..)) {
+            drop(backlog);
+            return request.fail(EventBusError::Closed);
+        }
+        backlog.requests.push_back(PendingRequest { request, queued_at: Instant::now() });
+        drop(backlog);
+        self.notify_work();
+    }
+
+    /// Responds to a request that the store has served. A new member's timer runs on `runtime`.
+    fn complete(self: &Arc<Self>, request: Request, result: RequestResult, runtime: &Handle) {
+        match (request, result) {
+            (Request::Subscribe(request, reply), RequestResult::Joined(group, ack_floor)) => {
+                reply.send(self.add_member(&request, group, ack_floor, runtime));
+            }
+            (Request::Leave(member, reply), RequestResult::Left) => {
+                self.backlog().members.remove(&member.id);
+                reply.send(Ok(true));
+            }
+            (Request::Parked(_, reply), RequestResult::Parked(found)) => reply.send(Ok(found)),
+            (Request::Redrive { reply, .. }, RequestResult::Redriven(found)) => {
+                reply.send(Ok(found));
+            }
+            // Dropping the reply reports the result as lost.
+            _ => {}
+        }
+    }
+
+    fn add_member(
+        self: &Arc<Self>,
+        request: &SubscribeRequest,
+        group: i64,
+        ack_floor: Option<i64>,
+        runtime: &Handle,
+    ) -> Result<SubscriptionId, EventBusError> {
+        let weak = Arc::downgrade(self);
+        let wake: Wake = Arc::new(move || {
+            if let Some(queue) = weak.upgrade() {
+                queue.wake();
+            }
+        });
+        let mut backlog = self.backlog();
+        if backlog.is_closed {
+            return Err(EventBusError::Closed);
+        }
+        backlog.last_id += 1;
+        let id = SubscriptionId(backlog.last_id);
+        // A new member has no events, so it calls nothing while the backlog is locked.
+        let member = Member::start(id, (group, ack_floor), request, wake, runtime);
+        backlog.members.insert(id, member);
+        drop(backlog);
+        // Claims the events that are waiting for this group.
+        self.wake();
+        Ok(id)
+    }
+
+    /// Called when a member has results to report, or capacity for more events.
+    fn wake(&self) {
+        let was_woken = std::mem::replace(&mut self.backlog().is_woken, true);
+        if !was_woken {
+            self.notify_work();
+        }
+    }
+
+    /// From now on, accepts only leave requests. Returns the members.
+    fn close(&self) -> Vec<Arc<Member>> {
+        let mut backlog = self.backlog();
+        backlog.is_closed = true;
+        backlog.members.values().cloned().collect()
     }
 }

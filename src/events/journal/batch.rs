@@ -7,13 +7,11 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::store::{self, Claim, JoinGroup, Publication};
+use crate::events::EventBusError;
 use crate::events::claims::{Report, StreamBatch};
 use crate::events::member::Member;
-use crate::events::request::Request;
-use crate::events::{BusEvent, BusReply, EventBusError, ParkedEvent};
+use crate::events::request::{Publish, Request, RequestResult};
 use crate::model::time::Timestamp;
-
-type Publish = (BusEvent, BusReply<()>);
 
 pub(super) struct Batch {
     pub(super) publishes: Vec<Publish>,
@@ -33,13 +31,6 @@ pub(super) struct Written {
     pub(super) published: i64,
 }
 
-pub(super) enum RequestResult {
-    Joined(i64),
-    Left,
-    Parked(Vec<ParkedEvent>),
-    Redriven(bool),
-}
-
 impl Batch {
     pub(super) fn new(
         publishes: Vec<Publish>,
@@ -48,11 +39,7 @@ impl Batch {
         earlier_max: i64,
         at: Timestamp,
     ) -> Self {
-        let with_reports = |member: Arc<Member>| {
-            let reports = member.claims().reports();
-            (member, reports)
-        };
-        let members = members.into_iter().map(with_reports).collect();
+        let members = members.into_iter().map(Member::with_reports).collect();
         Self { publishes, requests, members, dead: Vec::new(), earlier_max, at }
     }
 
@@ -140,7 +127,7 @@ impl Batch {
 
     pub(super) fn write(&self, connection: &Connection, owner: &str) -> rusqlite::Result<Written> {
         let mut publication = Publication::begin(connection, self.at)?;
-        for (event, _) in &self.publishes {
+        for Publish { event, .. } in &self.publishes {
             publication.add(event)?;
         }
         let published = publication.end()?;
@@ -192,7 +179,7 @@ impl Batch {
                     }
                     None => JoinGroup { name: &own, owner: Some(owner), kind, earlier_max: 0, at },
                 };
-                RequestResult::Joined(store::join_group(connection, &join)?)
+                RequestResult::Joined(store::join_group(connection, &join)?, None)
             }
             Request::Leave(member, _) => {
                 if member.is_own() {
@@ -212,7 +199,7 @@ impl Batch {
         for (member, reports) in self.members {
             member.claims().put_back(reports);
         }
-        for (_, reply) in self.publishes {
+        for Publish { reply, .. } in self.publishes {
             reply.send(Err(error.clone()));
         }
         for request in self.requests {

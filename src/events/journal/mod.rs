@@ -29,9 +29,7 @@ pub use self::departure::BusDeparture;
 
 use self::queue::Queue;
 use self::writer::Writer;
-use super::check::{check_event, check_subscription};
-use super::member::Member;
-use super::request::Request;
+use super::request::{BusQueue, Request};
 use super::shutdown::shut_down_off_runtime;
 use super::{
     BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
@@ -66,7 +64,6 @@ impl Default for JournalBusOptions {
 
 /// A bus in one SQLite file.
 pub struct JournalEventBus {
-    label: String,
     queue: Arc<Queue>,
     instances: Arc<Instances>,
     writer: Mutex<Option<JoinHandle<()>>>,
@@ -100,14 +97,14 @@ impl JournalEventBus {
                 "{error}; this process must be able to create the folder {label}-instances"
             ))
         })?;
-        let (queue, instances) = (Arc::new(Queue::default()), Arc::new(instances));
+        let (queue, instances) = (Arc::new(Queue::new(label.clone())), Arc::new(instances));
         let opened = (path, connection);
         let writer = Writer::new(queue.clone(), opened, options, instances.clone(), runtime);
         let thread = std::thread::Builder::new().name("unanimity-bus".to_owned());
         let spawned = thread.spawn(move || writer.run()).map_err(|error| {
             unavailable(format!("{error}; this process must be able to start threads"))
         })?;
-        Ok(Self { label, queue, instances, writer: Mutex::new(Some(spawned)) })
+        Ok(Self { queue, instances, writer: Mutex::new(Some(spawned)) })
     }
 
     /// Returns the path of a journal's bus file. Version 0.1.0 created it next to a symbolic link
@@ -140,7 +137,7 @@ impl JournalEventBus {
             let reply = Reply::new(move |_| {
                 let _ = sender.send(());
             });
-            Self::leave(queue, &member, reply);
+            queue.leave(&member, reply);
         }
         drop(sender);
         // Returns once every member has stopped, which is bounded by the handler timeouts.
@@ -152,11 +149,6 @@ impl JournalEventBus {
             instances.leave();
         }
     }
-
-    fn leave(queue: &Arc<Queue>, member: &Arc<Member>, reply: BusReply<bool>) {
-        let (queue, leaving) = (queue.clone(), member.clone());
-        member.end(move || queue.request(Request::Leave(leaving, reply)));
-    }
 }
 
 impl EventBus for JournalEventBus {
@@ -165,24 +157,15 @@ impl EventBus for JournalEventBus {
     }
 
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        match check_event(&self.label, &event) {
-            Ok(()) => self.queue.publish(&self.label, event, reply),
-            Err(refusal) => reply.send(Err(refusal)),
-        }
+        self.queue.publish(event, reply);
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        match check_subscription(&self.label, &request) {
-            Ok(()) => self.queue.request(Request::Subscribe(request, reply)),
-            Err(refusal) => reply.send(Err(refusal)),
-        }
+        self.queue.subscribe(request, reply);
     }
 
     fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
-        match self.queue.member(id) {
-            Some(member) => Self::leave(&self.queue, &member, reply),
-            None => reply.send(Ok(false)),
-        }
+        self.queue.unsubscribe(id, reply);
     }
 
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {

@@ -14,7 +14,7 @@ use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 use tokio::runtime::Handle;
 
 use super::JournalBusOptions;
-use super::batch::{Batch, RequestResult, Written};
+use super::batch::{Batch, Written};
 use super::queue::{Queue, Work};
 use super::store::{self, Retention};
 use crate::base::clock;
@@ -23,9 +23,8 @@ use crate::db::instance::{Instances, Liveness};
 use crate::db::sqlite::migration::BUS;
 use crate::db::sqlite::wal::WriteAheadLog;
 use crate::db::sqlite::{Location, OpenOptions, open_writer_of};
-use crate::events::member::{Member, Wake};
-use crate::events::request::Request;
-use crate::events::{EventBusError, SubscriptionId};
+use crate::events::EventBusError;
+use crate::events::request::{BusQueue, Publish};
 use crate::model::ids::InstanceId;
 
 /// Keeps a commit under a few milliseconds.
@@ -59,7 +58,6 @@ pub(super) struct Writer {
     wal: WriteAheadLog,
     /// The last `data_version` read, which changes when another process commits.
     version: i64,
-    last_id: u64,
     swept_at: Instant,
     groups_checked_at: Instant,
     worked_at: Instant,
@@ -117,7 +115,6 @@ impl Writer {
             runtime,
             connection: Some(connection),
             version: 0,
-            last_id: 0,
             swept_at: Instant::now(),
             groups_checked_at: Instant::now(),
             worked_at: Instant::now(),
@@ -219,47 +216,18 @@ impl Writer {
         let synced = if batch.needs_sync() { self.wal.sync() } else { Ok(()) };
         let failure = synced.err().map(|error| StoreError::Sync(error.to_string()).at(&self.file));
         crate::base::failpoint::hit("bus", "synced");
-        for (_, reply) in batch.publishes {
+        for Publish { reply, .. } in batch.publishes {
             reply.send(failure.clone().map_or(Ok(()), Err));
         }
         for (request, answer) in batch.requests.into_iter().zip(written.answers) {
             match &failure {
                 Some(error) => request.fail(error.clone()),
-                None => self.answer(request, answer),
+                None => self.queue.complete(request, answer, &self.runtime),
             }
         }
         // These streams are claimed now, even if the sync failed.
         for (member, batches) in written.claims {
             member.dispatch(batches);
-        }
-    }
-
-    fn answer(&mut self, request: Request, answer: RequestResult) {
-        match (request, answer) {
-            (Request::Subscribe(request, reply), RequestResult::Joined(group)) => {
-                self.last_id += 1;
-                let id = SubscriptionId(self.last_id);
-                let queue = self.queue.clone();
-                let wake: Wake = Arc::new(move || queue.wake());
-                let member = Member::start(id, group, &request, wake, &self.runtime);
-                if self.queue.add_member(member.clone()) {
-                    // Makes the writer claim the events that are waiting for this group.
-                    self.queue.wake();
-                    return reply.send(Ok(id));
-                }
-                member.end(|| ());
-                reply.send(Err(EventBusError::Closed));
-            }
-            (Request::Leave(member, reply), _) => {
-                self.queue.remove_member(member.id);
-                reply.send(Ok(true));
-            }
-            (Request::Parked(_, reply), RequestResult::Parked(found)) => reply.send(Ok(found)),
-            (Request::Redrive { reply, .. }, RequestResult::Redriven(found)) => {
-                reply.send(Ok(found));
-            }
-            // Dropping the reply reports the result as lost.
-            _ => {}
         }
     }
 

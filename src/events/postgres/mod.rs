@@ -26,9 +26,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use self::shared::SharedBus;
-use super::check::{check_event, check_subscription};
-use super::member::Member;
-use super::request::Request;
+use super::request::{BusQueue, Request};
 use super::shutdown::shut_down_off_runtime;
 use super::{
     BusEvent, BusReply, EventBus, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId,
@@ -131,11 +129,6 @@ impl PostgresEventBus {
         while tasks_ended.recv_timeout(left()).is_ok() {}
         inner.fail(true, &EventBusError::Closed);
     }
-
-    fn leave(inner: &Arc<SharedBus>, member: &Arc<Member>, reply: BusReply<bool>) {
-        let (inner, leaving) = (inner.clone(), member.clone());
-        member.end(move || inner.request(Request::Leave(leaving, reply)));
-    }
 }
 
 impl EventBus for PostgresEventBus {
@@ -144,24 +137,15 @@ impl EventBus for PostgresEventBus {
     }
 
     fn publish(&self, event: BusEvent, reply: BusReply<()>) {
-        match check_event(&self.inner.server.label, &event) {
-            Ok(()) => self.inner.publish(event, reply),
-            Err(refusal) => reply.send(Err(refusal)),
-        }
+        self.inner.publish(event, reply);
     }
 
     fn subscribe(&self, request: SubscribeRequest, reply: BusReply<SubscriptionId>) {
-        match check_subscription(&self.inner.server.label, &request) {
-            Ok(()) => self.inner.request(Request::Subscribe(request, reply)),
-            Err(refusal) => reply.send(Err(refusal)),
-        }
+        self.inner.subscribe(request, reply);
     }
 
     fn unsubscribe(&self, id: SubscriptionId, reply: BusReply<bool>) {
-        match self.inner.member(id) {
-            Some(member) => Self::leave(&self.inner, &member, reply),
-            None => reply.send(Ok(false)),
-        }
+        self.inner.unsubscribe(id, reply);
     }
 
     fn parked(&self, limit: usize, reply: BusReply<Vec<ParkedEvent>>) {

@@ -99,7 +99,7 @@ pub(super) async fn take(
     statement: &Statement,
     session: i64,
 ) -> Result<(), QueryError> {
-    let reported: Reported = inner.members().into_iter().map(with_reports).collect();
+    let reported: Reported = inner.members().into_iter().map(Member::with_reports).collect();
     let rows = {
         let (reports, claims) = (Reports::of(&reported), Claims::of(&reported));
         if reports.groups.is_empty() && claims.groups.is_empty() {
@@ -128,7 +128,7 @@ pub(super) async fn report(
     session: i64,
     member: &Arc<Member>,
 ) -> Result<(), QueryError> {
-    let reported = vec![with_reports(member.clone())];
+    let reported = vec![member.clone().with_reports()];
     let answer = {
         let reports = Reports::of(&reported);
         send(connection, POLL, session, &reports, &Claims::default()).await
@@ -173,11 +173,6 @@ where
         &claims.batches,
     ];
     connection.query(statement, &parameters).await
-}
-
-fn with_reports(member: Arc<Member>) -> (Arc<Member>, Vec<Report>) {
-    let reports = member.claims().reports();
-    (member, reports)
 }
 
 /// Groups the claimed events by member, in order. A stream's batch stops before the first event of

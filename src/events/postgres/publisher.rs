@@ -11,8 +11,9 @@ use tokio_postgres::Statement;
 use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, QueryError, Session, connect};
-use super::shared::{Publish, SharedBus};
+use super::shared::SharedBus;
 use crate::events::EventBusError;
+use crate::events::request::Publish;
 use crate::protocol::retry::{Backoff, Delays};
 
 const BATCH_MAX: usize = 1_000;
@@ -82,7 +83,7 @@ async fn send(
                 batches.extend([rest, batch]);
             }
             Err(QueryError::Refused(reason)) => {
-                let refused = EventBusError::Refused { bus: inner.name(), reason };
+                let refused = EventBusError::Refused { bus: inner.server.label.clone(), reason };
                 for publish in batch {
                     publish.reply.send(Err(refused.clone()));
                 }

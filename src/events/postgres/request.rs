@@ -9,11 +9,11 @@ use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, QueryError};
 use super::poll;
-use super::shared::{PendingRequest, SharedBus};
+use super::shared::SharedBus;
 use crate::events::check::PRIVATE_GROUP_PREFIX;
-use crate::events::member::{Member, Wake};
-use crate::events::request::Request;
-use crate::events::{BusEvent, EventBusError, ParkedEvent, SubscribeRequest, SubscriptionId};
+use crate::events::member::Member;
+use crate::events::request::{BusQueue, PendingRequest, Request, RequestResult};
+use crate::events::{BusEvent, ParkedEvent, SubscribeRequest};
 use crate::model::time::Timestamp;
 
 /// A new group starts with all retained events, which can take a long time to set up.
@@ -52,9 +52,7 @@ pub(super) async fn answer(
 ) -> Result<(), QueryError> {
     // A shared reference could not be held across an await, because the reply is not `Sync`.
     let answer = match &mut pending.request {
-        Request::Subscribe(request, _) => {
-            subscribe(inner, connection, session, request).await.map(RequestResult::Joined)
-        }
+        Request::Subscribe(request, _) => subscribe(inner, connection, session, request).await,
         Request::Leave(member, _) => {
             leave(connection, session, member).await.map(|()| RequestResult::Left)
         }
@@ -65,7 +63,7 @@ pub(super) async fn answer(
     };
     match answer {
         Ok(answer) => {
-            send_result(inner, pending.request, answer);
+            inner.complete(pending.request, answer, &inner.runtime);
             Ok(())
         }
         Err(QueryError::Refused(message)) => {
@@ -76,36 +74,6 @@ pub(super) async fn answer(
             inner.put_back_request(pending);
             Err(error)
         }
-    }
-}
-
-enum RequestResult {
-    Joined(Arc<Member>),
-    Left,
-    Parked(Vec<ParkedEvent>),
-    Redriven(bool),
-}
-
-fn send_result(inner: &Arc<SharedBus>, request: Request, answer: RequestResult) {
-    match (request, answer) {
-        (Request::Subscribe(_, reply), RequestResult::Joined(member)) => {
-            let id: SubscriptionId = member.id;
-            if inner.add_member(member.clone()) {
-                // Makes the session claim the events that are waiting for this group.
-                inner.wake();
-                return reply.send(Ok(id));
-            }
-            member.end(|| ());
-            reply.send(Err(EventBusError::Closed));
-        }
-        (Request::Leave(member, reply), RequestResult::Left) => {
-            inner.remove_member(member.id);
-            reply.send(Ok(true));
-        }
-        (Request::Parked(_, reply), RequestResult::Parked(found)) => reply.send(Ok(found)),
-        (Request::Redrive { reply, .. }, RequestResult::Redriven(found)) => reply.send(Ok(found)),
-        // Dropping the reply reports the result as lost.
-        _ => {}
     }
 }
 
@@ -158,23 +126,13 @@ async fn subscribe(
     connection: &Connection,
     session: i64,
     request: &SubscribeRequest,
-) -> Result<Arc<Member>, QueryError> {
+) -> Result<RequestResult, QueryError> {
     let subscription = (request.group.as_deref(), request.kind.as_deref());
     let group = join(inner, connection, session, subscription, None).await?;
-    let weak = Arc::downgrade(inner);
-    let wake: Wake = Arc::new(move || {
-        if let Some(inner) = weak.upgrade() {
-            inner.wake();
-        }
-    });
     // Record the position now, so that no later event is missed even if the group is removed
     // immediately.
     let ack_floors = ack_floors(connection, session, &[group]).await?;
-    let member = Member::start(inner.next_id(), group, request, wake, &inner.runtime);
-    if let Some(ack_floor) = ack_floors.get(&group) {
-        member.set_ack_floor(*ack_floor);
-    }
-    Ok(member)
+    Ok(RequestResult::Joined(group, ack_floors.get(&group).copied()))
 }
 
 /// Stores a member's final reports, then deletes its group if that is private.

@@ -20,6 +20,7 @@ use super::shared::SharedBus;
 use crate::db::postgres::NEW_SESSION_ID;
 use crate::db::postgres::migration::{LATE_GROUPS, PendingAddition};
 use crate::events::member::Member;
+use crate::events::request::BusQueue;
 use crate::protocol::retry::Backoff;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
