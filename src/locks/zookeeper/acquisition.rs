@@ -133,7 +133,7 @@ impl Acquisition {
                 Err(error) => Outcome::Failed(error),
             },
             error = cancelled => Outcome::Cancelled(error.unwrap_or(LockError::Closed)),
-            _ = session.ended() => Outcome::SessionEnded,
+            () = session.ended() => Outcome::SessionEnded,
             () = self.timed_out(is_blocked) => Outcome::TimedOut,
         }
     }
@@ -206,10 +206,7 @@ impl Acquisition {
         let shared = self.shared.clone();
         let deleting = shared.handle.clone().spawn_boxed(async move {
             let tag = node.tag.clone();
-            tokio::select! {
-                () = node.delete(&session) => {}
-                _ = session.ended() => {}
-            }
+            session.until_ended(node.delete(&session)).await;
             shared.state().wire.tags.remove(&tag);
         });
         // If this times out, the deletion continues in the background.

@@ -45,15 +45,10 @@ pub(super) async fn run(weak: Weak<SharedManager>, interval: Duration) {
             continue;
         }
         let started = Instant::now();
-        if let Some(session) = shared.sessions.live() {
-            tokio::select! {
-                detected = detect(&shared, &session) => {
-                    if let Err(error) = detected {
-                        tracing::debug!(%error, "deadlock detection failed");
-                    }
-                }
-                _ = session.ended() => {}
-            }
+        if let Some(session) = shared.sessions.live()
+            && let Some(Err(error)) = session.until_ended(detect(&shared, &session)).await
+        {
+            tracing::debug!(%error, "deadlock detection failed");
         }
         drop(shared);
         sleep(started.elapsed() * PAUSE_FACTOR).await;

@@ -180,10 +180,7 @@ impl SharedManager {
                 Instant::now() + QUERY_TIMEOUT.min(self.sessions.server.options.session_timeout);
             let session = self.sessions.session(until).await?;
             let reading = snapshot::read(&session, &self.sessions.server, resource, only_waits);
-            let read = tokio::select! {
-                read = reading => read,
-                _ = session.ended() => continue,
-            };
+            let Some(read) = session.until_ended(reading).await else { continue };
             match read {
                 Ok(snapshots) => return Ok(snapshots),
                 Err(error) if ErrorKind::of(&error) == ErrorKind::SessionEnded => {}
@@ -232,12 +229,9 @@ impl SingleLocks for SingleLockClient {
         let Some(held) = held else {
             return reply.send(Ok(false));
         };
-        let (shared, lock_id) = (self.0.clone(), lock_id.clone());
-        let release = self.0.begin_release(&held);
+        let (release, lock_id) = (self.0.release(held), lock_id.clone());
         self.0.handle.spawn_boxed(async move {
-            let deleted = shared.delete_node(&held).await;
-            drop(release);
-            reply.send(match deleted {
+            reply.send(match release.await {
                 Ok(true) => Ok(true),
                 Ok(false) => {
                     let reason = "its session ended before the release was acknowledged".to_owned();
@@ -292,17 +286,8 @@ impl LockManager for ZooKeeperLockManager {
         let shared = self.shared.clone();
         self.shared.handle.spawn_boxed(async move {
             let count = held.len();
-            let releases: Vec<_> = held
-                .into_iter()
-                .map(|held| {
-                    let (shared, release) = (shared.clone(), shared.begin_release(&held));
-                    spawn_boxed(async move {
-                        let deleted = shared.delete_node(&held).await;
-                        drop(release);
-                        deleted
-                    })
-                })
-                .collect();
+            let releases: Vec<_> =
+                held.into_iter().map(|held| spawn_boxed(shared.release(held))).collect();
             let mut answer = Ok(count);
             for release in releases {
                 if let Ok(Err(error)) = release.await {
@@ -333,10 +318,8 @@ impl LockManager for ZooKeeperLockManager {
         let (shared, lock_id) = (self.shared.clone(), lock_id.clone());
         self.shared.handle.spawn_boxed(async move {
             let data = details.to_bytes();
-            let written = tokio::select! {
-                written = session.write(&path, &data) => written,
-                _ = session.ended() => Ok(false),
-            };
+            let written =
+                session.until_ended(session.write(&path, &data)).await.unwrap_or(Ok(false));
             reply.send(match written {
                 // The lock may have been lost or released in the meantime.
                 Ok(is_there) => {

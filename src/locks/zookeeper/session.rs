@@ -37,7 +37,7 @@ pub(super) struct Session {
     pub(super) number: u64,
     started: Instant,
     valid_until_us: AtomicU64,
-    ended: watch::Sender<Option<Arc<str>>>,
+    ended: watch::Sender<bool>,
     is_suspended: AtomicBool,
     /// Wakes the task that monitors a suspended session.
     wake: Notify,
@@ -57,7 +57,7 @@ impl Session {
             number,
             started: sent,
             valid_until_us: AtomicU64::new(0),
-            ended: watch::Sender::new(None),
+            ended: watch::Sender::new(false),
             is_suspended: AtomicBool::new(false),
             wake: Notify::new(),
             containers: Mutex::default(),
@@ -115,24 +115,25 @@ impl Session {
 
     /// Whether the session may grant locks: it is still open, and valid by the local clock.
     pub(super) fn is_alive(&self) -> bool {
-        self.ended.borrow().is_none() && Instant::now() < self.valid_until()
+        !*self.ended.borrow() && Instant::now() < self.valid_until()
     }
 
     /// Ends the session. Returns false if it had already ended.
-    pub(super) fn end(&self, reason: &str) -> bool {
-        self.ended.send_if_modified(|ended| {
-            let is_first = ended.is_none();
-            if is_first {
-                *ended = Some(reason.into());
-            }
-            is_first
-        })
+    pub(super) fn end(&self) -> bool {
+        !self.ended.send_replace(true)
     }
 
-    pub(super) async fn ended(&self) -> Arc<str> {
-        let mut ended = self.ended.subscribe();
-        let reason = ended.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        reason.unwrap_or_else(|| "the session ended".into())
+    pub(super) async fn ended(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.ended.subscribe().wait_for(|has_ended| *has_ended).await;
+    }
+
+    /// Runs `work`, or returns `None` if the session ends first.
+    pub(super) async fn until_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            result = work => Some(result),
+            () = self.ended() => None,
+        }
     }
 
     pub(super) fn has_container(&self, container: &str) -> bool {

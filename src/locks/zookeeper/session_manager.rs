@@ -28,6 +28,7 @@ use crate::protocol::retry::{Backoff, Delays};
 
 use super::options::{self, Server};
 use super::session::{ErrorKind, Session, describe};
+use super::shared::SharedManager;
 use super::tunnel::{self, Tunnel};
 
 /// The cap limits how long a request waits for the next attempt after an outage.
@@ -38,18 +39,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// After an audit, the next one is delayed by this multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
-
-/// Receives session events.
-pub(super) trait SessionListener: Send + Sync + 'static {
-    /// The session ended, and its locks are lost.
-    fn session_ended(&self, session: &Session, reason: &str);
-
-    /// The session was suspended, or is valid again.
-    fn suspension_changed(&self, session: &Session);
-
-    /// Compares the session's nodes on the server with the expected ones.
-    fn audit(&self, session: &Arc<Session>) -> impl Future<Output = ()> + Send;
-}
 
 #[derive(Clone)]
 enum ConnectionState {
@@ -64,13 +53,13 @@ enum ConnectionState {
 }
 
 /// Opens and monitors the sessions of one lock manager.
-pub(super) struct SessionManager<O> {
+pub(super) struct SessionManager {
     pub(super) server: Arc<Server>,
     handle: Handle,
     state: watch::Sender<ConnectionState>,
     numbers: AtomicUsize,
     waiters: AtomicUsize,
-    listener: Weak<O>,
+    listener: Weak<SharedManager>,
     /// Started with the first session.
     heartbeats: OnceLock<Arc<Heartbeats>>,
     /// The endpoint that the driver connects to if the servers use TLS.
@@ -93,8 +82,8 @@ impl Drop for Waiter<'_> {
     }
 }
 
-impl<O: SessionListener> SessionManager<O> {
-    pub(super) fn new(server: Arc<Server>, handle: Handle, listener: Weak<O>) -> Self {
+impl SessionManager {
+    pub(super) fn new(server: Arc<Server>, handle: Handle, listener: Weak<SharedManager>) -> Self {
         let state = watch::Sender::new(ConnectionState::Idle);
         Self {
             server,
@@ -162,14 +151,7 @@ impl<O: SessionListener> SessionManager<O> {
 
     /// Starts opening a session if the state satisfies `condition`.
     fn connect_if(self: &Arc<Self>, condition: impl FnOnce(&ConnectionState) -> bool) {
-        let begins = self.state.send_if_modified(|state| {
-            let begins = condition(state);
-            if begins {
-                *state = ConnectionState::Connecting { last_error: String::new() };
-            }
-            begins
-        });
-        if begins {
+        if self.replace_if(condition, ConnectionState::Connecting { last_error: String::new() }) {
             let manager = self.clone();
             // The driver spawns its task on the runtime that opens the connection.
             self.heartbeats().handle.spawn_boxed(async move { manager.connect().await });
@@ -181,9 +163,12 @@ impl<O: SessionListener> SessionManager<O> {
         loop {
             match self.open().await {
                 Ok(session) => return self.start_session(session),
-                Err(refused @ ConnectionState::Refused(_)) => return self.set_state(refused),
+                Err(refused @ ConnectionState::Refused(_)) => {
+                    self.set_state(refused);
+                    return;
+                }
                 Err(state) => self.set_state(state),
-            }
+            };
             let is_closed = matches!(*self.state.borrow(), ConnectionState::Closed);
             if is_closed || self.waiters.load(Ordering::Acquire) == 0 {
                 self.set_state(ConnectionState::Idle);
@@ -256,14 +241,7 @@ impl<O: SessionListener> SessionManager<O> {
 
     fn start_session(self: Arc<Self>, session: Session) {
         let session = Arc::new(session);
-        let is_wanted = self.state.send_if_modified(|state| {
-            let is_wanted = !matches!(state, ConnectionState::Closed);
-            if is_wanted {
-                *state = ConnectionState::Live(session.clone());
-            }
-            is_wanted
-        });
-        if is_wanted {
+        if self.set_state(ConnectionState::Live(session.clone())) {
             let (manager, watched) = (Arc::downgrade(&self), session.clone());
             self.handle.spawn_boxed(async move { watch_session(&manager, &watched).await });
             let kept_alive = session.clone();
@@ -274,29 +252,28 @@ impl<O: SessionListener> SessionManager<O> {
     }
 
     /// Changes the state, unless the manager is closed.
-    fn set_state(&self, next: ConnectionState) {
-        self.state.send_if_modified(|state| {
-            let is_open = !matches!(state, ConnectionState::Closed);
-            if is_open {
-                *state = next;
-            }
-            is_open
-        });
+    fn set_state(&self, next: ConnectionState) -> bool {
+        self.replace_if(|state| !matches!(state, ConnectionState::Closed), next)
+    }
+
+    /// Changes the state if it satisfies `condition`. Returns whether it did.
+    fn replace_if(
+        &self,
+        condition: impl FnOnce(&ConnectionState) -> bool,
+        next: ConnectionState,
+    ) -> bool {
+        self.state.send_if_modified(|state| condition(state).then(|| *state = next).is_some())
     }
 
     fn end_session(&self, session: &Session, reason: &str) {
-        if !session.end(reason) {
+        if !session.end() {
             return;
         }
         tracing::warn!(server = self.server.hosts, reason, "the ZooKeeper session ended");
-        self.state.send_if_modified(|state| {
-            let is_current =
-                matches!(state, ConnectionState::Live(live) if live.number == session.number);
-            if is_current {
-                *state = ConnectionState::Idle;
-            }
-            is_current
-        });
+        self.replace_if(
+            |state| matches!(state, ConnectionState::Live(live) if live.number == session.number),
+            ConnectionState::Idle,
+        );
         if let Some(listener) = self.listener.upgrade() {
             listener.session_ended(session, reason);
         }
@@ -307,7 +284,7 @@ impl<O: SessionListener> SessionManager<O> {
     pub(super) fn close(&self) -> Option<Arc<Session>> {
         match self.state.send_replace(ConnectionState::Closed) {
             ConnectionState::Live(session) => {
-                session.end("the lock manager was closed");
+                session.end();
                 Some(session)
             }
             _ => None,
@@ -316,14 +293,14 @@ impl<O: SessionListener> SessionManager<O> {
 }
 
 /// Monitors a session until it ends, according to either the driver or the local clock.
-async fn watch_session<O: SessionListener>(manager: &Weak<SessionManager<O>>, session: &Session) {
+async fn watch_session(manager: &Weak<SessionManager>, session: &Session) {
     let mut states = session.client.state_watcher();
     let reason = loop {
         let is_suspended = session.is_suspended();
         let wake_at = if is_suspended { session.valid_until() } else { session.suspend_at() };
         tokio::select! {
             biased;
-            _ = session.ended() => return,
+            () = session.ended() => return,
             state = states.changed() => match state {
                 SessionState::Expired => break "the session expired".to_owned(),
                 state if state.is_terminated() => break format!("the session ended: {state:?}"),
@@ -334,7 +311,8 @@ async fn watch_session<O: SessionListener>(manager: &Weak<SessionManager<O>>, se
             () = session.woken(), if is_suspended => {
                 let is_connected = states.peek_state() == SessionState::SyncConnected;
                 if is_connected && Instant::now() < session.suspend_at() {
-                    resume(manager, session);
+                    tracing::info!("the ZooKeeper session has resumed");
+                    set_suspended(manager, session, false);
                 }
             }
             () = sleep_until(wake_at.into()) => {
@@ -356,22 +334,16 @@ async fn watch_session<O: SessionListener>(manager: &Weak<SessionManager<O>>, se
     }
 }
 
-fn notify_listener<O: SessionListener>(manager: &Weak<SessionManager<O>>, notify: impl FnOnce(&O)) {
-    if let Some(listener) = manager.upgrade().and_then(|manager| manager.listener.upgrade()) {
-        notify(&listener);
-    }
-}
-
-fn suspend<O: SessionListener>(manager: &Weak<SessionManager<O>>, session: &Session, why: &str) {
+fn suspend(manager: &Weak<SessionManager>, session: &Session, why: &str) {
     tracing::warn!(why, "the ZooKeeper session is suspended");
-    session.suspend(true);
-    notify_listener(manager, |listener| listener.suspension_changed(session));
+    set_suspended(manager, session, true);
 }
 
-fn resume<O: SessionListener>(manager: &Weak<SessionManager<O>>, session: &Session) {
-    tracing::info!("the ZooKeeper session has resumed");
-    session.suspend(false);
-    notify_listener(manager, |listener| listener.suspension_changed(session));
+fn set_suspended(manager: &Weak<SessionManager>, session: &Session, is_suspended: bool) {
+    session.suspend(is_suspended);
+    if let Some(listener) = manager.upgrade().and_then(|manager| manager.listener.upgrade()) {
+        listener.suspension_changed(session);
+    }
 }
 
 /// Waits for any response from the server. A permission error counts as a response.
@@ -396,10 +368,7 @@ async fn send_heartbeats(session: &Session) {
             }
         }
     };
-    tokio::select! {
-        () = heartbeats => {}
-        _ = session.ended() => {}
-    }
+    session.until_ended(heartbeats).await;
 }
 
 fn heartbeat_interval(session: &Session) -> Duration {
@@ -408,7 +377,7 @@ fn heartbeat_interval(session: &Session) -> Duration {
 }
 
 /// Runs the listener's audit periodically.
-async fn audit<O: SessionListener>(listener: &Weak<O>, session: &Arc<Session>) {
+async fn audit(listener: &Weak<SharedManager>, session: &Arc<Session>) {
     let mut pause = heartbeat_interval(session).max(AUDIT_INTERVAL);
     let audits = async {
         loop {
@@ -422,8 +391,5 @@ async fn audit<O: SessionListener>(listener: &Weak<O>, session: &Arc<Session>) {
                 heartbeat_interval(session).max(AUDIT_INTERVAL).max(began.elapsed() * PAUSE_FACTOR);
         }
     };
-    tokio::select! {
-        () = audits => {}
-        _ = session.ended() => {}
-    }
+    session.until_ended(audits).await;
 }

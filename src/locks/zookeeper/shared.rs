@@ -25,12 +25,12 @@ use super::detector;
 use super::grant::Watch;
 use super::options::Server;
 use super::session::{Session, describe};
-use super::session_manager::{SessionListener, SessionManager};
+use super::session_manager::SessionManager;
 use super::snapshot;
 use super::table::{HeldLock, Table};
 
 pub(super) struct SharedManager {
-    pub(super) sessions: Arc<SessionManager<SharedManager>>,
+    pub(super) sessions: Arc<SessionManager>,
     driver: Driver<Self>,
     itself: Weak<Self>,
     pub(super) handle: Handle,
@@ -47,7 +47,7 @@ pub(super) struct SharedManager {
 }
 
 /// Tracks the release of a persistent node, which closing the session would not delete.
-pub(super) struct Release(Arc<SharedManager>);
+struct Release(Arc<SharedManager>);
 
 impl Drop for Release {
     fn drop(&mut self) {
@@ -112,10 +112,7 @@ impl SharedManager {
             }
             held.session.delete(&held.path).await
         };
-        let deleted = tokio::select! {
-            deleted = deleting => deleted,
-            _ = held.session.ended() => Ok(false),
-        };
+        let deleted = held.session.until_ended(deleting).await.unwrap_or(Ok(false));
         if deleted == Ok(false) {
             self.remember_orphaned(held);
             self.release_orphaned(&held.details.requester);
@@ -124,11 +121,20 @@ impl SharedManager {
         deleted.map_err(|error| self.sessions.server.unavailable(&describe(&error)))
     }
 
-    /// Counts a persistent node's release as in flight until the returned guard is dropped.
-    pub(super) fn begin_release(self: &Arc<Self>, held: &HeldLock) -> Option<Release> {
-        held.persistent.as_ref()?;
-        self.releasing.fetch_add(1, Ordering::AcqRel);
-        Some(Release(self.clone()))
+    /// Like [`Self::delete_node`], but counts a persistent node's release as in flight from now on.
+    pub(super) fn release(
+        self: &Arc<Self>,
+        held: HeldLock,
+    ) -> impl Future<Output = Result<bool, LockError>> + use<> {
+        let release = held.persistent.is_some().then(|| {
+            self.releasing.fetch_add(1, Ordering::AcqRel);
+            Release(self.clone())
+        });
+        let shared = self.clone();
+        async move {
+            let _release = release;
+            shared.delete_node(&held).await
+        }
     }
 
     fn remember_orphaned(&self, held: &HeldLock) {
@@ -190,14 +196,11 @@ impl SharedManager {
     pub(super) fn watch_node(self: &Arc<Self>, id: LockId, session: Arc<Session>, watch: Watch) {
         let shared = Arc::downgrade(self);
         self.handle.spawn_boxed(async move {
-            tokio::select! {
-                event = watch => if event.event_type == EventType::Session {
-                    return;
-                },
-                // The task that ended the session reports all of its locks as lost.
-                _ = session.ended() => return,
-            }
-            if let Some(shared) = shared.upgrade() {
+            // The task that ended the session reports all of its locks as lost.
+            let Some(event) = session.until_ended(watch).await else { return };
+            if event.event_type != EventType::Session
+                && let Some(shared) = shared.upgrade()
+            {
                 shared.step(|state| shared.lose(state, &id, "its node was deleted"));
             }
         });
@@ -232,20 +235,23 @@ impl Wire for SharedManager {
     }
 }
 
-impl SessionListener for SharedManager {
-    fn session_ended(&self, session: &Session, reason: &str) {
+impl SharedManager {
+    /// The session ended, and its locks are lost.
+    pub(super) fn session_ended(&self, session: &Session, reason: &str) {
         let lost = self.held_paths(session);
         self.step(|state| lost.iter().for_each(|(id, _)| self.lose(state, id, reason)));
     }
 
-    fn suspension_changed(&self, session: &Session) {
+    /// The session was suspended, or is valid again.
+    pub(super) fn suspension_changed(&self, session: &Session) {
         self.step(|state| {
             self.update_validity(state, session);
             state.client.notify_suspension(self.now());
         });
     }
 
-    async fn audit(&self, session: &Arc<Session>) {
+    /// Compares the session's nodes on the server with the expected ones.
+    pub(super) async fn audit(&self, session: &Arc<Session>) {
         if self.has_waits() {
             self.notify_orphaned(session).await;
         }
