@@ -90,10 +90,13 @@ impl LockNode {
         format!("{}/{child}", self.container)
     }
 
+    fn position(&self) -> Option<usize> {
+        self.queue.index_of(&self.node.as_ref()?.child)
+    }
+
     /// The node's index in the most recently read queue.
     pub(super) fn index(&mut self) -> Result<usize, AttemptError> {
-        let child = self.node.as_ref().map(|node| node.child.as_str());
-        let index = child.and_then(|child| self.queue.index_of(child));
+        let index = self.position();
         if index.is_none() {
             // Another client deleted the node.
             self.node = None;
@@ -104,8 +107,7 @@ impl LockNode {
     /// Whether this node alone is likely to be granted next. Otherwise, several requests wake up
     /// together and share one read of the queue.
     pub(super) fn is_next(&self) -> bool {
-        let child = self.node.as_ref().map(|node| node.child.as_str());
-        let index = child.and_then(|child| self.queue.index_of(child));
+        let index = self.position();
         // A node that has just moved ahead is not in the most recently read queue.
         index.is_none_or(|index| self.mode == LockMode::Exclusive && self.queue.is_next(index))
     }
@@ -255,13 +257,10 @@ impl LockNode {
                 Ok(queue) => {
                     self.may_exist = false;
                     let found = queue.tagged(&self.tag).map(|entry| entry.child.clone());
-                    return Ok(match found {
-                        Some(child) => {
-                            self.set_node(self.child_path(&child), 0);
-                            true
-                        }
-                        None => false,
-                    });
+                    if let Some(child) = &found {
+                        self.set_node(self.child_path(child), 0);
+                    }
+                    return Ok(found.is_some());
                 }
                 Err(Error::NoNode) => {
                     self.may_exist = false;
@@ -386,10 +385,7 @@ impl LockNode {
 
     /// Fetches the names of the blocking requesters from their nodes, for an error message.
     pub(super) async fn name_blockers(&self, session: &Session, most: usize) -> String {
-        let child = self.node.as_ref().map(|node| node.child.as_str());
-        let Some(index) = child.and_then(|child| self.queue.index_of(child)) else {
-            return "other requesters".to_owned();
-        };
+        let Some(index) = self.position() else { return "other requesters".to_owned() };
         let mut names = Vec::new();
         for blocker in self.queue.blockers(index).take(most) {
             let path = self.child_path(&self.queue.entries()[blocker].child);

@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 
+use percent_encoding::percent_decode_str;
 use sha2::{Digest, Sha256};
 
 use crate::model::lock::{LockMode, RequesterId, ResourceId};
@@ -37,7 +38,9 @@ pub(super) fn container_name(resource: &ResourceId) -> String {
 
 /// The resource that a container name encodes, or `None` if it is available only in the node data.
 pub(super) fn resource_of(container: &str) -> Option<ResourceId> {
-    ResourceId::new(&unescape(container)?).ok()
+    let is_escaped = container.bytes().all(|byte| byte == b'%' || is_plain(byte));
+    let resource = percent_decode_str(container).decode_utf8().ok().filter(|_| is_escaped)?;
+    ResourceId::new(&resource).ok()
 }
 
 /// A short hash that identifies a requester in a node name.
@@ -70,22 +73,6 @@ fn escape(text: &str) -> String {
         }
     }
     name
-}
-
-fn unescape(name: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(name.len());
-    let mut rest = name.bytes();
-    while let Some(byte) = rest.next() {
-        match byte {
-            b'%' => {
-                let digits = [rest.next()?, rest.next()?];
-                bytes.push(u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?);
-            }
-            byte if is_plain(byte) => bytes.push(byte),
-            _ => return None,
-        }
-    }
-    String::from_utf8(bytes).ok()
 }
 
 /// The tag suffix of a persistent node, which outlives its session. Other tags are hexadecimal.

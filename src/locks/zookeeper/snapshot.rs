@@ -139,26 +139,23 @@ async fn read_queues(
             reader.add_get_children(&server.path(container))?;
         }
         for (container, result) in chunk.iter().zip(reader.commit().await?) {
-            if let Some(children) = children_of(result)? {
-                let queue = Queue::of(children);
-                let has_waits = queue.granted() < queue.entries().len();
-                if has_waits || !only_waits && !queue.entries().is_empty() {
-                    queues.push((container.clone(), queue));
+            let queue = match result {
+                MultiReadResult::Children { children } => Queue::of(children),
+                // The container no longer exists.
+                MultiReadResult::Error { err: Error::NoNode } => continue,
+                MultiReadResult::Error { err } => return Err(err),
+                other => {
+                    let message = format!("expected a list of children, got {other:?}");
+                    return Err(Error::UnexpectedError(message));
                 }
+            };
+            let has_waits = queue.granted() < queue.entries().len();
+            if has_waits || !only_waits && !queue.entries().is_empty() {
+                queues.push((container.clone(), queue));
             }
         }
     }
     Ok(queues)
-}
-
-/// A container's children, or `None` if the container no longer exists.
-fn children_of(result: MultiReadResult) -> Result<Option<Vec<String>>, Error> {
-    match result {
-        MultiReadResult::Children { children } => Ok(Some(children)),
-        MultiReadResult::Error { err: Error::NoNode } => Ok(None),
-        MultiReadResult::Error { err } => Err(err),
-        other => Err(Error::UnexpectedError(format!("expected a list of children, got {other:?}"))),
-    }
 }
 
 /// Reads the data of the wanted entries, skipping queues that have none.
@@ -210,54 +207,35 @@ async fn read_details(
 impl QueueSnapshot {
     /// The holders, then the waiters, in order.
     pub(super) fn infos(&self) -> Vec<LockInfo> {
-        let granted = self.queue.granted();
-        let info = |index: usize| {
-            let (details, stat) = self.details.get(&index)?;
-            let mode = self.queue.entries()[index].name.mode;
-            Some(if index < granted {
-                self.held(index, mode, details, stat)
-            } else {
-                self.waiting(index - granted, mode, details, stat)
-            })
-        };
         // Hide a persistent companion unless it is orphaned, because its ephemeral node is listed
         // already.
         let is_shown = |index: &usize| {
             let name = &self.queue.entries()[*index].name;
             name.companion_of().is_none() || self.queue.is_orphaned(*index)
         };
-        (0..self.queue.entries().len()).filter(is_shown).filter_map(info).collect()
+        (0..self.queue.entries().len()).filter(is_shown).filter_map(|at| self.info(at)).collect()
     }
 
-    fn held(&self, position: usize, mode: LockMode, details: &Details, stat: &Stat) -> LockInfo {
-        let (_, changed) = times(stat);
-        let token = details.token.unwrap_or_else(|| token_of(stat.mzxid));
-        let lease = details.lease_ms.map(std::time::Duration::from_millis);
-        LockInfo {
+    fn info(&self, index: usize) -> Option<LockInfo> {
+        let (details, stat) = self.details.get(&index)?;
+        let (mode, granted) = (self.queue.entries()[index].name.mode, self.queue.granted());
+        let (created, changed) = times(stat);
+        let (position, since, limit_ms, token) = if index < granted {
+            let token = details.token.unwrap_or_else(|| token_of(stat.mzxid));
+            (index, changed, details.lease_ms, Some(token))
+        } else {
+            (index - granted, created, details.timeout_ms, None)
+        };
+        Some(LockInfo {
             resource: self.resource.clone(),
             mode,
             requester: details.requester.clone(),
-            lock_id: Some(LockId::new(&self.resource, mode, token)),
-            position,
-            since: changed,
-            expires_at: lease.map(|lease| changed + lease),
-            fencing_token: Some(token),
-        }
-    }
-
-    fn waiting(&self, position: usize, mode: LockMode, details: &Details, stat: &Stat) -> LockInfo {
-        let (since, _) = times(stat);
-        let timeout = details.timeout_ms.map(std::time::Duration::from_millis);
-        LockInfo {
-            resource: self.resource.clone(),
-            mode,
-            requester: details.requester.clone(),
-            lock_id: None,
+            lock_id: token.map(|token| LockId::new(&self.resource, mode, token)),
             position,
             since,
-            expires_at: timeout.map(|timeout| since + timeout),
-            fencing_token: None,
-        }
+            expires_at: limit_ms.map(|ms| since + std::time::Duration::from_millis(ms)),
+            fencing_token: token,
+        })
     }
 
     fn claim(&self, index: usize) -> Option<Claim> {
