@@ -66,17 +66,12 @@ struct ManagerState {
 impl LocalLockManager {
     /// Creates a manager with the default limit on waiting requests.
     pub fn new() -> Self {
-        Self::with_waits_max(WAITS_MAX)
+        Self::with_table(|first| LockTable::new(WAITS_MAX, first))
     }
 
     /// Creates a manager without deadlock detection. A deadlock lasts until a waiter times out.
     pub fn without_detection() -> Self {
         Self::with_table(|first| LockTable::new(WAITS_MAX, first).without_detection())
-    }
-
-    /// Creates a manager that allows at most `waits_max` concurrently waiting requests.
-    pub fn with_waits_max(waits_max: usize) -> Self {
-        Self::with_table(|first_token| LockTable::new(waits_max, first_token))
     }
 
     fn with_table(table: impl FnOnce(u64) -> LockTable) -> Self {
@@ -131,19 +126,6 @@ impl LocalLockManager {
         self.shared
             .step(|state, now, effects| state.table.release(now, lock_id, requester, effects))
     }
-
-    /// Atomically downgrades a lock to a weaker mode. Returns `None` if this requester does not
-    /// hold it, or the mode is not weaker.
-    pub fn downgrade_now(
-        &self,
-        lock_id: &LockId,
-        requester: &RequesterId,
-        mode: LockMode,
-    ) -> Option<Grant> {
-        self.shared.step(|state, now, effects| {
-            state.table.downgrade(now, (lock_id, requester), mode, effects)
-        })
-    }
 }
 
 impl Default for LocalLockManager {
@@ -183,7 +165,8 @@ impl SharedManager {
         // Read the clock while holding the mutex, so that the table's time never goes backwards.
         let now = self.now();
         let answer = step(&mut state, now, &mut effects);
-        let notifications = state.notifications(effects);
+        // This does not allocate if there are no effects.
+        let notifications = effects.into_iter().filter_map(|it| state.notification(it)).collect();
         self.schedule(&mut state);
         drop(state);
         notify(notifications);
@@ -284,11 +267,6 @@ impl SharedManager {
 }
 
 impl ManagerState {
-    /// Converts effects into notifications. Does not allocate if there are none.
-    fn notifications(&mut self, effects: Vec<Effect>) -> Vec<Notification> {
-        effects.into_iter().filter_map(|effect| self.notification(effect)).collect()
-    }
-
     fn notification(&mut self, effect: Effect) -> Option<Notification> {
         Some(match effect {
             Effect::Granted { wait, grant } => {
@@ -298,12 +276,14 @@ impl ManagerState {
                 Notification::Answer(self.replies.remove(&wait)?, Err(error))
             }
             Effect::Lost { lock_id, requester, reason } => {
-                Notification::Lost { listeners: self.listeners.clone(), lock_id, requester, reason }
+                let tell = move |it: &dyn LockListener| it.lost(&lock_id, &requester, &reason);
+                Notification::Event(self.listeners.clone(), Box::new(tell))
             }
             Effect::Deadlock(deadlock) => {
                 self.deadlocks.truncate(DEADLOCKS_MAX - 1);
                 self.deadlocks.push_front(deadlock.clone());
-                Notification::Deadlock { listeners: self.listeners.clone(), deadlock }
+                let tell = move |it: &dyn LockListener| it.deadlock(&deadlock);
+                Notification::Event(self.listeners.clone(), Box::new(tell))
             }
         })
     }
@@ -408,7 +388,11 @@ impl LockManager for LocalLockManager {
         reply: LockReply<Option<Grant>>,
     ) {
         let checked = downgrade::check(lock_id, mode);
-        reply.send(checked.map(|()| self.downgrade_now(lock_id, requester, mode)));
+        reply.send(checked.map(|()| {
+            self.shared.step(|state, now, effects| {
+                state.table.downgrade(now, (lock_id, requester), mode, effects)
+            })
+        }));
     }
 
     fn status(&self, resource: Option<ResourceId>, reply: LockReply<Vec<LockInfo>>) {

@@ -6,38 +6,14 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Deadlock, Grant, LockError, LockId, LockListener, LockReply, RequesterId};
+use super::{Grant, LockError, LockListener, LockReply};
+
+/// Tells one listener about an event.
+type Tell = Box<dyn Fn(&dyn LockListener)>;
 
 pub(super) enum Notification {
     Answer(LockReply<Grant>, Result<Grant, LockError>),
-    Lost {
-        listeners: Vec<Arc<dyn LockListener>>,
-        lock_id: LockId,
-        requester: RequesterId,
-        reason: String,
-    },
-    Deadlock {
-        listeners: Vec<Arc<dyn LockListener>>,
-        deadlock: Deadlock,
-    },
-}
-
-impl Notification {
-    fn notify(self) {
-        match self {
-            Self::Answer(reply, answer) => reply.send(answer),
-            Self::Lost { listeners, lock_id, requester, reason } => {
-                for listener in listeners {
-                    listener.lost(&lock_id, &requester, &reason);
-                }
-            }
-            Self::Deadlock { listeners, deadlock } => {
-                for listener in listeners {
-                    listener.deadlock(&deadlock);
-                }
-            }
-        }
-    }
+    Event(Vec<Arc<dyn LockListener>>, Tell),
 }
 
 thread_local! {
@@ -78,6 +54,9 @@ pub(super) fn notify(notifications: Vec<Notification>) {
     while let Some(notification) =
         PENDING.with_borrow_mut(|pending| pending.as_mut().and_then(VecDeque::pop_front))
     {
-        notification.notify();
+        match notification {
+            Notification::Answer(reply, answer) => reply.send(answer),
+            Notification::Event(listeners, tell) => listeners.iter().for_each(|it| tell(&**it)),
+        }
     }
 }

@@ -299,13 +299,11 @@ impl LockServer {
     pub(super) fn cancel(&self, pending: &PendingRequests, number: u64) {
         let mut stages = lock(&pending.stages);
         let Some((_, stage)) = stages.get_mut(&number) else { return };
-        match std::mem::replace(stage, Stage::Cancelled) {
-            Stage::Waiting(wait) => {
-                *stage = Stage::Waiting(wait);
-                drop(stages);
-                self.local.cancel(wait);
-            }
-            Stage::Queued | Stage::Cancelled => {}
+        if let Stage::Waiting(wait) = *stage {
+            drop(stages);
+            self.local.cancel(wait);
+        } else {
+            *stage = Stage::Cancelled;
         }
     }
 
@@ -597,13 +595,13 @@ async fn listen(server: Weak<LockServer>, listener: LocalListener) {
 }
 
 async fn serve(server: Weak<LockServer>, mut stream: LocalStream, key: u64) {
-    let copy = lock_file::close_in_children(&stream);
+    let _copy = lock_file::close_in_children(&stream);
     let (read, write) = stream.split();
     let (mut from, mut text) = (BufReader::new(read), Vec::new());
     let hello = timeout(HELLO_TIMEOUT, messages::read_message(&mut from, &mut text)).await;
-    let Ok(Ok(ClientMessage::Hello { version, process, held })) = hello else { return drop(copy) };
+    let Ok(Ok(ClientMessage::Hello { version, process, held })) = hello else { return };
     let (out, mut messages) = mpsc::unbounded_channel();
-    let Some(owner) = server.upgrade() else { return drop(copy) };
+    let Some(owner) = server.upgrade() else { return };
     if version != VERSION {
         let reason = format!(
             "the client uses lock protocol version {version}, but the server uses version \
@@ -612,14 +610,14 @@ async fn serve(server: Weak<LockServer>, mut stream: LocalStream, key: u64) {
         let _ = out.send(ServerMessage::Refused { reason });
         drop(out);
         messages::write_messages(write, &mut messages).await;
-        return drop(copy);
+        return;
     }
     let (disconnects, mut disconnected) = watch::channel(false);
     let (pending, locks) = (Arc::default(), Mutex::default());
     let client = Arc::new(Client { process, out, pending, locks, disconnects });
     lock(&owner.clients).insert(key, Arc::clone(&client));
     if owner.is_closing() {
-        return drop(copy);
+        return;
     }
     owner.update_record();
     let held = owner.restore_client(&client, &held);
@@ -653,7 +651,6 @@ async fn serve(server: Weak<LockServer>, mut stream: LocalStream, key: u64) {
             server.update_record();
         }
     }
-    drop(copy);
 }
 
 /// Forwards the table's events to this process or to the affected client.

@@ -20,33 +20,24 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Keeps the current session alive until the manager's tasks are stopped.
 pub(super) async fn run(inner: Arc<Inner>) {
+    inner.until_stopping(Box::pin(send_regularly(&inner))).await;
+}
+
+async fn send_regularly(inner: &Arc<Inner>) {
     let interval = inner.options.session_timeout / 5;
     let mut connection: Option<Connection> = None;
     // Starting a session counts as a heartbeat, and most sessions end before the next one is due.
-    let first = async {
-        inner.session_begins().await;
-        tokio::time::sleep(interval).await;
-    };
-    tokio::select! {
-        () = first => {}
-        () = inner.stopping() => return,
-    }
+    inner.session_begins().await;
+    tokio::time::sleep(interval).await;
     while !inner.is_stopping() {
-        let pause = tokio::select! {
-            sent = send_next(&inner, &mut connection) => match sent {
-                Ok(()) => interval,
-                // Continue without a delay, so that the next session is kept alive from the start.
-                Err(QueryError::SessionEnded) => continue,
-                Err(_) => {
-                    connection = None;
-                    PAUSE.min(interval)
-                }
-            },
-            () = inner.stopping() => return,
-        };
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = inner.stopping() => return,
+        match send_next(inner, &mut connection).await {
+            Ok(()) => tokio::time::sleep(interval).await,
+            // Continue without a delay, so that the next session is kept alive from the start.
+            Err(QueryError::SessionEnded) => {}
+            Err(_) => {
+                connection = None;
+                tokio::time::sleep(PAUSE.min(interval)).await;
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::unbounded_channel;
 use tokio_postgres::Row;
 
 use super::command::{micros, timestamp, wait_number};
@@ -71,12 +71,8 @@ async fn serve_connection(
         // Sending fails only while the connection is being closed.
         let _ = notifications.send(notification.payload().to_owned());
     });
-    let mut connection = tokio::select! {
-        connection = connecting => connection?,
-        () = inner.stopping() => {
-            return Err(QueryError::Unavailable("the lock manager is closed".to_owned()));
-        }
-    };
+    let closed = || QueryError::Unavailable("the lock manager is closed".to_owned());
+    let mut connection = inner.until_stopping(Box::pin(connecting)).await.ok_or_else(closed)??;
     set_up(inner, functions, &connection).await?;
     let session = establish(inner, &connection).await?;
     delays.reset();
@@ -84,7 +80,10 @@ async fn serve_connection(
     let mut next_reconcile = Instant::now();
     loop {
         tokio::select! {
-            notification = next(&mut received) => inner.notified(session, &notification?),
+            notification = received.recv() => match notification {
+                Some(notification) => inner.notified(session, &notification),
+                None => return Err(QueryError::Unavailable("the connection was closed".to_owned())),
+            },
             () = tokio::time::sleep_until(next_reconcile.into()) => {
                 let began = Instant::now();
                 connection.hold(&format!("unanimity_lock_session {session}")).await?;
@@ -98,13 +97,6 @@ async fn serve_connection(
             () = inner.stopping() => return Ok(Arc::clone(&connection)),
         }
     }
-}
-
-async fn next(received: &mut UnboundedReceiver<String>) -> Result<String, QueryError> {
-    received
-        .recv()
-        .await
-        .ok_or_else(|| QueryError::Unavailable("the connection was closed".to_owned()))
 }
 
 async fn set_up(

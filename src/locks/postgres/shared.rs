@@ -55,14 +55,13 @@ pub(super) struct Inner {
 impl Inner {
     /// Creates the state for a new manager, without connecting.
     pub(super) fn new(server: Server, options: PostgresLockOptions) -> Result<Self, String> {
-        let mut random = [0; 8];
-        getrandom::fill(&mut random).map_err(|error| error.to_string())?;
+        let random = getrandom::u64().map_err(|error| error.to_string())?;
         let name = format!("PostgreSQL at {}", server.label);
         let timeouts = Timeouts::Client { queue_within: options.session_timeout };
         Ok(Self {
             server,
             options,
-            instance: format!("{:016x}", u64::from_ne_bytes(random)),
+            instance: format!("{random:016x}"),
             driver: Driver::new(name, timeouts, WaitId(1), Sessions::default()),
             queues: (0..options.connections).map(|_| CommandQueue::default()).collect(),
             session: watch::Sender::new(None),
@@ -108,6 +107,14 @@ impl Inner {
         tokio::select! {
             () = self.closing() => {}
             _ = resting.wait_for(|is_idle| *is_idle) => {}
+        }
+    }
+
+    /// Runs `work`, or returns `None` if the tasks must stop first.
+    pub(super) async fn until_stopping<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            result = work => Some(result),
+            () = self.stopping() => None,
         }
     }
 

@@ -99,10 +99,7 @@ pub(super) async fn run(inner: Arc<Inner>, index: usize) {
     let (mut own, mut busy) = (None, 0_u32);
     while !inner.is_stopping() {
         if queue.is_empty() {
-            tokio::select! {
-                () = queue.wake.notified() => {}
-                () = inner.stopping() => {}
-            }
+            inner.until_stopping(queue.wake.notified()).await;
             continue;
         }
         let ready = wait_until_ready(&inner, queue, &mut own, busy >= BUSY_AT).await;
