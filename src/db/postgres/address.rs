@@ -13,7 +13,8 @@ use tokio_postgres::config::ChannelBinding;
 
 use super::credentials;
 use super::syntax::{self, FORM, Setting};
-use crate::db::tls::Authorities;
+use super::tls::PROTOCOL;
+use crate::db::tls::{Authorities, ClientSettings, SettingNames};
 
 /// The default connection timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,19 +96,6 @@ pub(super) struct TcpOptions {
     pub(super) unacknowledged_max: Option<Duration>,
 }
 
-/// The TLS settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TlsSettings {
-    pub(super) mode: SslMode,
-    /// Whether the TLS handshake starts immediately, without an `SSLRequest`.
-    pub(super) is_direct: bool,
-    pub(super) authorities: Option<Authorities>,
-    pub(super) certificate: Option<PathBuf>,
-    pub(super) key: Option<PathBuf>,
-    pub(super) sends_sni: bool,
-    pub(super) tls13_only: bool,
-}
-
 /// A parsed address. Does not implement `Debug`, because it contains the password.
 pub(super) struct Address {
     pub(super) hosts: Vec<Host>,
@@ -123,7 +111,8 @@ pub(super) struct Address {
     pub(super) connect_timeout: Option<Duration>,
     pub(super) tcp: TcpOptions,
     pub(super) channel_binding: ChannelBinding,
-    pub(super) tls: TlsSettings,
+    pub(super) ssl_mode: SslMode,
+    pub(super) tls: ClientSettings,
 }
 
 /// The supported settings, each with its environment variable.
@@ -435,6 +424,7 @@ impl Address {
                     ("require", ChannelBinding::Require),
                 ],
             )?,
+            ssl_mode: ssl_mode(&settings)?,
             tls: tls(&settings, environment)?,
         })
     }
@@ -533,8 +523,7 @@ fn default_address(port: u16) -> String {
     folders.into_iter().find(has_socket).unwrap_or("localhost").to_owned()
 }
 
-fn tls(settings: &Settings, environment: &Environment<'_>) -> Result<TlsSettings, String> {
-    let is_system = settings.text("sslrootcert").is_some_and(|roots| roots == "system");
+fn ssl_mode(settings: &Settings) -> Result<SslMode, String> {
     let mut mode = settings.choice(
         "sslmode",
         &[
@@ -546,7 +535,7 @@ fn tls(settings: &Settings, environment: &Environment<'_>) -> Result<TlsSettings
             ("verify-full", SslMode::VerifyFull),
         ],
     )?;
-    if is_system {
+    if trusts_system(settings) {
         if settings.text("sslmode").is_some() && mode != SslMode::VerifyFull {
             return Err(
                 "has sslrootcert=system with an sslmode weaker than verify-full; anyone can \
@@ -556,6 +545,15 @@ fn tls(settings: &Settings, environment: &Environment<'_>) -> Result<TlsSettings
         }
         mode = SslMode::VerifyFull;
     }
+    Ok(mode)
+}
+
+fn trusts_system(settings: &Settings) -> bool {
+    settings.text("sslrootcert").is_some_and(|roots| roots == "system")
+}
+
+fn tls(settings: &Settings, environment: &Environment<'_>) -> Result<ClientSettings, String> {
+    let mode = ssl_mode(settings)?;
     let is_direct = settings.choice("sslnegotiation", &[("postgres", false), ("direct", true)])?;
     if is_direct && mode < SslMode::Require {
         return Err(
@@ -580,11 +578,12 @@ fn tls(settings: &Settings, environment: &Environment<'_>) -> Result<TlsSettings
         ));
     }
     let versions = [("TLSv1.2", false), ("TLSv1", false), ("TLSv1.1", false), ("TLSv1.3", true)];
-    Ok(TlsSettings {
-        mode,
-        is_direct,
+    Ok(ClientSettings {
+        names: SettingNames { authorities: "sslrootcert", certificate: "sslcert", key: "sslkey" },
+        verifies_host_name: mode == SslMode::VerifyFull,
+        protocol: is_direct.then_some(PROTOCOL),
         authorities: match roots {
-            Some(_) if is_system => Some(Authorities::System),
+            Some(_) if trusts_system(settings) => Some(Authorities::System),
             roots => roots.map(Authorities::File),
         },
         key: settings.path("sslkey").or_else(|| usual("postgresql.key")),
@@ -736,10 +735,10 @@ mod tests {
         let text = "postgresql://ann@db/x?pgbouncer=true&connection_limit=1&schema=public&ssl=true";
         let address = read(text, &[]).unwrap();
         assert_eq!(address.options, "-csearch_path=\"public\"");
-        assert_eq!(address.tls.mode, SslMode::Require);
+        assert_eq!(address.ssl_mode, SslMode::Require);
         let text = "postgresql://ann@db/x?sslmode=verify-full&sslrootcert=system&ssl=true";
-        assert_eq!(read(text, &[]).unwrap().tls.mode, SslMode::VerifyFull);
+        assert_eq!(read(text, &[]).unwrap().ssl_mode, SslMode::VerifyFull);
         let text = "postgresql://ann@db/x?sslrootcert=system";
-        assert_eq!(read(text, &[]).unwrap().tls.mode, SslMode::VerifyFull);
+        assert_eq!(read(text, &[]).unwrap().ssl_mode, SslMode::VerifyFull);
     }
 }

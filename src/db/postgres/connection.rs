@@ -105,6 +105,16 @@ impl ServerError {
         }
     }
 
+    /// A connection error whose message says what to do.
+    pub(super) fn explained(message: impl Into<String>) -> Self {
+        Self { is_explained: true, ..Self::of_connecting(message.into()) }
+    }
+
+    /// Like [`Self::explained`], for an error that retrying cannot fix.
+    pub(super) fn refused(message: impl Into<String>) -> Self {
+        Self { is_refusal: true, ..Self::explained(message) }
+    }
+
     fn no_response() -> Self {
         let message = "the server is not responding".to_owned();
         Self { is_connecting: false, ..Self::of_connecting(message) }

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tokio_postgres::{Client, SimpleQueryMessage};
+use tokio_postgres::Client;
 
 use super::connection::ServerError;
-use super::server::{Canceller, ConnectionDriver, Server};
+use super::server::{Canceller, Server, query_row, while_driving};
 
 const BACKEND: &str = "SELECT pg_backend_pid(), pg_is_in_recovery()";
 /// How many times a second client checks whether it is given the same session.
@@ -32,8 +32,7 @@ pub async fn check_own_session(
         // found.
         let message = "the server is a read-only standby; use the primary, or list all servers of \
             the group: postgresql://user:password@one:5432,two:5432/database";
-        let error = ServerError::of_connecting(message.to_owned());
-        return Err(ServerError { is_explained: true, ..error });
+        return Err(ServerError::explained(message));
     }
     if canceller.process().await.map(|number| number.to_string()) == Some(process.clone()) {
         return Ok(());
@@ -41,10 +40,15 @@ pub async fn check_own_session(
     // The connection goes through a pooler, which reports its own process ids to clients.
     for _ in 0..PROBES {
         let (other, mut driver) = server.connect().await?;
-        let probe = timeout(PROBE_TIMEOUT, backend_of_other(&other, &mut driver)).await;
-        let Ok(other_process) = probe else { return Ok(()) };
-        if other_process? == process || backend(client).await?.0 != process {
-            return Err(refused(format!(
+        let probe = async {
+            // An open transaction pins the backend until the client is dropped.
+            query_row(&other, "BEGIN").await?;
+            backend(&other).await
+        };
+        let probe = timeout(PROBE_TIMEOUT, while_driving(&mut driver, probe)).await;
+        let Ok(other_backend) = probe else { return Ok(()) };
+        if other_backend?.0 == process || backend(client).await?.0 != process {
+            return Err(ServerError::refused(format!(
                 "the connection goes through a pooler in transaction mode, but a dedicated \
                  session is required; {}",
                 advice(&server.label)
@@ -52,10 +56,6 @@ pub async fn check_own_session(
         }
     }
     Ok(())
-}
-
-fn refused(message: String) -> ServerError {
-    ServerError { is_refusal: true, is_explained: true, ..ServerError::of_connecting(message) }
 }
 
 /// Advice on bypassing the pooler, tailored to the major hosting providers.
@@ -79,32 +79,8 @@ fn advice(label: &str) -> String {
 
 /// Returns the backend's process id, and whether the server is a standby.
 async fn backend(client: &Client) -> Result<(String, bool), ServerError> {
-    let rows = client.simple_query(BACKEND).await.map_err(|error| ServerError::new(&error))?;
-    let row = rows.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some(row),
-        _ => None,
-    });
-    let value = |index| row.and_then(|row| row.get(index)).unwrap_or_default();
-    Ok((value(0).to_owned(), value(1) == "t"))
-}
-
-/// The backend process id of a second client. An open transaction pins that backend until the
-/// client is dropped.
-async fn backend_of_other(
-    other: &Client,
-    driver: &mut ConnectionDriver,
-) -> Result<String, ServerError> {
-    let process = async {
-        other.batch_execute("BEGIN").await.map_err(|error| ServerError::new(&error))?;
-        Ok::<_, ServerError>(backend(other).await?.0)
-    };
-    tokio::select! {
-        biased;
-        process = process => process,
-        _ = driver => {
-            Err(ServerError::of_connecting("the connection was closed immediately".to_owned()))
-        }
-    }
+    let row = query_row(client, BACKEND).await?;
+    Ok((row.first().cloned().unwrap_or_default(), row.get(1).is_some_and(|it| it == "t")))
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! them. Invariant: no string built here contains the password.
 
 use std::fmt::Write as _;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -95,20 +94,15 @@ impl OpenError {
 impl From<OpenError> for ServerError {
     fn from(error: OpenError) -> Self {
         match error {
-            OpenError::File(reason) => {
-                Self { is_explained: true, is_refusal: true, ..Self::of_connecting(reason) }
-            }
+            OpenError::File(reason) => Self::refused(reason),
             OpenError::Network(error) => Self::of_connecting(error.to_string()),
-            OpenError::Tls(reason) => Self { is_explained: true, ..Self::of_connecting(reason) },
-            OpenError::Login(error, _) if describe(&error).ends_with("password missing") => Self {
-                is_explained: true,
-                is_refusal: true,
-                ..Self::of_connecting(
+            OpenError::Tls(reason) => Self::explained(reason),
+            OpenError::Login(error, _) if describe(&error).ends_with("password missing") => {
+                Self::refused(
                     "the server requires a password; supply it in the dsn, in PGPASSWORD or in \
-                     the password file"
-                        .to_owned(),
+                     the password file",
                 )
-            },
+            }
             OpenError::Login(error, _) => Self { is_connecting: true, ..Self::new(&error) },
         }
     }
@@ -194,7 +188,7 @@ impl Server {
         let variable = |name: &str| std::env::var(name).ok();
         let address = Address::parse(dsn, &Environment(&variable))
             .map_err(|reason| DsnError { component: component.to_owned(), reason })?;
-        let (tls, label) = (tls::client(&address.tls), address.label());
+        let (tls, label) = (ClientTls::new(address.tls.clone()), address.label());
         Ok(Self { address, tls, first: AtomicUsize::new(0), label })
     }
 
@@ -289,7 +283,7 @@ impl Server {
         is_only: bool,
     ) -> Result<(Opened, bool), ServerError> {
         let config = self.config(host, options);
-        let mode = if host.is_socket() { SslMode::Disable } else { self.address.tls.mode };
+        let mode = if host.is_socket() { SslMode::Disable } else { self.address.ssl_mode };
         let plain = Transport { endpoint, tcp: self.address.tcp, tls: None, is_optional: false };
         let encrypted = |is_optional| -> Result<Transport, OpenError> {
             let config = self.tls.config().map_err(OpenError::File)?;
@@ -387,7 +381,7 @@ async fn role(client: &Client, driver: &mut ConnectionDriver) -> Result<Role, Se
     if let Some(role) = announced_role(driver) {
         return Ok(role);
     }
-    let row = query_row(client, driver, ROLE).await?;
+    let row = while_driving(driver, query_row(client, ROLE)).await?;
     let is = |index: usize, value| row.get(index).is_some_and(|found| found == value);
     Ok(Role { is_standby: is(0, "t"), is_read_only: is(1, "on") })
 }
@@ -398,26 +392,28 @@ async fn check_version(client: &Client, driver: &mut ConnectionDriver) -> Result
         return Ok(());
     }
     // A pooler may report its own version at startup.
-    let row = query_row(client, driver, VERSION).await?;
+    let row = while_driving(driver, query_row(client, VERSION)).await?;
     let version = row.first().map_or("of an unknown version", String::as_str);
     if version::is_supported(version) { Ok(()) } else { Err(version::refusal(version)) }
 }
 
-/// Runs a single-row query on a connection whose driver has not been spawned yet.
-async fn query_row(
-    client: &Client,
+/// Runs requests on a connection whose driver has not been spawned.
+pub(super) async fn while_driving<T>(
     driver: &mut ConnectionDriver,
-    sql: &str,
-) -> Result<Vec<String>, ServerError> {
-    let mut request = pin!(client.simple_query(sql));
-    let rows = tokio::select! {
+    requests: impl Future<Output = Result<T, ServerError>>,
+) -> Result<T, ServerError> {
+    tokio::select! {
         biased;
-        rows = &mut request => rows.map_err(|error| ServerError::new(&error))?,
+        result = requests => result,
         _ = driver => {
-            let message = "the connection was closed immediately".to_owned();
-            return Err(ServerError::of_connecting(message));
+            Err(ServerError::of_connecting("the connection was closed immediately".to_owned()))
         }
-    };
+    }
+}
+
+/// Runs a query, and returns the values of its first row, if it has one.
+pub(super) async fn query_row(client: &Client, sql: &str) -> Result<Vec<String>, ServerError> {
+    let rows = client.simple_query(sql).await.map_err(|error| ServerError::new(&error))?;
     let row = rows.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
@@ -441,7 +437,7 @@ fn is_wanted(target: TargetSession, role: Role) -> Result<bool, ServerError> {
         return Ok(true);
     }
     let message = format!("the server is not {wanted}, which target_session_attrs requires");
-    Err(ServerError { is_explained: true, ..ServerError::of_connecting(message) })
+    Err(ServerError::explained(message))
 }
 
 /// Whether the server rejected the user, password or database, so that retrying cannot help.

@@ -5,29 +5,11 @@ use std::sync::Arc;
 
 use rustls::ClientConfig;
 
-use super::address::{SslMode, TlsSettings};
 use super::stream::{Io, Stream};
-use crate::db::tls::{self, ClientSettings, ClientTls, Mismatch, SettingNames};
+use crate::db::tls::{self, Mismatch};
 
 /// The ALPN protocol that a server requires for direct TLS.
-const PROTOCOL: &[u8] = b"postgresql";
-
-const NAMES: SettingNames =
-    SettingNames { authorities: "sslrootcert", certificate: "sslcert", key: "sslkey" };
-
-/// Loads the files named in these settings.
-pub(super) fn client(settings: &TlsSettings) -> ClientTls {
-    ClientTls::new(ClientSettings {
-        names: NAMES,
-        authorities: settings.authorities.clone(),
-        certificate: settings.certificate.clone(),
-        key: settings.key.clone(),
-        verifies_host_name: settings.mode == SslMode::VerifyFull,
-        sends_sni: settings.sends_sni,
-        tls13_only: settings.tls13_only,
-        protocol: settings.is_direct.then_some(PROTOCOL),
-    })
-}
+pub(super) const PROTOCOL: &[u8] = b"postgresql";
 
 /// Performs the TLS handshake with the server `name`.
 pub(super) async fn encrypted(

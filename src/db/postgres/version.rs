@@ -18,7 +18,7 @@ pub(super) fn refusal(version: &str) -> ServerError {
         "the server is PostgreSQL {version}, but the oldest supported version is {OLDEST}; \
          upgrade the server"
     );
-    ServerError { is_refusal: true, is_explained: true, ..ServerError::of_connecting(message) }
+    ServerError::refused(message)
 }
 
 #[cfg(test)]
