@@ -74,6 +74,15 @@ impl LockFile {
         self.lock.try_lock(self.own().map_err(TryLockError::Error)?)
     }
 
+    /// Like [`Self::try_lock`], but returns false if the lock is held.
+    pub fn lock_if_free(&self) -> io::Result<bool> {
+        match self.try_lock() {
+            Ok(()) => Ok(true),
+            Err(TryLockError::WouldBlock) => Ok(false),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
     /// Takes the lock in shared mode, unless it is held exclusively.
     pub fn try_lock_shared(&self) -> Result<(), TryLockError> {
         self.lock.try_lock_shared(self.own().map_err(TryLockError::Error)?)

@@ -27,6 +27,14 @@ pub use windows::*;
 #[cfg(unix)]
 const SOCKET_FOLDER_MAX: usize = 87;
 
+/// Turns the error for a missing file into `None`.
+pub fn unless_missing<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// The identity of an existing file, independent of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileId {

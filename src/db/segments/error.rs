@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub enum LogError {
     /// An I/O error. A retry may succeed.
     #[error("{0}")]
-    Io(io::Error),
+    Io(#[from] io::Error),
     /// Another process holds the lock.
     #[error("the log is locked by another process")]
     Busy,

@@ -3,12 +3,12 @@
 //! The kernel releases the lock when its process exits. Invariant: every wait for the lock has a
 //! timeout.
 
-use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::super::lock_file::LockFile;
+use super::error::LogError;
 
 /// How long to spin, which is enough for another process to write a batch. After that, the lock is
 /// polled every [`PAUSE`].
@@ -26,18 +26,13 @@ impl FolderLock {
         Ok(Self { file: LockFile::open(path)?, path: path.to_owned() })
     }
 
-    /// Takes the lock. Returns false if another process holds it for longer than `patience`.
-    pub(super) fn acquire(&self, patience: Duration) -> io::Result<bool> {
+    /// Takes the lock. Fails if another process holds it for longer than `patience`.
+    pub(super) fn acquire(&self, patience: Duration) -> Result<(), LogError> {
         let mut began = None;
-        loop {
-            match self.file.try_lock() {
-                Ok(()) => return Ok(true),
-                Err(TryLockError::Error(error)) => return Err(error),
-                Err(TryLockError::WouldBlock) => {}
-            }
+        while !self.file.lock_if_free()? {
             let waited = began.get_or_insert_with(Instant::now).elapsed();
             if waited >= patience {
-                return Ok(false);
+                return Err(LogError::Busy);
             }
             if waited < SPIN {
                 std::thread::yield_now();
@@ -45,6 +40,7 @@ impl FolderLock {
                 std::thread::sleep(PAUSE.min(patience.saturating_sub(waited)));
             }
         }
+        Ok(())
     }
 
     /// Whether the folder, or the lock file in it, has been removed.

@@ -41,10 +41,11 @@ pub use spare::SpareJob;
 
 use frame::{Decoded, FRAME_BYTES, HEADER_BYTES};
 use lock::FolderLock;
-use segment::{Segment, sync_folder};
+use segment::Segment;
 use spare::SpareSegments;
 
 use crate::base::failpoint;
+use crate::base::system::sync_folder;
 
 /// The factor by which each segment is larger than the previous one.
 const GROWTH: u64 = 4;
@@ -91,9 +92,7 @@ impl SegmentLog {
     ) -> Result<Self, E> {
         make_folder(folder, None).map_err(LogError::Io)?;
         let lock = FolderLock::open(&folder.join("lock")).map_err(LogError::Io)?;
-        if !lock.acquire(patience).map_err(LogError::Io)? {
-            return Err(LogError::Busy.into());
-        }
+        lock.acquire(patience)?;
         let after = after()?;
         segment::remove_foreign_spares(folder);
         let spares = SpareSegments::new(folder);
@@ -119,10 +118,8 @@ impl SegmentLog {
         if Self::first(folder).is_none() {
             return Ok(None);
         }
-        let lock = FolderLock::open(&folder.join("lock")).map_err(LogError::Io)?;
-        if !lock.acquire(patience).map_err(LogError::Io)? {
-            return Err(LogError::Busy);
-        }
+        let lock = FolderLock::open(&folder.join("lock"))?;
+        lock.acquire(patience)?;
         let Some(segment) = segment::containing(folder, after, &tag)? else { return Ok(None) };
         Self::new(folder, tag, sizes, lock, (segment, SpareSegments::new(folder))).map(Some)
     }
@@ -135,7 +132,7 @@ impl SegmentLog {
         sizes: SegmentSizes,
         after: i64,
     ) -> Result<Option<Self>, LogError> {
-        let lock = FolderLock::open(&folder.join("lock")).map_err(LogError::Io)?;
+        let lock = FolderLock::open(&folder.join("lock"))?;
         let Some(segment) = segment::containing(folder, after, &tag)? else { return Ok(None) };
         Self::new(folder, tag, sizes, lock, (segment, SpareSegments::new(folder))).map(Some)
     }
@@ -173,7 +170,7 @@ impl SegmentLog {
     /// Opens a second handle that continues reading from this one's position. It must not write.
     pub fn follower(&self) -> Result<Self, LogError> {
         let segment = Segment::open(&self.folder, self.segment.first(), &self.tag)?;
-        let lock = FolderLock::open(&self.folder.join("lock")).map_err(LogError::Io)?;
+        let lock = FolderLock::open(&self.folder.join("lock"))?;
         let spares = SpareSegments::new(&self.folder);
         let mut log = Self::new(&self.folder, self.tag, self.sizes, lock, (segment, spares))?;
         (log.offset, log.tail, log.is_full) = (self.offset, self.tail, self.is_full);
@@ -189,7 +186,7 @@ impl SegmentLog {
     }
 
     fn find_boundaries(&mut self) -> Result<(), LogError> {
-        let firsts = segment::list(&self.folder).map_err(LogError::Io)?;
+        let firsts = segment::list(&self.folder)?;
         let here = self.segment.first();
         self.boundaries = firsts.into_iter().skip(1).filter(|first| *first <= here).collect();
         Ok(())
@@ -207,8 +204,7 @@ impl SegmentLog {
 
     /// Takes the lock, so that only this process can write.
     pub fn lock(&self, patience: Duration) -> Result<(), LogError> {
-        let is_taken = self.lock.acquire(patience).map_err(LogError::Io)?;
-        if is_taken { Ok(()) } else { Err(LogError::Busy) }
+        self.lock.acquire(patience)
     }
 
     /// Releases the lock.
@@ -282,7 +278,7 @@ impl SegmentLog {
                 Ok(true)
             }
             Err(LogError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-                let firsts = segment::list(&self.folder).map_err(LogError::Io)?;
+                let firsts = segment::list(&self.folder)?;
                 let is_gone = firsts.last().is_some_and(|last| *last > self.tail + 1);
                 if is_gone { Err(LogError::Gap) } else { Ok(false) }
             }
@@ -304,7 +300,7 @@ impl SegmentLog {
     /// must hold the lock. Called when the log is opened, because a power failure can leave
     /// arbitrary bytes.
     pub fn settle(&mut self) -> Result<(), LogError> {
-        let firsts = segment::list(&self.folder).map_err(LogError::Io)?;
+        let firsts = segment::list(&self.folder)?;
         if firsts.iter().any(|first| *first > self.segment.first()) {
             // A segment and its end marker are fully synced before the next segment is created.
             let (name, tail) = (segment::name(self.segment.first()), self.tail);
@@ -312,7 +308,7 @@ impl SegmentLog {
                 format!("{name} is unreadable after record {tail}, but later segments exist");
             return Err(LogError::Damaged(message));
         }
-        if self.is_full || self.segment.is_zero_from(self.offset).map_err(LogError::Io)? {
+        if self.is_full || self.segment.is_zero_from(self.offset)? {
             return Ok(());
         }
         self.wipe()
@@ -357,7 +353,7 @@ impl SegmentLog {
     }
 
     fn wipe(&mut self) -> Result<(), LogError> {
-        self.segment.zero_from(self.offset).map_err(LogError::Io)?;
+        self.segment.zero_from(self.offset)?;
         self.segment.sync().map_err(|error| self.poison(&error))?;
         self.is_dirty = false;
         Ok(())
@@ -397,7 +393,7 @@ impl SegmentLog {
     fn is_next_frame_zeroed(&mut self) -> Result<bool, LogError> {
         let bytes =
             FRAME_BYTES.min(usize::try_from(self.segment.bytes() - self.offset).unwrap_or(0));
-        self.segment.read(self.offset, bytes, &mut self.buffer).map_err(LogError::Io)?;
+        self.segment.read(self.offset, bytes, &mut self.buffer)?;
         Ok(self.buffer.iter().all(|byte| *byte == 0))
     }
 
@@ -461,7 +457,7 @@ impl SegmentLog {
     /// Fails if a new segment of `bytes` bytes would exceed the log's size limit.
     fn check_total(&self, bytes: u64) -> Result<(), LogError> {
         if let Some(total) = self.sizes.total
-            && segment::total_bytes(&self.folder).map_err(LogError::Io)? + bytes > total
+            && segment::total_bytes(&self.folder)? + bytes > total
         {
             let message =
                 format!("the next segment would exceed the log's size limit of {total} bytes");

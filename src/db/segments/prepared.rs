@@ -4,7 +4,7 @@
 //! Switching the log to it then takes no longer than appending a short record. Invariants: the file
 //! gets a segment name only once it is complete and on disk; an unused file is removed.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -13,9 +13,9 @@ use crc32fast::Hasher;
 use super::error::LogError;
 use super::frame::{self, FRAME_BYTES, HEADER_BYTES, Tag};
 use super::lock::FolderLock;
-use super::segment::Segment;
+use super::segment::{self, Segment};
 use super::spare::{self, ZeroedFile};
-use crate::base::system::FileExt as _;
+use crate::base::system::{FileExt as _, unless_missing};
 
 /// The number of bytes written per sync. A concurrent sync of the log waits for at most one chunk.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -30,8 +30,7 @@ pub struct SegmentPreparer {
 
 /// A file that contains a record but is not yet part of the log.
 pub struct PreparedSegment {
-    /// `None` once it has become a segment.
-    file: Option<ZeroedFile>,
+    file: ZeroedFile,
     length: u32,
     payload: Hasher,
 }
@@ -57,7 +56,7 @@ impl SegmentPreparer {
         })?;
         let mut hasher = Hasher::new();
         hasher.update(payload);
-        Ok(PreparedSegment { file: Some(file), length, payload: hasher })
+        Ok(PreparedSegment { file, length, payload: hasher })
     }
 }
 
@@ -79,37 +78,19 @@ impl PreparedSegment {
 
     /// The size of the file.
     pub(super) fn bytes(&self) -> u64 {
-        self.file.as_ref().map_or(0, |file| file.bytes)
+        self.file.bytes
     }
 
     /// Turns the file into the segment that starts at `position`. Returns `None` if another process
     /// has deleted the file, assuming that this process was dead.
     pub(super) fn publish(
-        mut self,
+        self,
         place: (&Path, &FolderLock),
         position: i64,
         tag: &Tag,
     ) -> Result<Option<Segment>, LogError> {
-        let Some(file) = self.file.take() else { return Ok(None) };
-        let path = file.path.clone();
         let head = frame::head(position, self.length, &self.payload);
-        let written = file.file.write_all_at(&head, HEADER_BYTES as u64);
-        let named = match written {
-            Ok(()) => Segment::from_prepared(place, position, tag, file),
-            Err(error) => Err(LogError::Io(error)),
-        };
-        if named.is_err() {
-            // The file still has its temporary name only if it did not become a segment.
-            let _ = fs::remove_file(path);
-        }
-        named
-    }
-}
-
-impl Drop for PreparedSegment {
-    fn drop(&mut self) {
-        if let Some(file) = self.file.take() {
-            let _ = fs::remove_file(&file.path);
-        }
+        self.file.file.write_all_at(&head, HEADER_BYTES as u64)?;
+        Ok(unless_missing(segment::publish(place, position, tag, self.file))?)
     }
 }

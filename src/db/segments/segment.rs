@@ -11,7 +11,7 @@ use super::frame::{self, HEADER_BYTES, Tag};
 use super::lock::FolderLock;
 use super::spare::{self, SpareSegments, ZeroedFile};
 use crate::base::failpoint;
-use crate::base::system::{self, FileExt as _};
+use crate::base::system::{FileExt as _, sync_folder};
 use crate::db::private;
 
 /// The size of each read.
@@ -38,8 +38,8 @@ pub(super) struct Segment {
 impl Segment {
     pub(super) fn open(folder: &Path, first: i64, tag: &Tag) -> Result<Self, LogError> {
         let path = folder.join(name(first));
-        let file = OpenOptions::new().read(true).write(true).open(path).map_err(LogError::Io)?;
-        let bytes = file.metadata().map_err(LogError::Io)?.len();
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        let bytes = file.metadata()?.len();
         let mut header = [0; HEADER_BYTES];
         let whole = file.read_exact_at(&mut header, 0).is_ok();
         match frame::read_header(&header).filter(|_| whole) {
@@ -63,29 +63,11 @@ impl Segment {
         spares: &SpareSegments,
         (bytes, is_for_one_write): (u64, bool),
     ) -> Result<Self, LogError> {
-        let zeroed = spares.take(bytes, is_for_one_write).map_err(LogError::Io)?;
-        let named = match publish(place, first, tag, zeroed) {
+        let attempt = || publish(place, first, tag, spares.take(bytes, is_for_one_write)?);
+        match attempt() {
             // Another process deleted the spare, assuming that this process was dead.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let zeroed = spares.take(bytes, is_for_one_write).map_err(LogError::Io)?;
-                publish(place, first, tag, zeroed)
-            }
-            named => named,
-        };
-        named.map_err(LogError::Io)
-    }
-
-    /// Turns a prepared file, which already contains record `first`, into a segment. Returns `None`
-    /// if the file no longer exists.
-    pub(super) fn from_prepared(
-        place: (&Path, &FolderLock),
-        first: i64,
-        tag: &Tag,
-        prepared: ZeroedFile,
-    ) -> Result<Option<Self>, LogError> {
-        match publish(place, first, tag, prepared) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            named => named.map(Some).map_err(LogError::Io),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(attempt()?),
+            named => Ok(named?),
         }
     }
 
@@ -157,13 +139,13 @@ impl Segment {
 }
 
 /// Writes the header to a prepared file, and renames the file to its segment name.
-fn publish(
+pub(super) fn publish(
     (folder, lock): (&Path, &FolderLock),
     first: i64,
     tag: &Tag,
     zeroed: ZeroedFile,
 ) -> io::Result<Segment> {
-    let ZeroedFile { path, file, bytes } = zeroed;
+    let ZeroedFile { file, name: temporary, bytes } = zeroed;
     file.write_all_at(&frame::header(first, tag), 0)?;
     file.sync_data()?;
     failpoint::hit("segment", "headed");
@@ -172,7 +154,7 @@ fn publish(
     if lock.is_replaced() {
         return Err(io::Error::other("this log has been replaced by another"));
     }
-    fs::rename(path, folder.join(name(first)))?;
+    temporary.rename(&folder.join(name(first)))?;
     failpoint::hit("segment", "named");
     sync_folder(folder)?;
     Ok(Segment { file, first, bytes })
@@ -203,7 +185,7 @@ pub(super) fn containing(
     after: i64,
     tag: &Tag,
 ) -> Result<Option<Segment>, LogError> {
-    let firsts = list(folder).map_err(LogError::Io)?;
+    let firsts = list(folder)?;
     match firsts.iter().rev().find(|first| **first <= after + 1) {
         Some(first) => Segment::open(folder, *first, tag).map(Some),
         None if firsts.is_empty() => Ok(None),
@@ -255,9 +237,4 @@ pub fn make_folder(folder: &Path, model: Option<&Path>) -> io::Result<()> {
     private::make_folder(folder, model)?;
     let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
     sync_folder(parent.unwrap_or(Path::new(".")))
-}
-
-/// Syncs a folder's entries.
-pub(super) fn sync_folder(folder: &Path) -> io::Result<()> {
-    system::sync_folder(folder)
 }

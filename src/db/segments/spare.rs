@@ -21,9 +21,27 @@ pub(super) const PREFIX: &str = "spare-";
 
 /// A zero-filled file with a unique name.
 pub(super) struct ZeroedFile {
-    pub(super) path: PathBuf,
     pub(super) file: File,
+    pub(super) name: TemporaryName,
     pub(super) bytes: u64,
+}
+
+/// Removes its file when dropped, unless the file was renamed.
+pub(super) struct TemporaryName(Option<PathBuf>);
+
+impl TemporaryName {
+    pub(super) fn rename(mut self, to: &Path) -> io::Result<()> {
+        self.0.iter().try_for_each(|path| fs::rename(path, to))?;
+        self.0 = None;
+        Ok(())
+    }
+}
+
+impl Drop for TemporaryName {
+    fn drop(&mut self) {
+        // A leftover file is removed the next time the log is opened.
+        let _ = self.0.as_ref().map(fs::remove_file);
+    }
 }
 
 /// A job that may run on any thread.
@@ -46,11 +64,10 @@ impl SpareSegments {
         let (folder, ready) = (self.folder.clone(), Arc::downgrade(&self.ready));
         Box::new(move || {
             // An error such as a full disk is reported later, when the segment is needed.
-            if let Ok(zeroed) = make(&folder, bytes, Syncs::EachChunk) {
-                match ready.upgrade() {
-                    Some(ready) => drop(lock(&ready).replace(zeroed)),
-                    None => drop(fs::remove_file(&zeroed.path)),
-                }
+            if let Ok(zeroed) = make(&folder, bytes, Syncs::EachChunk)
+                && let Some(ready) = ready.upgrade()
+            {
+                *lock(&ready) = Some(zeroed);
             }
         })
     }
@@ -58,25 +75,9 @@ impl SpareSegments {
     /// Takes a spare segment of at least `bytes` bytes, or creates one. `is_for_one_write` says
     /// whether a single write will fill it.
     pub(super) fn take(&self, bytes: u64, is_for_one_write: bool) -> io::Result<ZeroedFile> {
-        match lock(&self.ready).take() {
-            Some(zeroed) if zeroed.bytes >= bytes => Ok(zeroed),
-            small => {
-                if let Some(small) = small {
-                    // A leftover file is removed the next time the log is opened.
-                    let _ = fs::remove_file(&small.path);
-                }
-                let syncs = if is_for_one_write { Syncs::WithContent } else { Syncs::Once };
-                make(&self.folder, bytes, syncs)
-            }
-        }
-    }
-}
-
-impl Drop for SpareSegments {
-    fn drop(&mut self) {
-        if let Some(zeroed) = lock(&self.ready).take() {
-            let _ = fs::remove_file(&zeroed.path);
-        }
+        let ready = lock(&self.ready).take().filter(|zeroed| zeroed.bytes >= bytes);
+        let syncs = if is_for_one_write { Syncs::WithContent } else { Syncs::Once };
+        ready.map_or_else(|| make(&self.folder, bytes, syncs), Ok)
     }
 }
 
@@ -107,11 +108,9 @@ pub(super) fn create_with(
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(true);
     let mut file = private::open(&path, Some(folder), &options)?;
-    if let Err(error) = fill(&mut file) {
-        let _ = fs::remove_file(&path);
-        return Err(error);
-    }
-    Ok(ZeroedFile { path, file, bytes })
+    let name = TemporaryName(Some(path));
+    fill(&mut file)?;
+    Ok(ZeroedFile { file, name, bytes })
 }
 
 fn fill(file: &mut File, bytes: u64, syncs: Syncs) -> io::Result<()> {

@@ -20,12 +20,12 @@ impl SegmentLog {
     /// [`SegmentLog::settle`], which overwrites them.
     pub fn stranded(&self) -> Result<Vec<(i64, Vec<u8>)>, LogError> {
         let mut found = Vec::new();
-        if self.is_full || self.segment.is_zero_from(self.offset).map_err(LogError::Io)? {
+        if self.is_full || self.segment.is_zero_from(self.offset)? {
             return Ok(found);
         }
         let (left, mut bytes) = (self.segment.bytes() - self.offset, Vec::new());
         let left = usize::try_from(left).unwrap_or(usize::MAX);
-        self.segment.read(self.offset, left, &mut bytes).map_err(LogError::Io)?;
+        self.segment.read(self.offset, left, &mut bytes)?;
         let mut at = 0;
         while at < bytes.len() {
             at += match frame::decode(&bytes[at..]) {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::system::{LocalListener, LocalStream, SocketFolder};
+use crate::base::system::{LocalListener, LocalStream, SocketFolder, unless_missing};
 use crate::db::identity::{RealPath, beside};
 use crate::db::lock_file::LockFile;
 use crate::db::{private, process};
@@ -83,11 +83,7 @@ impl LockDirectory {
     /// Locks the lock file. Returns `None` if another process holds it.
     pub(super) fn try_lock(&self) -> io::Result<Option<LockFile>> {
         let lock = LockFile::open(&self.folder.join("locks"))?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Some(lock)),
-            Err(fs::TryLockError::WouldBlock) => Ok(None),
-            Err(fs::TryLockError::Error(error)) => Err(error),
-        }
+        Ok(lock.lock_if_free()?.then_some(lock))
     }
 
     fn socket(&self) -> PathBuf {
@@ -97,10 +93,7 @@ impl LockDirectory {
     /// Binds the socket. Only the server may call this.
     pub(super) fn listen(&self) -> io::Result<LocalListener> {
         let socket = self.socket();
-        match fs::remove_file(&socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        unless_missing(fs::remove_file(&socket))?;
         let listener = LocalListener::bind(&socket)?;
         private::share(&socket, &self.folder)?;
         Ok(listener)

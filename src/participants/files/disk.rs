@@ -72,7 +72,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
-    ignore_missing(fs::remove_file(path))?;
+    system::unless_missing(fs::remove_file(path))?;
     #[cfg(test)]
     changed(path, || Change::Removed(path.to_owned()));
     Ok(())
@@ -114,8 +114,4 @@ pub(super) fn sync_folder(path: &Path) -> io::Result<()> {
     #[cfg(test)]
     syncs(path);
     system::sync_folder(path)
-}
-
-pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::disk::{ignore_missing, sync_folder};
+use super::disk::sync_folder;
 use super::key::{METADATA_FOLDER, hash};
 use super::root_lock::RootLock;
-use crate::base::system::{self, FileExt as _};
+use crate::base::system::{self, FileExt as _, unless_missing};
 use crate::model::lock::{Fence, ResourceId};
 use crate::protocol::fence::{self, HighestTokens};
 
@@ -102,7 +102,7 @@ impl FenceLog {
             let entry = entry?;
             // Otherwise the stopped process could still rename it over the log.
             if entry.file_name().to_string_lossy().starts_with(TEMPORARY_PREFIX) {
-                ignore_missing(fs::remove_file(entry.path()))?;
+                unless_missing(fs::remove_file(entry.path()))?;
             }
         }
         let mut cache = self.cache();
@@ -119,11 +119,7 @@ impl FenceLog {
 impl CachedLog {
     /// Reads the lines that other processes have appended.
     fn read(&mut self, path: &Path, folder: &Path) -> io::Result<()> {
-        let there = match system::stat(path) {
-            Ok(found) => Some(found),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(error),
-        };
+        let there = unless_missing(system::stat(path))?;
         let known = self.file.as_ref().map(system::fstat).transpose()?;
         let length = there.map_or(0, |found| found.length);
         if known.map(|found| found.id) != there.map(|found| found.id) || length < self.length {

@@ -203,11 +203,8 @@ fn contains_no_files(folder: &Path) -> io::Result<bool> {
 }
 
 fn metadata_of(path: &Path) -> Result<Option<Metadata>, String> {
-    match fs::symlink_metadata(path) {
-        Ok(metadata) => Ok(Some(metadata)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(format!("cannot access {}: {error}", path.display())),
-    }
+    system::unless_missing(fs::symlink_metadata(path))
+        .map_err(|error| format!("cannot access {}: {error}", path.display()))
 }
 
 /// Checks that a rename from the metadata folder to this path can be expected to succeed.

@@ -178,7 +178,7 @@ impl Log {
             })?;
             is_replaced |= entry == Entry::Replaced {};
             ledger.apply(entry);
-            Ok(())
+            Ok::<_, LogError>(())
         })?;
         Ok(is_replaced)
     }

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use super::entry::Effect;
 use super::key::{self, KeyTarget};
+use crate::base::system::unless_missing;
 use crate::model::operation::Operation;
 use crate::model::value::Value;
 use crate::participants::PrepareCall;
@@ -134,12 +134,7 @@ fn check_folders(effects: &[Effect]) -> Result<(), String> {
 
 /// Reads a file's content. Returns `None` if the file has been removed in the meantime.
 pub(super) fn read(found: &KeyTarget) -> Result<Option<Vec<u8>>, String> {
-    match found {
-        KeyTarget::Absent(_) => Ok(None),
-        KeyTarget::File(path) => match fs::read(path) {
-            Ok(content) => Ok(Some(content)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(format!("cannot read {}: {error}", path.display())),
-        },
-    }
+    let KeyTarget::File(path) = found else { return Ok(None) };
+    unless_missing(fs::read(path))
+        .map_err(|error| format!("cannot read {}: {error}", path.display()))
 }

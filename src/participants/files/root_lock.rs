@@ -10,7 +10,7 @@
 //! 0.1.0), or wrote a note that forbids it.
 
 use std::cell::RefCell;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -161,10 +161,8 @@ pub(super) fn lock(root: &Path) -> io::Result<RootLock> {
 
 /// Waits to lock the file, or takes over from a stopped holder.
 fn wait(own: &Path, file: LockFile) -> io::Result<LockFile> {
-    match file.try_lock() {
-        Ok(()) => return Ok(file),
-        Err(TryLockError::Error(error)) => return Err(error),
-        Err(TryLockError::WouldBlock) => {}
+    if file.lock_if_free()? {
+        return Ok(file);
     }
     let path = own.join(NAME);
     let (began, mut stopped_since) = (Instant::now(), None);
@@ -243,11 +241,10 @@ impl Waiting {
             Self::Poll(file) => {
                 let until = Instant::now() + HOLDER_CHECK_INTERVAL;
                 while Instant::now() < until {
-                    match file.try_lock() {
-                        Ok(()) => return Ok(Ok(file)),
-                        Err(TryLockError::Error(error)) => return Err(error),
-                        Err(TryLockError::WouldBlock) => thread::sleep(POLL_INTERVAL),
+                    if file.lock_if_free()? {
+                        return Ok(Ok(file));
                     }
+                    thread::sleep(POLL_INTERVAL);
                 }
                 Ok(Err(Self::Poll(file)))
             }

@@ -213,10 +213,8 @@ impl Barrier {
             for operation in &one.operations {
                 let scope = (self.cluster.as_str(), self.store.as_str());
                 let path = path_of(&self.root, scope, (one.id.as_str(), operation));
-                match fs::remove_file(&path) {
-                    Ok(()) => touched.extend(path.parent().map(Path::to_owned)),
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(error) => return Err(error),
+                if system::unless_missing(fs::remove_file(&path))?.is_some() {
+                    touched.extend(path.parent().map(Path::to_owned));
                 }
             }
         }
@@ -375,15 +373,11 @@ pub(super) fn effect_in(slot: &Path) -> io::Result<Option<Effect>> {
 }
 
 fn read_row(path: &Path) -> io::Result<Option<RowFile>> {
-    match fs::read_to_string(path) {
-        Ok(json) => RowFile::decode(&json).map(Some).ok_or_else(|| {
-            let message =
-                format!("{} is not a row file that this version can read", path.display());
-            io::Error::new(ErrorKind::InvalidData, message)
-        }),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let Some(json) = system::unless_missing(fs::read_to_string(path))? else { return Ok(None) };
+    RowFile::decode(&json).map(Some).ok_or_else(|| {
+        let message = format!("{} is not a row file that this version can read", path.display());
+        io::Error::new(ErrorKind::InvalidData, message)
+    })
 }
 
 #[cfg(test)]

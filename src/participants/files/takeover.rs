@@ -18,13 +18,14 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::disk::{ignore_missing, make_folder, sync_folder};
+use super::disk::{make_folder, sync_folder};
 use super::entry::{Effect, Manifest, TransactionName};
 use super::fence::FenceLog;
 use super::key::METADATA_FOLDER;
 use super::log::Log;
 use super::root_lock::{self, RootLock};
 use super::step_rows::{self, SLOT};
+use crate::base::system::unless_missing;
 use crate::db::lock_file::LockFile;
 
 /// The name prefix of takeover folders. It cannot collide with a journal's folder, because those
@@ -66,14 +67,14 @@ pub(super) fn finish(root: &Path, guard: &RootLock, name: &str) -> io::Result<()
 fn replace_slot(own: &Path, old: &Path) -> io::Result<Option<Effect>> {
     let (slot, replaced) = (own.join(SLOT), old.join(SLOT));
     if !replaced.exists() {
-        ignore_missing(fs::rename(&slot, &replaced))?;
+        unless_missing(fs::rename(&slot, &replaced))?;
     }
     make_folder(&slot)?;
     if replaced.join(step_rows::DECIDED).exists() {
         // Move the row last, because a committed step without its content is assumed to be in place
         // already. The next holder completes the step.
         for name in [step_rows::CONTENT, step_rows::DECIDED] {
-            ignore_missing(fs::rename(replaced.join(name), slot.join(name)))?;
+            unless_missing(fs::rename(replaced.join(name), slot.join(name)))?;
         }
         sync_folder(&slot)?;
     }
@@ -84,7 +85,7 @@ fn replace_log(root: &Path, old: &Path, name: &str, step: Option<Effect>) -> io:
     let log = Log::folder_of(root);
     let (replaced, new) = (old.join(OLD_LOG), old.join(NEW_LOG));
     if !replaced.exists() {
-        ignore_missing(fs::remove_dir_all(&new))?;
+        unless_missing(fs::remove_dir_all(&new))?;
         let holder = TransactionName { store: name.to_owned(), transaction: holder_of(old) };
         let hold = |deleted: Vec<String>| {
             let step = step.filter(|effect| !effect.is_put).map(|effect| effect.key);
@@ -99,7 +100,7 @@ fn replace_log(root: &Path, old: &Path, name: &str, step: Option<Effect>) -> io:
     }
     if new.exists() {
         // The stopped process may have resumed and created an empty log.
-        ignore_missing(fs::remove_dir_all(&log))?;
+        unless_missing(fs::remove_dir_all(&log))?;
         fs::rename(&new, &log)?;
     }
     Ok(())
@@ -142,7 +143,7 @@ pub(super) fn sweep<'a>(
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(PREFIX) && !needed.contains(&&*name) {
-            ignore_missing(fs::remove_dir_all(entry.path()))?;
+            unless_missing(fs::remove_dir_all(entry.path()))?;
         }
     }
     Ok(())
