@@ -82,18 +82,6 @@ pub(super) enum Entry {
     Replaced {},
 }
 
-impl Entry {
-    /// Appends the entry to a buffer.
-    pub(super) fn write(&self, bytes: &mut Vec<u8>) -> serde_json::Result<()> {
-        serde_json::to_writer(bytes, self)
-    }
-
-    /// Parses an entry.
-    pub(super) fn read(bytes: &[u8]) -> serde_json::Result<Self> {
-        serde_json::from_slice(bytes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,10 +114,10 @@ mod tests {
         ];
         for entry in entries {
             let mut bytes = Vec::new();
-            entry.write(&mut bytes).unwrap();
-            assert_eq!(Entry::read(&bytes).unwrap(), entry);
-            assert!(Entry::read(&bytes[..bytes.len() - 1]).is_err());
+            serde_json::to_writer(&mut bytes, &entry).unwrap();
+            assert_eq!(serde_json::from_slice::<Entry>(&bytes).unwrap(), entry);
+            assert!(serde_json::from_slice::<Entry>(&bytes[..bytes.len() - 1]).is_err());
         }
-        assert!(Entry::read(br#"{"entry":"unheard"}"#).is_err());
+        assert!(serde_json::from_slice::<Entry>(br#"{"entry":"unheard"}"#).is_err());
     }
 }

@@ -18,11 +18,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use super::disk::sync_folder;
 use super::key::{METADATA_FOLDER, hash};
 use super::root_lock::RootLock;
+use crate::base::sync::lock;
 use crate::base::system::{self, FileExt as _, unless_missing};
 use crate::model::lock::{Fence, ResourceId};
 use crate::protocol::fence::{self, HighestTokens};
@@ -38,6 +39,7 @@ type RaisedTokens = BTreeMap<ResourceId, HighestTokens>;
 /// The fencing token log of one root.
 pub(super) struct FenceLog {
     folder: PathBuf,
+    // Poisoning is harmless: a partial write is reread or truncated, as after a crash.
     cache: Mutex<CachedLog>,
 }
 
@@ -69,7 +71,7 @@ impl FenceLog {
         if fences.is_empty() {
             return Ok(RaisedTokens::new());
         }
-        let mut cache = self.cache();
+        let mut cache = lock(&self.cache);
         let path = self.folder.join(NAME);
         cache.read(&path, &self.folder).map_err(|error| {
             format!("cannot read the fencing tokens in {}: {error}", path.display())
@@ -84,7 +86,7 @@ impl FenceLog {
         if raised.is_empty() {
             return Ok(());
         }
-        let mut cache = self.cache();
+        let mut cache = lock(&self.cache);
         cache.append(&self.folder, &raised)?;
         cache.merge(raised);
         if cache.entries > COMPACT_ENTRIES_MIN.max(2 * cache.resources.len())
@@ -105,14 +107,9 @@ impl FenceLog {
                 unless_missing(fs::remove_file(entry.path()))?;
             }
         }
-        let mut cache = self.cache();
+        let mut cache = lock(&self.cache);
         cache.read(&self.folder.join(NAME), &self.folder)?;
         if cache.file.is_some() { cache.compact(&self.folder) } else { Ok(()) }
-    }
-
-    fn cache(&self) -> MutexGuard<'_, CachedLog> {
-        // Poisoning is harmless: a partial write is reread or truncated, as after a crash.
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -30,7 +30,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use super::disk::sync_folder;
@@ -46,6 +46,7 @@ use super::step_rows::Barrier;
 use super::takeover;
 use crate::base::failpoint;
 use crate::base::reply::{Lost, Reply};
+use crate::base::sync::lock;
 use crate::model::ids::CoordinationId;
 use crate::model::outcome::{Acknowledgement, Vote};
 use crate::model::step::StepAnswer;
@@ -78,7 +79,7 @@ pub(super) struct GroupCommitter {
     pub(super) area: StagingArea,
     pub(super) barrier: Barrier,
     pub(super) fences: FenceLog,
-    /// Held while a batch runs.
+    /// Held while a batch runs. After a panic in the middle of one, the log is reread.
     pub(super) log: Mutex<Log>,
     pub(super) queue: Mutex<Vec<Request>>,
     /// Threads for work that does not need the lock.
@@ -155,11 +156,6 @@ fn defer_response<T: Lost + Send + 'static>(
 
 fn sync_folders(folders: &[PathBuf]) -> io::Result<()> {
     folders.iter().try_for_each(|folder| sync_folder(folder))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning is harmless: after a panic in the middle of a batch, the log is reread.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl GroupCommitter {
@@ -550,7 +546,7 @@ impl GroupCommitter {
 
 impl Request {
     /// Responds that the request was not carried out.
-    fn fail(self, what: &str) {
+    pub(super) fn fail(self, what: &str) {
         let message = what.to_owned();
         match self {
             // The staged contents are removed on the next startup.

@@ -171,7 +171,7 @@ impl Log {
         };
         let mut is_replaced = false;
         segments.catch_up(|position, payload| {
-            let entry = Entry::read(payload).map_err(|error| {
+            let entry: Entry = serde_json::from_slice(payload).map_err(|error| {
                 LogError::Damaged(format!(
                     "entry {position} is not recognized by this version: {error}"
                 ))
@@ -193,7 +193,9 @@ impl Log {
     pub(super) fn write(&mut self, entry: Entry) {
         let Some(segments) = &self.segments else { return };
         self.pending += 1;
-        let written = self.batch.push(segments.tail() + self.pending, |bytes| entry.write(bytes));
+        let written = self
+            .batch
+            .push(segments.tail() + self.pending, |bytes| serde_json::to_writer(bytes, &entry));
         written.expect("names, keys and numbers are serializable");
         self.ledger.apply(entry);
     }

@@ -103,6 +103,13 @@ impl FileStore {
         lock(&self.committer).clone()
     }
 
+    fn submit(&self, request: Request) {
+        match self.committer() {
+            Some(committer) => committer.submit(request),
+            None => request.fail(NOT_OPEN),
+        }
+    }
+
     fn open(&self, cluster: &ClusterId, name: &StoreName) -> io::Result<GroupCommitter> {
         let area = StagingArea::open(&self.root, cluster, name)?;
         let barrier = Barrier::open(&area, cluster, name)?;
@@ -191,10 +198,7 @@ impl Participant for FileStore {
     }
 
     fn commit(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
-        let Some(committer) = self.committer() else {
-            return reply.send(Acknowledgement::Unknown { message: NOT_OPEN.to_owned() });
-        };
-        committer.submit(Request::Commit { id: call.id, reply });
+        self.submit(Request::Commit { id: call.id, reply });
     }
 
     fn abort(&self, call: DeliveryCall, reply: Reply<Acknowledgement>) {
@@ -208,23 +212,15 @@ impl Participant for FileStore {
     }
 
     fn execute(&self, call: ExecuteCall, reply: Reply<StepAnswer>) {
-        let Some(committer) = self.committer() else {
-            return reply.send(barrier::retryable_failure(NOT_OPEN));
-        };
-        committer.submit(Request::Step { call, reply });
+        self.submit(Request::Step { call, reply });
     }
 
     fn list_prepared(&self, reply: Reply<Result<Vec<CoordinationId>, ParticipantError>>) {
-        let Some(committer) = self.committer() else {
-            return reply.send(Err(ParticipantError::new(NOT_OPEN)));
-        };
-        committer.submit(Request::List { reply });
+        self.submit(Request::List { reply });
     }
 
     fn forget(&self, ids: Vec<CoordinationId>) {
-        if let Some(committer) = self.committer() {
-            committer.submit(Request::Forget { ids });
-        }
+        self.submit(Request::Forget { ids });
     }
 
     fn clear(&self, ended: Vec<EndedCoordination>, reply: Reply<Result<(), ParticipantError>>) {
@@ -244,10 +240,7 @@ impl Participant for FileStore {
     }
 
     fn purge(&self, reply: Reply<Result<(), ParticipantError>>) {
-        let Some(committer) = self.committer() else {
-            return reply.send(Err(ParticipantError::new(NOT_OPEN)));
-        };
-        committer.submit(Request::Purge { reply });
+        self.submit(Request::Purge { reply });
     }
 
     /// The value is always bytes.

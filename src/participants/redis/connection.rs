@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::address::Address;
 use super::script::{Script, ScriptCall, ScriptResponse};
 use super::sentinel::ServerAddress;
-use super::settings::Settings;
+use super::settings::{Durability, Settings};
 use super::sync::Syncer;
 use super::{handshake, rights};
 use crate::base::sync::lock;
@@ -358,7 +358,7 @@ impl SharedConnection {
 
     /// Waits until all writes so far are on the server's disk, if the store is configured to wait.
     pub(super) async fn wait_until_durable(self: &Arc<Self>, by: Instant) -> Result<(), String> {
-        if !self.settings().is_some_and(|settings| settings.durability.is_waited_for()) {
+        if !self.settings().is_some_and(|settings| settings.durability == Durability::Waited) {
             return Ok(());
         }
         let synced = timeout_at(by, self.syncer.sync(self)).await;

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use redis::Value;
 use tokio::time::Instant;
 
 use crate::base::failpoint;
@@ -15,6 +14,7 @@ use crate::model::outcome::Acknowledgement;
 use crate::participants::{DeliveryCall, EndedCoordination};
 
 use super::connection::CallError;
+use super::keys::text_of;
 use super::scope::Scope;
 use super::script::{Script, ScriptCall, ScriptResponse};
 use super::{Inner, deadline};
@@ -115,11 +115,7 @@ pub(super) async fn list(
 ) -> Result<Vec<CoordinationId>, String> {
     let answer = inner.connection.ask(redis::cmd("HKEYS").arg(scope.prepared()), by).await;
     let answer = answer.map_err(CallError::message)?;
-    let fields = answer.as_sequence().unwrap_or_default().iter();
-    let texts = fields.filter_map(|field| match field {
-        Value::BulkString(bytes) => std::str::from_utf8(bytes).ok(),
-        _ => None,
-    });
+    let texts = answer.as_sequence().unwrap_or_default().iter().filter_map(text_of);
     Ok(texts.filter_map(|text| CoordinationId::new(text).ok()).collect())
 }
 
@@ -152,11 +148,8 @@ pub(super) async fn clear(
 pub(super) async fn forget(inner: &Inner, scope: &Scope, ids: &[CoordinationId]) {
     failpoint::hit("store_forget", scope.store.as_str());
     for portion in ids.chunks(FORGET_BATCH) {
-        let mut command = redis::cmd("ZREM");
-        command.arg(scope.committed());
-        for id in portion {
-            command.arg(id.as_str());
-        }
+        let ids: Vec<&str> = portion.iter().map(CoordinationId::as_str).collect();
+        let command = redis::cmd("ZREM").arg(scope.committed()).arg(&ids).to_owned();
         if let Err(error) = inner.connection.ask(&command, deadline(FORGET_TIMEOUT)).await {
             let error = error.message();
             tracing::debug!(

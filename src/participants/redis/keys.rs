@@ -43,7 +43,7 @@ pub(super) async fn page(
 }
 
 /// Converts a server value to a string. Keys that are not UTF-8 belong to other programs.
-fn text_of(value: &Value) -> Option<&str> {
+pub(super) fn text_of(value: &Value) -> Option<&str> {
     match value {
         Value::BulkString(bytes) => std::str::from_utf8(bytes).ok(),
         _ => None,

@@ -43,11 +43,6 @@ impl Durability {
         matches!(self, Self::Always | Self::Waited)
     }
 
-    /// Whether each response waits for the disk.
-    pub(super) fn is_waited_for(self) -> bool {
-        self == Self::Waited
-    }
-
     /// An explanation for use in messages.
     pub fn explain(self) -> &'static str {
         match self {

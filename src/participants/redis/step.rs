@@ -84,7 +84,7 @@ async fn run(
         // A compensation must read the rows first, to learn what was done.
         let knows_rows = attempt > 0 || call.work == Work::Execute;
         let task = match knows_rows.then(|| state.action(call.work)) {
-            None => ScriptTask::read_rows(),
+            None => ScriptTask::default(),
             Some(StepAction::Answer(answer)) => return Ok(answer),
             Some(StepAction::RecordEmpty) => ScriptTask::empty(),
             Some(StepAction::Perform) => match ScriptTask::perform(call, &state) {
@@ -139,23 +139,16 @@ fn rows(words: &ScriptResponse) -> BarrierState {
 /// The work for one script call.
 #[derive(Default)]
 struct ScriptTask {
-    /// Whether to only read the rows.
-    only_reads_rows: bool,
     operation: Option<Operation>,
     /// The resulting rows for both cases: the key did not exist before, and it did.
+    /// `None` if the task only reads the rows.
     after: Option<(BarrierState, BarrierState)>,
 }
 
 impl ScriptTask {
-    fn read_rows() -> Self {
-        Self { only_reads_rows: true, ..Self::default() }
-    }
-
     fn empty() -> Self {
-        Self {
-            after: Some((BarrierState::never_executed(), BarrierState::never_executed())),
-            ..Self::default()
-        }
+        let after = (BarrierState::never_executed(), BarrierState::never_executed());
+        Self { operation: None, after: Some(after) }
     }
 
     fn perform(call: &ExecuteCall, state: &BarrierState) -> Result<Self, String> {
@@ -163,7 +156,7 @@ impl ScriptTask {
             .operation(call)
             .map_err(|what| format!("{} {what}", barrier::describe_work(call)))?;
         let after = |existed: bool| state.with(call.work, result(operation.as_ref(), existed));
-        Ok(Self { only_reads_rows: false, after: Some((after(false), after(true))), operation })
+        Ok(Self { after: Some((after(false), after(true))), operation })
     }
 
     fn call(
@@ -177,11 +170,11 @@ impl ScriptTask {
         let exists = |work| state.rows().any(|(there, _)| there == work);
         let mut script_call = ScriptCall::new(Script::Step, scope);
         script_call.text(field(Work::Execute)).text(field(Work::Compensate));
-        if self.only_reads_rows {
+        let Some((absent, existed)) = &self.after else {
             // This never matches the actual rows, so the script returns them.
             script_call.text("0").text("look");
             return Ok(script_call);
-        }
+        };
         script_call.flag(exists(Work::Execute)).flag(exists(Work::Compensate));
         script_call
             .text(barrier::RETENTION.as_secs())
@@ -191,7 +184,6 @@ impl ScriptTask {
         if let Some(operation) = operation {
             operation.add_to(&mut script_call);
         }
-        let Some((absent, existed)) = &self.after else { return Ok(script_call) };
         let added = |after: &BarrierState| -> Result<Vec<(Work, String)>, String> {
             let new = after.new_rows(state);
             new.map(|(work, result)| Ok((work, encoded(result)?))).collect()
