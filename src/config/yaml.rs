@@ -30,6 +30,10 @@ const DEPTH_MAX: usize = 32;
 /// The line number, the problem, and a hint for fixing it.
 type FatalProblem = (usize, String, String);
 
+fn fatal(line: usize, message: impl Into<String>, hint: impl Into<String>) -> FatalProblem {
+    (line, message.into(), hint.into())
+}
+
 /// A value with its line number.
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -100,10 +104,9 @@ pub fn read_file(
 fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, FatalProblem> {
     if bytes.len() > BYTES_MAX {
         let message = format!("is larger than {BYTES_MAX} bytes");
-        return Err((0, message, "the file should contain only the configuration".to_owned()));
+        return Err(fatal(0, message, "the file should contain only the configuration"));
     }
-    decode(bytes)
-        .map_err(|line| (line, "is not valid UTF-8".to_owned(), "save it as UTF-8".to_owned()))
+    decode(bytes).map_err(|line| fatal(line, "is not valid UTF-8", "save it as UTF-8"))
 }
 
 fn syntax_hint(text: &str, line: usize) -> String {
@@ -151,23 +154,19 @@ impl Tree<'_> {
             })?;
             self.take(event, span.start.line().max(1))?;
         }
-        let root = self.root.take();
-        root.filter(|root| !matches!(root.content, Content::Scalar(Value::Null, _))).ok_or_else(
-            || {
-                (
-                    0,
-                    "is empty".to_owned(),
-                    format!("start with {ROOT}: and put the sections below it"),
-                )
-            },
-        )
+        let root = self
+            .root
+            .take()
+            .filter(|root| !matches!(root.content, Content::Scalar(Value::Null, _)));
+        let hint = format!("start with {ROOT}: and put the sections below it");
+        root.ok_or_else(|| fatal(0, "is empty", hint))
     }
 
     fn take(&mut self, event: Event<'_>, line: usize) -> Result<(), FatalProblem> {
         match event {
             Event::DocumentStart(_) if self.root.is_some() => {
-                let message = "contains more than one document".to_owned();
-                Err((line, message, "use one document per file".to_owned()))
+                let message = "contains more than one document";
+                Err(fatal(line, message, "use one document per file"))
             }
             Event::Scalar(text, style, anchor, tag) => {
                 if self.expects_key() {
@@ -194,8 +193,8 @@ impl Tree<'_> {
 
     fn take_key(&mut self, name: &str, line: usize) -> Result<(), FatalProblem> {
         if name == "<<" {
-            let message = "uses the merge key <<, which YAML 1.2 does not support".to_owned();
-            return Err((line, message, "write out the settings in full".to_owned()));
+            let message = "uses the merge key <<, which YAML 1.2 does not support";
+            return Err(fatal(line, message, "write out the settings in full"));
         }
         if let Some(Open { parts: Parts::Map(_, pending), .. }) = self.open.last_mut() {
             *pending = Some((name.to_owned(), line));
@@ -245,16 +244,12 @@ impl Tree<'_> {
         parts: Parts,
     ) -> Result<(), FatalProblem> {
         if self.expects_key() {
-            let message = "has a list or a section where a key is expected".to_owned();
-            return Err((
-                line,
-                message,
-                "put quotes around a string that starts with [ or {".to_owned(),
-            ));
+            let message = "has a list or a section where a key is expected";
+            return Err(fatal(line, message, "put quotes around a string that starts with [ or {"));
         }
         if self.open.len() >= DEPTH_MAX {
             let message = format!("is nested more than {DEPTH_MAX} levels deep");
-            return Err((line, message, "no setting is nested that deeply".to_owned()));
+            return Err(fatal(line, message, "no setting is nested that deeply"));
         }
         self.report_tag(tag, line);
         self.open.push(Open { anchor, line, parts });
@@ -272,12 +267,12 @@ impl Tree<'_> {
 
     fn copy(&mut self, anchor: usize, line: usize) -> Result<(), FatalProblem> {
         if self.expects_key() {
-            let message = "has an alias where a key is expected".to_owned();
-            return Err((line, message, "write out the key".to_owned()));
+            let message = "has an alias where a key is expected";
+            return Err(fatal(line, message, "write out the key"));
         }
         let Some(node) = self.anchors.get(&anchor) else {
-            let message = "has an alias that refers to a value containing it".to_owned();
-            return Err((line, message, "write out the settings in full".to_owned()));
+            let message = "has an alias that refers to a value containing it";
+            return Err(fatal(line, message, "write out the settings in full"));
         };
         // Check the limit before copying, because the copy uses memory.
         self.count(node.count() - 1, line)?;
@@ -289,7 +284,7 @@ impl Tree<'_> {
         self.nodes += more;
         if self.nodes > NODES_MAX {
             let message = format!("has more than {NODES_MAX} values, including expanded aliases");
-            return Err((line, message, "include only the settings that you need".to_owned()));
+            return Err(fatal(line, message, "include only the settings that you need"));
         }
         Ok(())
     }
