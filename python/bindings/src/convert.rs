@@ -44,6 +44,11 @@ impl BadValue {
         Self { path: String::new(), problem: problem.into(), raised: None, excess: None }
     }
 
+    /// The exit exception, if there was one. Otherwise `error` creates the exception.
+    pub(crate) fn into_error(mut self, what: &str, error: impl FnOnce(String) -> PyErr) -> PyErr {
+        self.raised.take().unwrap_or_else(|| error(self.describe(what)))
+    }
+
     fn inside(mut self, step: &str) -> Self {
         self.path.insert_str(0, step);
         self
@@ -80,8 +85,7 @@ pub(crate) fn value_or(
     what: &str,
     error: impl FnOnce(String) -> PyErr,
 ) -> PyResult<Value> {
-    to_value(object)
-        .map_err(|mut bad| bad.raised.take().unwrap_or_else(|| error(bad.describe(what))))
+    to_value(object).map_err(|bad| bad.into_error(what, error))
 }
 
 /// Converts a value within a budget.

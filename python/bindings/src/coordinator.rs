@@ -29,7 +29,7 @@ use unanimity::participants::Attachment;
 use crate::bridge::Bridge;
 use crate::budget::{Budget, LimitExceeded};
 use crate::call::Caller;
-use crate::convert::{Class, from_value, to_value};
+use crate::convert::{Class, from_value, value_or};
 use crate::enlisted::EnlistedTransaction;
 use crate::events::EventBus;
 use crate::futures::{EngineHandle, none, plain, reply_to_future, wait_for};
@@ -500,7 +500,7 @@ impl Coordinator {
     /// Sends an alert. Returns false if too many alerts are in flight.
     fn alert(&self, alert: &Bound<'_, PyDict>) -> PyResult<bool> {
         let Some(alerting) = &self.alerting else { return Ok(false) };
-        let alert = to_value(alert).map_err(|bad| PyValueError::new_err(bad.describe("alert")))?;
+        let alert = value_or(alert, "alert", PyValueError::new_err)?;
         Ok(alerting.send(alert))
     }
 

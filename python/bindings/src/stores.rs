@@ -23,7 +23,7 @@ use unanimity::participants::{
 };
 
 use crate::bridge::{Bridge, Shared};
-use crate::convert::{from_value, to_value};
+use crate::convert::{from_value, to_value, value_or};
 use crate::futures::{none, plain};
 use crate::snapshots::RowSnapshot;
 use crate::{errors, runtime, store_kinds};
@@ -130,8 +130,7 @@ impl NativeStore {
         let operations = PyList::new(py, [operation])?;
         let mut request =
             self.request(py, "saga_orchestration", transaction_id, operations.as_any(), timeout)?;
-        let results = to_value(results);
-        let results = results.map_err(|bad| errors::invalid(py, bad.describe("context")))?;
+        let results = value_or(results, "context", |message| errors::invalid(py, message))?;
         request.metadata =
             Value::Map(vec![(HOP_KEY.into(), Value::Map(vec![("results".into(), results)]))]);
         let timeout = request.timeout;
@@ -278,7 +277,9 @@ impl NativeStore {
         for (index, operation) in operations.try_iter()?.enumerate() {
             let body = to_value(&operation?);
             let mut body = body.map_err(|bad| {
-                errors::invalid(py, bad.describe(&format!("operations[{index}]")))
+                bad.into_error(&format!("operations[{index}]"), |message| {
+                    errors::invalid(py, message)
+                })
             })?;
             if let Value::Map(entries) = &mut body {
                 entries.retain(|(key, _)| key != "store");
@@ -462,12 +463,10 @@ pub(crate) fn parameters(py: Python<'_>, given: &Bound<'_, PyAny>) -> PyResult<V
     }
     let mut values = Vec::new();
     for (index, parameter) in given.try_iter()?.enumerate() {
-        let value = to_value(&parameter?);
-        values.push(
-            value.map_err(|bad| {
-                errors::invalid(py, bad.describe(&format!("parameters[{index}]")))
-            })?,
-        );
+        let value = to_value(&parameter?).map_err(|bad| {
+            bad.into_error(&format!("parameters[{index}]"), |message| errors::invalid(py, message))
+        })?;
+        values.push(value);
     }
     Ok(values)
 }
