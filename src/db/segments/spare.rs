@@ -31,7 +31,9 @@ pub(super) struct TemporaryName(Option<PathBuf>);
 
 impl TemporaryName {
     pub(super) fn rename(mut self, to: &Path) -> io::Result<()> {
-        self.0.iter().try_for_each(|path| fs::rename(path, to))?;
+        if let Some(path) = &self.0 {
+            fs::rename(path, to)?;
+        }
         self.0 = None;
         Ok(())
     }
@@ -39,8 +41,10 @@ impl TemporaryName {
 
 impl Drop for TemporaryName {
     fn drop(&mut self) {
-        // A leftover file is removed the next time the log is opened.
-        let _ = self.0.as_ref().map(fs::remove_file);
+        if let Some(path) = &self.0 {
+            // A leftover file is removed the next time the log is opened.
+            let _ = fs::remove_file(path);
+        }
     }
 }
 

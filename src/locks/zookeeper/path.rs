@@ -38,8 +38,8 @@ pub(super) fn container_name(resource: &ResourceId) -> String {
 
 /// The resource that a container name encodes, or `None` if it is available only in the node data.
 pub(super) fn resource_of(container: &str) -> Option<ResourceId> {
-    let is_escaped = container.bytes().all(|byte| byte == b'%' || is_plain(byte));
-    let resource = percent_decode_str(container).decode_utf8().ok().filter(|_| is_escaped)?;
+    let decoded = percent_decode_str(container).decode_utf8().ok();
+    let resource = decoded.filter(|it| escape(it) == container)?;
     ResourceId::new(&resource).ok()
 }
 

@@ -262,7 +262,13 @@ impl SessionManager {
         condition: impl FnOnce(&ConnectionState) -> bool,
         next: ConnectionState,
     ) -> bool {
-        self.state.send_if_modified(|state| condition(state).then(|| *state = next).is_some())
+        self.state.send_if_modified(|state| {
+            let holds = condition(state);
+            if holds {
+                *state = next;
+            }
+            holds
+        })
     }
 
     fn end_session(&self, session: &Session, reason: &str) {

@@ -84,6 +84,7 @@ async fn run(
         // A compensation must read the rows first, to learn what was done.
         let knows_rows = attempt > 0 || call.work == Work::Execute;
         let task = match knows_rows.then(|| state.action(call.work)) {
+            // It only reads the rows.
             None => ScriptTask::default(),
             Some(StepAction::Answer(answer)) => return Ok(answer),
             Some(StepAction::RecordEmpty) => ScriptTask::empty(),
