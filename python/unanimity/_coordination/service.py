@@ -35,7 +35,7 @@ from .._locks import IDistributedLockManager
 from .._locks.journal import locks_of_journal, usable, warn_of_custom
 from .._locks.lent import is_any_lent, lent_to
 from .._locks.managers import LocalLockManager
-from .._observe.alert_watch import alert_watch_of
+from .._observe.alert_watch import Watched, alert_watch_of
 from .._observe.alerting import LogAlerting
 from .._observe.prometheus import EngineMetrics, metrics_for_service, reads_engine
 from .._runtime.affinity import LoopBound
@@ -164,9 +164,12 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
         self._is_journal_in_cluster = False
         self._started: asyncio.Future[None] | None = None
         self._closed = False
-        self._watch = alert_watch_of(
-            self, lambda service: Internals(service).participants(), self.config, self._settings
+        watched = Watched(
+            lambda it: it._coordinator,
+            lambda it: it._journal_location(),
+            lambda it: Internals(it).participants(),
         )
+        self._watch = alert_watch_of(self, watched, self.config, self._settings)
         self._in_flight: dict[str, tuple[CoordinationRequest, float]] = {}
         self._refusals = Refusals()
         self._draft_layers: dict[str, Any] = {}

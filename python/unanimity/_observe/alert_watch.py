@@ -16,7 +16,7 @@ import socket
 import weakref
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .. import _engine
 from .._base.forks import cached_property
@@ -36,20 +36,22 @@ _ROWS_PER_BATCH = 16
 _SEARCHED_MAX = 10_000
 
 
+class Watched(NamedTuple):
+    """Reads a service's state. The functions take the service, so that none keeps it alive."""
+
+    coordinator: Callable[[Any], _engine.Coordinator | None]
+    journal: Callable[[Any], str | None]
+    participants: Callable[[Any], Collection[str]]
+
+
 class AlertWatch:
     """Evaluates the alert rules for one service, from `start` to `stop`."""
 
     def __init__(
-        self,
-        service: Any,
-        participants: Callable[[Any], Collection[str]],
-        settings: ConfigSection,
-        node_id: str | None,
+        self, service: Any, read: Watched, settings: ConfigSection, node_id: str | None
     ) -> None:
         """`settings` is `monitoring.alerts`. The watch ends when the service is discarded."""
-        self._service = weakref.ref(service)
-        self._participants = participants
-        self._settings = settings
+        self._service, self._read, self._settings = weakref.ref(service), read, settings
         self._has_searched_journal = False
         self._interval: float = settings.evaluation_interval_seconds
         self._source: dict[str, Any] = {"host": socket.gethostname(), "pid": os.getpid()}
@@ -61,13 +63,13 @@ class AlertWatch:
 
     def _coordinator(self) -> _engine.Coordinator | None:
         service = self._service()
-        return None if service is None else service._coordinator
+        return None if service is None else self._read.coordinator(service)
 
     @cached_property
     def _journal(self) -> str | None:
         """The value of `--journal` in suggested commands."""
         service = self._service()
-        journal = None if service is None else service._journal_location()
+        journal = None if service is None else self._read.journal(service)
         return None if journal is None else _engine.without_secrets(journal)
 
     @cached_property
@@ -138,7 +140,8 @@ class AlertWatch:
                 return
             # Other processes may have the workflows. The engine logs those that none has.
             names = {it for one in records for it in workflows_in(one.participating_stores)}
-            stores = () if (service := self._service()) is None else self._participants(service)
+            service = self._service()
+            stores = () if service is None else self._read.participants(service)
             found = find_missing_stores(
                 (one for one in records if one.owner not in alive),
                 [*stores, *map(store_name, names)],
@@ -204,17 +207,13 @@ class AlertWatch:
 
 
 def alert_watch_of(
-    service: Any,
-    participants: Callable[[Any], Collection[str]],
-    config: CoordinationConfig,
-    settings: dict[str, Any],
+    service: Any, read: Watched, config: CoordinationConfig, settings: dict[str, Any]
 ) -> AlertWatch | None:
     """Create a service's alert watch, if the configuration enables alerts.
 
-    `participants` returns the store names of the service that it is given. Adds the thresholds
-    that the engine needs for its counters to `settings`.
+    Adds the thresholds that the engine needs for its counters to `settings`.
     """
     if not config.monitoring.alerts.enabled:
         return None
     settings["slow_after_ms"] = config.monitoring.alerts.high_latency_threshold_ms
-    return AlertWatch(service, participants, config.monitoring.alerts, settings.get("node_id"))
+    return AlertWatch(service, read, config.monitoring.alerts, settings.get("node_id"))

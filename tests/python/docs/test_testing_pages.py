@@ -18,7 +18,7 @@ import pytest
 from http_node import wait_until_open
 from server_places import free_port
 from suite import ROOT
-from unanimity.testing._check import _duties
+from unanimity.testing._check import _DUTIES
 
 DOCS = ROOT / "docs" / "how-to"
 PAGES = ("testing.md", "your-own-store.md")
@@ -99,7 +99,7 @@ def test_the_test_of_the_page_passes(tmp_path: Path) -> None:
 
 def test_the_table_of_duties_is_the_kit() -> None:
     page = DOCS / "testing.md"
-    rows = "".join(f"| `{duty.name}` | {duty.promise} |\n" for duty in _duties())
+    rows = "".join(f"| `{duty.name}` | {duty.promise} |\n" for duty in _DUTIES)
     table = f"<!-- duties -->\n| duty | promise |\n| --- | --- |\n{rows}<!-- /duties -->"
     text = page.read_text()
     written = re.sub(r"<!-- duties -->.*<!-- /duties -->", lambda _: table, text, flags=re.S)
