@@ -469,7 +469,7 @@ print("over")
 """
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long
 def test_a_program_can_exit_with_an_open_bus_and_a_running_handler(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -497,7 +497,7 @@ os._exit(1)
 """
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long
 def test_a_bus_that_a_forked_child_inherited_is_refused(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -221,6 +221,7 @@ async def remove_consumers(url: str) -> None:
     await operator.close()
 
 
+@pytest.mark.long
 def test_a_group_resumes_at_its_position_after_nats_loses_its_consumers(
     server: NatsServer,
 ) -> None:

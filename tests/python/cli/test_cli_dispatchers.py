@@ -100,6 +100,7 @@ def test_commands_for_runs_reject_a_queue(on, command: str) -> None:
     assert done.returncode == 1 and "not a run" in done.stderr, done
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ending", [pytest.param("close", marks=pytest.mark.long), "kill"])
 @pytest.mark.parametrize("kind", ["file", pytest.param("postgres", marks=pytest.mark.long)])
 async def test_queues_and_schedules_are_never_reported_as_open_work(

@@ -99,6 +99,7 @@ def test_open_work_is_reported_with_the_command_that_fixes_it(tmp_path: Path, to
     assert "orphan" in of(findings, "dead owners")[0][1]
 
 
+@pytest.mark.long
 def test_a_stopped_process_is_reported(
     healthy: Path, told: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,6 +265,7 @@ async def _prepare(folder: Path, dsn: str) -> None:
     os._exit(0)
 
 
+@pytest.mark.long
 def test_prepared_work_is_compared_with_the_journal(
     postgres: PostgresCluster, tmp_path: Path, told: Any
 ) -> None:

@@ -244,6 +244,7 @@ def test_two_forms_at_once_are_refused(journal: str, capsys: pytest.CaptureFixtu
     assert capsys.readouterr().err.count("\n") == 1
 
 
+@pytest.mark.long
 def test_export_filters_as_list_does(journal: str, told: Any) -> None:
     everything = lines_of("--journal", journal)
     for arguments in (
@@ -293,6 +294,7 @@ def numbers(told: Any, journal: str, *arguments: str) -> list[int]:
     return [event["data"]["number"] for event in found]
 
 
+@pytest.mark.long
 def test_events_are_chosen_by_stream_type_and_place(journal: str, told: Any) -> None:
     assert numbers(told, journal) == [0, 1, 2, 3, 4]
     assert numbers(told, journal, "--limit", "2") == [3, 4]

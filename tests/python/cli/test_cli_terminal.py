@@ -123,6 +123,7 @@ def test_the_picture_of_a_coordination_fits_a_narrow_terminal(journal: str) -> N
     assert len(bars) == 3 and all(len(line) <= 60 for line in bars), text
 
 
+@pytest.mark.long
 def test_an_old_encoding_shows_what_it_can_and_json_stays_whole(journal: str) -> None:
     old = {"PYTHONIOENCODING": "ascii", "PYTHONUTF8": "0"}
 

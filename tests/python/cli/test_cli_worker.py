@@ -64,6 +64,7 @@ def begun(folder: Path) -> list[int]:
     return list(map(int, (folder / "begun").read_text().split()))
 
 
+@pytest.mark.long
 def test_a_worker_replaces_a_dead_process_and_drains(site, web, tmp_path: Path) -> None:
     worker = site.worker(tmp_path, "--processes", "2", "--queue", "gpu").until_ready()
     runs = [web.start_workflow(INGEST, "gate") for _ in range(2)]

@@ -21,7 +21,7 @@ def test_every_key_has_a_row() -> None:
     assert set(ROWS) == set(KEYS)
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("row", _TESTS, ids=list(_TESTS.values()))
 def test_each_key_has_its_documented_effect(
     row: object, tmp_path: Path, request: pytest.FixtureRequest

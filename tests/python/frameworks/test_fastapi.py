@@ -73,6 +73,7 @@ def test_starlette_gives_it_to_requests_websockets_and_mounted_applications() ->
         TestClient(app).get("/put")
 
 
+@pytest.mark.long
 def test_it_starts_while_a_server_is_down_and_serves_other_stores() -> None:
     redis = RedisServer()
     stores = {"cache": RedisStore(redis.url()), "left": MemoryStore()}

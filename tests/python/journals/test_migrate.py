@@ -120,6 +120,7 @@ def tables(dsn: str, *arguments: str) -> dict[str, str]:
     return {row["table"]: row["state"] for row in json.loads(out)["tables"]}
 
 
+@pytest.mark.long
 def test_a_service_starts_and_works_while_somebody_reads_all_tables(
     postgres: PostgresCluster, database: str
 ) -> None:

@@ -210,6 +210,7 @@ def test_open_work_continues_on_the_new_journal(
     assert raised.value.code == "journal.moved"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["cluster"], indirect=True)
 def test_what_cannot_go_to_a_cluster_is_refused_and_the_old_journal_goes_on(
     tmp_path: Path, place: InCluster
@@ -396,6 +397,7 @@ def test_a_move_goes_on_after_kills_at_every_step_and_of_the_nodes(
     judge(load, postgres)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", SLOW_PLACES, indirect=True)
 def test_an_unfinished_move_can_be_cancelled(load: Load, tmp_path: Path, place: Place) -> None:
     journal = str(tmp_path / "journal.db")

@@ -110,6 +110,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("on_postgres", [False, True], ids=["file", "postgres"])
 @pytest.mark.parametrize(
     ("kind", "point"),

@@ -63,7 +63,7 @@ async def use_once(hosts: str) -> None:
         pass
 
 
-@pytest.mark.sampled(every=3)
+@pytest.mark.long
 @pytest.mark.parametrize("left", [0, 5, 2_000_000])
 def test_an_exclusive_lock_has_one_holder_when_the_count_is_used_up(
     own_zookeeper: ZooKeeperServer, left: int

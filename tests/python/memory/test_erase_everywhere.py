@@ -235,6 +235,7 @@ async def test_the_events_of_someone_elses_id_keep_their_data(stores, make_servi
     assert receipt.locations == ["store/ledger/projection", *["events/tea/1"] * has_row]
 
 
+@pytest.mark.long
 async def test_every_parked_event_is_searched(stores):
     rejected = []
 

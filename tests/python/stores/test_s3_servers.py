@@ -79,6 +79,7 @@ def puts() -> list[dict[str, Any]]:
     return [{**fields, "key": key, "value": content} for key, content in CONTENTS.items()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_versions", [False, True])
 def test_a_prepared_put_survives_the_loss_of_its_upload(
     has_versions: bool, s3: str, tmp_path: Path

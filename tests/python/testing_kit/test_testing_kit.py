@@ -372,6 +372,7 @@ def test_functions_without_the_barrier_do_not(tmp_path: Path) -> None:
 # --- how it is called --------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_function_that_no_child_can_find_is_tried_without_kills(tmp_path: Path) -> None:
     def make() -> HonestStore:
         return HonestStore(str(tmp_path / "store.json"))
@@ -454,6 +455,7 @@ def run_session(tmp_path: Path) -> Iterator[Callable[..., tuple[int, str]]]:
     yield run
 
 
+@pytest.mark.long
 def test_the_plugin_runs_the_selected_duties(run_session: Callable[..., tuple[int, str]]) -> None:
     code, said = run_session("HonestStore", "-k", "hidden or fences or all_at_once")
     assert code == 0, said

@@ -47,6 +47,7 @@ async def fall_to(most: int, count: Callable[[], int]) -> int:
     return found
 
 
+@pytest.mark.long
 @awaited
 async def test_an_idle_service_keeps_three_connections(postgres: PostgresCluster) -> None:
     database = postgres.create_database()

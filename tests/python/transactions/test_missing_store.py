@@ -51,6 +51,7 @@ def test_a_mistyped_path_is_refused_and_the_right_one_recovers(folder):
     assert asyncio.run(rows()) == [{"id": 1}]
 
 
+@pytest.mark.long
 def test_an_undelivered_coordination_is_not_reported_as_resumed(folder):
     ended = recover("failing")
     assert ended.returncode == 1, ended.stderr

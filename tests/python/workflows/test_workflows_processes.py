@@ -134,7 +134,7 @@ def test_a_process_that_was_paused_and_replaced_starts_nothing_of_its_run(
         assert paused.stdout.read() == f"result {heir.pid} None\n"
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.long
 @pytest.mark.parametrize("heir", ["sleeps", "is killed"])
 def test_a_process_that_was_paused_and_replaced_does_not_trust_its_memory(
     heir: str, tmp_path: Path, postgres: PostgresCluster
@@ -252,6 +252,7 @@ def test_a_run_is_handed_over_by_a_process_with_incompatible_code(
     asyncio.run(asyncio.wait_for(main(), 60))
 
 
+@pytest.mark.long
 def test_the_list_of_runs_shows_each_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SETTINGS, "run_idle_seconds", 0.01)
     journal = str(tmp_path / "journal.db")
@@ -428,6 +429,7 @@ def notes(folder: Path) -> str:
     return file.read_text() if file.exists() else ""
 
 
+@pytest.mark.long
 def test_commands_show_runs_send_messages_and_try_new_code(tmp_path: Path) -> None:
     journal = str(tmp_path / "journal.db")
     shop = {"SHOP": str(tmp_path), "PYTHONPATH": str(SHOP.parent)}

@@ -751,6 +751,7 @@ async def test_a_loop_is_completed_after_an_outage_of_its_only_step():
     assert world.since_fix == ["mail"] * 3 and len(set(world.keys["mail"])) == 3
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("shape", ["first two", "fallback", "checked"])
 @pytest.mark.parametrize("has_times", [False, True])
 async def test_reruns_add_no_effect_that_one_run_could_not_have(shape, has_times):

@@ -297,6 +297,7 @@ async def test_a_raised_limit_applies_to_the_backlog_of_steps(process):
     await new.close(0)
 
 
+@pytest.mark.long
 async def test_a_schedule_waits_for_a_process_that_can_run_it(process):
     @durable.workflow(name="tidy")
     async def wider(at: datetime, user: str, depth: int):
