@@ -171,7 +171,7 @@ def _description(
             for name in list(streams)[:_STREAMS_MAX]
         },
         process=processes.get(record.owner, record.owner) if is_here else None,
-        rerun_of=inherited["of"] if is_rerun else None,
+        rerun_of=inherited["of"] if inherited and is_rerun else None,
     )
 
 
