@@ -10,9 +10,11 @@ from typing import Any, Generic, TypeVar, cast
 
 from .._base.arguments import NAME_MAX, TEXT_MAX
 from .._base.contexts import contextmanager
+from .._engine import values_to_json
 from .._exceptions import InvalidUse, UnanimityError
 from .._values.capture import Arguments
 from .causes import is_journal_outage, is_mistake
+from .closure_fingerprints import digest_of
 from .closures import call_closure
 from .definitions import StepFunction, WorkflowFunction
 from .identity import is_part_of
@@ -156,7 +158,8 @@ class ChildRun(Generic[_Result]):
                     self.id, topic, value, str(CURRENT_KEY.get())
                 )
 
-        return call_closure("unanimity.send", send)
+        content = digest_of([topic, values_to_json(value, "the message")])
+        return call_closure("unanimity.send", send, fingerprint=content)
 
     def cancel(self, reason: str = "its parent cancelled it") -> Awaitable[bool]:
         """Cancel the child, like `WorkflowRun.cancel`."""

@@ -733,22 +733,84 @@ async def test_the_work_after_a_collected_error_does_not_commit_twice(users):
     assert max(Counter(booked).values()) == 1
 
 
-async def test_a_loop_is_completed_after_an_outage_of_its_only_step():
-    world = World("mail")
-    mail = world.step("mail")
+@pytest.mark.parametrize("second", ["card", "wallet"])
+@pytest.mark.parametrize("error", [ValueError, Permanent])
+async def test_a_step_is_not_retried_beside_another_call_of_it_that_is_in_doubt(error, second):
+    paid, errors = {}, [error("refused"), ValueError("the connection is broken")]
+
+    @durable.step(max_retries=0)
+    async def pay(account: str) -> None:
+        if len(errors) < 2:
+            paid[durable.idempotency_key()] = account
+        if errors:
+            raise errors.pop(0)
 
     @durable.workflow
-    async def batch() -> None:
-        for user in ("ann", "bob", "cy"):
-            with suppress(ValueError):
-                await mail(user)
+    async def order() -> None:
+        try:
+            await pay("card")
+        except error:
+            await pay(second)
 
-    async with memory_service(workflows=[batch]) as service:
-        run = await service.start_workflow(batch)
-        await run.result(30)
+    async with memory_service(workflows=[order]) as service:
+        await (await (await failed(service, order)).rerun()).result(30)
+    assert list(paid.values()) == [second]
+
+
+async def test_a_branch_that_a_failure_has_cancelled_runs_again_despite_its_cleanup():
+    world = World("pay")
+    pay, unlock = world.step("pay"), world.step("unlock")
+
+    @durable.step
+    async def ship() -> None:
+        if world.broken:
+            await asyncio.Event().wait()
+        world.calls.append("ship")
+
+    async def shipping() -> None:
+        try:
+            await ship()
+        finally:
+            await unlock()
+
+    @durable.workflow
+    async def order() -> None:
+        await durable.map(lambda it: it(), [pay, shipping])
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
         world.fix()
         await (await run.rerun()).result(30)
-    assert world.since_fix == ["mail"] * 3 and len(set(world.keys["mail"])) == 3
+    assert sorted(world.since_fix) == ["pay", "ship"]
+
+
+@pytest.mark.parametrize("broken", ["ship", "close"])
+@pytest.mark.parametrize("change", ["compensation", "fix"])
+async def test_a_child_does_not_use_a_message_that_no_longer_holds(change, broken):
+    world = World(broken)
+    book, ship, close = world.step("book", undone=True), world.step("ship"), world.step("close")
+
+    @durable.workflow
+    async def shipping() -> str:
+        return await ship(await durable.receive("booking"))
+
+    @durable.workflow
+    async def order() -> str:
+        child = await durable.start_child(shipping)
+        await child.send("booking", bool(world.broken) if change == "fix" else await book())
+        shipped = await child.result()
+        await close()
+        return shipped
+
+    async with memory_service(workflows=[order, shipping]) as service:
+        run = await failed(service, order)
+        world.fix()
+        run = await run.rerun()
+        if change == "fix":
+            with pytest.raises(durable.StepFailed, match=r"from_step='unanimity\.send'"):
+                await run.result(30)
+            run = await run.rerun(from_step="unanimity.send")
+        assert ("False" if change == "fix" else "book#2") in await run.result(30)
 
 
 @pytest.mark.sampled(every=2)

@@ -68,7 +68,15 @@ pub(super) fn mark_cleanup(items: &mut [Item<'_>], interruption: Option<usize>) 
         failed.of(&own).is_some_and(|at| at < it.cause)
             && received.get(&it.cause).is_some_and(is_branch)
     };
-    let joined: Vec<_> = items.iter().map(is_joined).collect();
+    // A branch that the failure has cancelled abandons its call, and then runs its cleanup.
+    let abandoned =
+        items.iter().filter(|it| it.call.delivered_as.is_none() && it.timed_out.is_none());
+    let abandoned: BTreeMap<_, _> = abandoned.map(|it| (task(it), it.made)).collect();
+    let is_cancelled = |it: &Item<'_>| {
+        let is_next = abandoned.get(&task(it)).is_some_and(|made| *made < it.cause);
+        is_next && failed.of("").is_some_and(|at| at <= it.cause)
+    };
+    let joined: Vec<_> = items.iter().map(|it| is_joined(it) || is_cancelled(it)).collect();
     let (mut cleaning, mut begun) = (BTreeSet::new(), BTreeSet::new());
     for (item, is_joined) in items.iter_mut().zip(joined) {
         let own = task(item);
@@ -98,12 +106,8 @@ pub(super) fn keep_handled(items: &mut [Item<'_>]) {
     let judged = |failed: &Item<'_>| {
         let ended = moments([failed], |it| it.ended);
         let is_alternative = |it: &&Item<'_>| {
-            let is_same_step = it.name() == failed.name();
-            let is_retry = is_same_step
-                && it.call.has_succeeded()
-                && it.earlier.digest == failed.earlier.digest;
-            // Calls of one step that have all failed are all made again.
-            (it.is_in_effect() || is_retry || it.is_in_doubt() && !is_same_step)
+            let is_retry = it.name() == failed.name() && it.earlier.digest == failed.earlier.digest;
+            (it.is_in_effect() || it.is_in_doubt() || is_retry)
                 && (!it.earlier.is_cleanup || failed.earlier.is_cleanup)
                 && ended.precedes((&it.earlier.path, it.made), &starts)
         };

@@ -21,6 +21,8 @@ use crate::model::value::{Text, Value};
 
 /// The prefix of the steps with which the package talks to a run's children.
 const INTERNAL: &str = "unanimity.";
+/// The step that sends a message to a child.
+const SEND: &str = "unanimity.send";
 /// The steps of a draft. Once it is applied, the compensation of the first has no effect.
 const DRAFT_STEPS: (&str, &str) = ("draft_create", "draft_apply");
 
@@ -61,6 +63,8 @@ pub(super) struct Item<'a> {
     pub(super) is_fatal: bool,
     /// When the function received the event that has led to it.
     pub(super) cause: usize,
+    /// For a child: when its last message was sent.
+    last_message: Option<Timestamp>,
     /// The number of events that the function had received when it made the call.
     events: usize,
 }
@@ -246,12 +250,23 @@ fn items_of<'a>(
         }
         let own_plan = child_id(&original.request.id, call).and_then(|id| children.remove(&id));
         let child = own_plan.or_else(|| inherited?.of_child(origin?));
+        let last_message = child.iter().flat_map(|it| &it.messages).map(|it| it.sent_at).max();
         let mut earlier = earlier_call(&original.request.id, history, call, child)?;
         earlier.published = published.remove(number).unwrap_or_default();
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
-        items.push(Item { call, earlier, made, ended, timed_out, is_fatal: false, cause, events });
+        items.push(Item {
+            call,
+            earlier,
+            made,
+            ended,
+            timed_out,
+            is_fatal: false,
+            cause,
+            last_message,
+            events,
+        });
     }
     guard_repeated_steps(&mut items);
     Ok(items)
@@ -392,6 +407,8 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
         } else if call.fate == Fate::Reused {
             (call.fate, call.is_lasting) = (Fate::Repeated, false);
             call.if_changed = call.if_changed.min(IfChanged::Replace);
+        } else if call.is_internal() {
+            call.invalidate();
         }
     }
     Ok(())
@@ -401,7 +418,8 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
 fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let is_source =
         |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
-    let stale = dependents(items, is_source);
+    let mut stale = dependents(items, is_source);
+    spread_to_children(items, &mut stale, from_step == Some(SEND));
     let after_fatal = dependents(items, |it| it.is_fatal);
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
     let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
@@ -423,7 +441,9 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
         }
         // With the key of a report of the failure, a provider would drop that of the success.
         let may_report = is_single || !stale[index] && (is_reaction(item) || after_fatal[index]);
-        if may_report && is_plain && has_effect {
+        // A child inherits its messages, so it would not get a changed one.
+        let is_inherited = item.name() == SEND && item.call.has_succeeded() && !stale[index];
+        if may_report && is_plain && has_effect || is_inherited && from_step != Some(SEND) {
             item.earlier.if_changed = IfChanged::Fail;
         }
     }
@@ -437,6 +457,22 @@ fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
         if item.earlier.fate != Fate::Reused {
             (item.earlier.completion, item.earlier.published) = (None, Vec::new());
         }
+    }
+}
+
+/// Adds the children that may have got a stale result in a message, and what depends on them.
+fn spread_to_children(items: &[Item<'_>], stale: &mut [bool], is_chosen: bool) {
+    let sends = items.iter().zip(&*stale).filter(|(it, is_stale)| it.name() == SEND && **is_stale);
+    let sent = sends.map(|(it, _)| it.call.scheduled.at).min();
+    let has_message = |it: &Item<'_>| {
+        // In a rerun, the messages of a child are older than the calls that send them.
+        let is_inherited = it.call.scheduled.origin.is_some();
+        let is_later = |sent| is_inherited || it.last_message.is_some_and(|at| at >= sent);
+        it.earlier.target.id.is_some() && (is_chosen || sent.is_some_and(is_later))
+    };
+    let later = dependents(items, has_message);
+    for (index, item) in items.iter().enumerate() {
+        stale[index] |= has_message(item) || later[index];
     }
 }
 
