@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::super::history::{Call, History};
-use super::arguments::{digest_of, has_time, has_uuid, wording};
+use super::arguments::{digest_of, has_time, has_uuid};
 use super::branches::{Earliest, task_of};
+use super::consequences::spread;
 use super::failures;
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
@@ -21,8 +22,6 @@ use crate::model::value::{Text, Value};
 
 /// The prefix of the steps with which the package talks to a run's children.
 const INTERNAL: &str = "unanimity.";
-/// The step that sends a message to a child.
-const SEND: &str = "unanimity.send";
 /// The steps of a draft. Once it is applied, the compensation of the first has no effect.
 const DRAFT_STEPS: (&str, &str) = ("draft_create", "draft_apply");
 
@@ -64,7 +63,7 @@ pub(super) struct Item<'a> {
     /// When the function received the event that has led to it.
     pub(super) cause: usize,
     /// For a child: when its last message was sent.
-    last_message: Option<Timestamp>,
+    pub(super) last_message: Option<Timestamp>,
     /// The number of events that the function had received when it made the call.
     events: usize,
 }
@@ -74,7 +73,7 @@ impl Item<'_> {
         &self.earlier.target.name
     }
 
-    fn arguments(&self, history: &History) -> Option<Value> {
+    pub(super) fn arguments(&self, history: &History) -> Option<Value> {
         history.values.get(&self.call.scheduled.arguments)
     }
 
@@ -99,13 +98,6 @@ pub(super) fn moments<'a>(
     moment: impl Fn(&Item<'_>) -> usize,
 ) -> Earliest<'a> {
     items.into_iter().map(|it| (it.call.scheduled.path.as_str(), moment(it))).collect()
-}
-
-/// For each item, whether it depends on one of the chosen ones.
-fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
-    let starts = moments(items, |it| it.made);
-    let ends = moments(items.iter().filter(|it| is_chosen(it)), |it| it.ended);
-    items.iter().map(|it| ends.precedes((&it.earlier.path, it.made), &starts)).collect()
 }
 
 /// Plans the rerun of a run. `children` has the plans of its children, as far as they exist. The
@@ -414,68 +406,6 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
     Ok(())
 }
 
-/// Applies the consequences of the calls that run again to the others.
-fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
-    let is_source =
-        |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
-    let mut stale = dependents(items, is_source);
-    spread_to_children(items, &mut stale, from_step == Some(SEND));
-    let after_fatal = dependents(items, |it| it.is_fatal);
-    let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
-    let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
-    let is_reaction = |it: &Item<'_>| it.earlier.is_cleanup || overruled.contains(&it.cause);
-    let mut reactions = BTreeMap::<Text, usize>::new();
-    for item in items.iter().filter(|it| is_reaction(it)) {
-        *reactions.entry(item.earlier.target.name.clone()).or_default() += 1;
-    }
-    for (index, item) in items.iter_mut().enumerate() {
-        let (has_effect, is_in_doubt) = (item.is_in_effect(), item.is_in_doubt());
-        if stale[index] {
-            item.earlier.invalidate();
-        }
-        // Several calls of one step are the work on several items rather than a cleanup.
-        let is_single = is_reaction(item) && reactions[item.name()] == 1;
-        let is_plain = item.earlier.child.is_none();
-        if is_single && is_plain && (has_effect || is_in_doubt) {
-            item.earlier.wording = item.arguments(history).as_ref().map(wording);
-        }
-        // With the key of a report of the failure, a provider would drop that of the success.
-        let may_report = is_single || !stale[index] && (is_reaction(item) || after_fatal[index]);
-        // A child inherits its messages, so it would not get a changed one.
-        let is_inherited = item.name() == SEND && item.call.has_succeeded() && !stale[index];
-        if may_report && is_plain && has_effect || is_inherited && from_step != Some(SEND) {
-            item.earlier.if_changed = IfChanged::Fail;
-        }
-    }
-    // A child that runs again must be awaited again. Its messages keep their ids.
-    let has_child =
-        items.iter().any(|it| it.earlier.target.id.is_some() && it.earlier.fate != Fate::Reused);
-    for item in items {
-        if has_child && item.earlier.is_internal() {
-            item.earlier.fate = Fate::Repeated;
-        }
-        if item.earlier.fate != Fate::Reused {
-            (item.earlier.completion, item.earlier.published) = (None, Vec::new());
-        }
-    }
-}
-
-/// Adds the children that may have got a stale result in a message, and what depends on them.
-fn spread_to_children(items: &[Item<'_>], stale: &mut [bool], is_chosen: bool) {
-    let sends = items.iter().zip(&*stale).filter(|(it, is_stale)| it.name() == SEND && **is_stale);
-    let sent = sends.map(|(it, _)| it.call.scheduled.at).min();
-    let has_message = |it: &Item<'_>| {
-        // In a rerun, the messages of a child are older than the calls that send them.
-        let is_inherited = it.call.scheduled.origin.is_some();
-        let is_later = |sent| is_inherited || it.last_message.is_some_and(|at| at >= sent);
-        it.earlier.target.id.is_some() && (is_chosen || sent.is_some_and(is_later))
-    };
-    let later = dependents(items, has_message);
-    for (index, item) in items.iter().enumerate() {
-        stale[index] |= has_message(item) || later[index];
-    }
-}
-
 /// Chooses the messages, and the events that the rerun can repeat.
 fn write_script(
     plan: &mut Inheritance,
@@ -584,7 +514,7 @@ impl EarlierCall {
         self.is_closure() && self.digest == digest_of(&Value::Map(Vec::new()))
     }
 
-    fn is_internal(&self) -> bool {
+    pub(super) fn is_internal(&self) -> bool {
         self.is_closure() && self.target.name.starts_with(INTERNAL)
     }
 
@@ -612,7 +542,7 @@ impl EarlierCall {
     }
 
     /// Notes that a call before this one no longer holds.
-    fn invalidate(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         if self.is_lasting {
             return;
         }

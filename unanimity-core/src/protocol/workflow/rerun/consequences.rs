@@ -1,0 +1,81 @@
+//! Decides what follows for the other calls when some calls of a finished run are made again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::history::History;
+use super::arguments::wording;
+use super::plan::{Item, moments};
+use crate::model::rerun::{Fate, IfChanged};
+use crate::model::value::Text;
+
+/// The step that sends a message to a child.
+const SEND: &str = "unanimity.send";
+
+/// For each item, whether it depends on one of the chosen ones.
+fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
+    let starts = moments(items, |it| it.made);
+    let ends = moments(items.iter().filter(|it| is_chosen(it)), |it| it.ended);
+    items.iter().map(|it| ends.precedes((&it.earlier.path, it.made), &starts)).collect()
+}
+
+/// Applies the consequences of the calls that run again to the others.
+pub(super) fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
+    let is_source =
+        |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
+    let mut stale = dependents(items, is_source);
+    spread_to_children(items, &mut stale, from_step == Some(SEND));
+    let after_fatal = dependents(items, |it| it.is_fatal);
+    let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
+    let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
+    let is_reaction = |it: &Item<'_>| it.earlier.is_cleanup || overruled.contains(&it.cause);
+    let mut reactions = BTreeMap::<Text, usize>::new();
+    for item in items.iter().filter(|it| is_reaction(it)) {
+        *reactions.entry(item.earlier.target.name.clone()).or_default() += 1;
+    }
+    for (index, item) in items.iter_mut().enumerate() {
+        let (has_effect, is_in_doubt) = (item.is_in_effect(), item.is_in_doubt());
+        if stale[index] {
+            item.earlier.invalidate();
+        }
+        // Several calls of one step are the work on several items rather than a cleanup.
+        let is_single = is_reaction(item) && reactions[item.name()] == 1;
+        let is_plain = item.earlier.child.is_none();
+        if is_single && is_plain && (has_effect || is_in_doubt) {
+            item.earlier.wording = item.arguments(history).as_ref().map(wording);
+        }
+        // With the key of a report of the failure, a provider would drop that of the success.
+        let may_report = is_single || !stale[index] && (is_reaction(item) || after_fatal[index]);
+        // A child inherits its messages, so it would not get a changed one.
+        let is_inherited = item.name() == SEND && item.call.has_succeeded() && !stale[index];
+        if may_report && is_plain && has_effect || is_inherited && from_step != Some(SEND) {
+            item.earlier.if_changed = IfChanged::Fail;
+        }
+    }
+    // A child that runs again must be awaited again. Its messages keep their ids.
+    let has_child =
+        items.iter().any(|it| it.earlier.target.id.is_some() && it.earlier.fate != Fate::Reused);
+    for item in items {
+        if has_child && item.earlier.is_internal() {
+            item.earlier.fate = Fate::Repeated;
+        }
+        if item.earlier.fate != Fate::Reused {
+            (item.earlier.completion, item.earlier.published) = (None, Vec::new());
+        }
+    }
+}
+
+/// Adds the children that may have got a stale result in a message, and what depends on them.
+fn spread_to_children(items: &[Item<'_>], stale: &mut [bool], is_chosen: bool) {
+    let sends = items.iter().zip(&*stale).filter(|(it, is_stale)| it.name() == SEND && **is_stale);
+    let sent = sends.map(|(it, _)| it.call.scheduled.at).min();
+    let has_message = |it: &Item<'_>| {
+        // In a rerun, the messages of a child are older than the calls that send them.
+        let is_inherited = it.call.scheduled.origin.is_some();
+        let is_later = |sent| is_inherited || it.last_message.is_some_and(|at| at >= sent);
+        it.earlier.target.id.is_some() && (is_chosen || sent.is_some_and(is_later))
+    };
+    let later = dependents(items, has_message);
+    for (index, item) in items.iter().enumerate() {
+        stale[index] |= has_message(item) || later[index];
+    }
+}
