@@ -31,7 +31,7 @@ fn play(journal: &SqliteJournal, seed: u64) -> Vec<Append> {
     let mut sent = Vec::new();
     for step in 0..STEPS {
         let mut batch = Vec::new();
-        for _ in 0..=rng.below(3) {
+        for index in 0..=rng.below(3) {
             let name = format!("c{}", rng.below(NAMES));
             let record = match rng.below(5) {
                 0..=1 => begin(journal, &name),
@@ -41,7 +41,8 @@ fn play(journal: &SqliteJournal, seed: u64) -> Vec<Append> {
             };
             let durability =
                 if rng.below(4) == 0 { Durability::Accepted } else { Durability::Forced };
-            let at = i64::try_from(step).unwrap();
+            // Two begins of one process with the same time would be one submission.
+            let at = i64::try_from((step * THREADS + seed % THREADS) * 3 + index).unwrap();
             batch.push(append(&name, at, record, durability));
         }
         sent.extend(batch.clone());
