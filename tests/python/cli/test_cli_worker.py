@@ -122,9 +122,10 @@ def test_a_worker_whose_module_exits_is_not_restarted(site, tmp_path: Path) -> N
 def test_a_frozen_process_loses_its_queue(site, web, tmp_path: Path) -> None:
     first = site.worker(tmp_path).until_ready()
     web.start_workflow(INGEST, "gate")
-    web.start_workflow(INGEST, "gate")
     eventually(lambda: begun(tmp_path))
     os.killpg(first.process.pid, signal.SIGSTOP)
+    # A frozen process keeps its runs and their slots, so it must not get this one too.
+    web.start_workflow(INGEST, "gate")
     site.worker(tmp_path)
     (tmp_path / "gate").touch()
     assert web.start_workflow(INGEST, ".").result(PATIENCE) == "first version"
