@@ -785,13 +785,65 @@ async def test_a_branch_that_a_failure_has_cancelled_runs_again_despite_its_clea
 
 
 @pytest.mark.parametrize("broken", ["ship", "close"])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_child_with_other_arguments_keeps_the_keys_of_unchanged_calls(is_nested, broken):
+    world = World(broken)
+    pay, ship, close = world.step("pay"), world.step("ship"), world.step("close")
+
+    @durable.workflow
+    async def payment() -> None:
+        await pay()
+
+    @durable.workflow
+    async def shipping(parent: str) -> None:
+        await (payment() if is_nested else pay())
+        await ship(parent)
+
+    @durable.workflow
+    async def order() -> None:
+        await shipping(durable.run_id())
+        await close()
+
+    async with memory_service(workflows=[order, shipping, payment]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert len(set(world.keys["pay"])) == 1 and len(set(world.keys["ship"])) == 2
+
+
+async def test_a_child_that_failed_before_its_siblings_had_started_runs_again():
+    world = World(("pay", "a"))
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def payment(item: str) -> None:
+        await pay(item)
+
+    @durable.workflow
+    async def order() -> None:
+        first = await durable.start_child(payment, "a")
+        await asyncio.wait([first.result()])
+        await (await durable.start_child(payment, "b")).result()
+        await first.result()
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["pay"]
+
+
+@pytest.mark.parametrize("broken", ["ship", "close"])
 @pytest.mark.parametrize("change", ["compensation", "fix"])
 async def test_a_child_does_not_use_a_message_that_no_longer_holds(change, broken):
     world = World(broken)
     book, ship, close = world.step("book", undone=True), world.step("ship"), world.step("close")
 
+    pay = world.step("pay")
+
     @durable.workflow
     async def shipping() -> str:
+        await pay()
         return await ship(await durable.receive("booking"))
 
     @durable.workflow
@@ -811,6 +863,7 @@ async def test_a_child_does_not_use_a_message_that_no_longer_holds(change, broke
                 await run.result(30)
             run = await run.rerun(from_step="unanimity.send")
         assert ("False" if change == "fix" else "book#2") in await run.result(30)
+    assert len(set(world.keys["pay"])) == 1
 
 
 @pytest.mark.sampled(every=2)

@@ -22,8 +22,8 @@ fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<
 pub(super) fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
     let is_source =
         |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
-    let mut stale = dependents(items, is_source);
-    spread_to_children(items, &mut stale, from_step == Some(SEND));
+    let stale = dependents(items, is_source);
+    spread_to_children(items, &stale, from_step == Some(SEND));
     let after_fatal = dependents(items, |it| it.is_fatal);
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());
     let overruled: BTreeSet<_> = chosen.map(|it| it.ended).collect();
@@ -64,9 +64,9 @@ pub(super) fn spread(items: &mut [Item<'_>], history: &History, from_step: Optio
     }
 }
 
-/// Adds the children that may have got a stale result in a message, and what depends on them.
-fn spread_to_children(items: &[Item<'_>], stale: &mut [bool], is_chosen: bool) {
-    let sends = items.iter().zip(&*stale).filter(|(it, is_stale)| it.name() == SEND && **is_stale);
+/// Runs the children again that may have got a stale result in a message.
+fn spread_to_children(items: &mut [Item<'_>], stale: &[bool], is_chosen: bool) {
+    let sends = items.iter().zip(stale).filter(|(it, is_stale)| it.name() == SEND && **is_stale);
     let sent = sends.map(|(it, _)| it.call.scheduled.at).min();
     let has_message = |it: &Item<'_>| {
         // In a rerun, the messages of a child are older than the calls that send them.
@@ -74,8 +74,14 @@ fn spread_to_children(items: &[Item<'_>], stale: &mut [bool], is_chosen: bool) {
         let is_later = |sent| is_inherited || it.last_message.is_some_and(|at| at >= sent);
         it.earlier.target.id.is_some() && (is_chosen || sent.is_some_and(is_later))
     };
-    let later = dependents(items, has_message);
-    for (index, item) in items.iter().enumerate() {
-        stale[index] |= has_message(item) || later[index];
+    for (item, is_stale) in items.iter_mut().zip(stale) {
+        if !is_stale
+            && !item.earlier.is_lasting
+            && has_message(item)
+            && let Some(child) = &mut item.earlier.child
+        {
+            child.change_input(item.call.has_succeeded());
+            item.earlier.fate = Fate::Repeated;
+        }
     }
 }

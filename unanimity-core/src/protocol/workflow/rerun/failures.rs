@@ -35,9 +35,10 @@ pub(super) fn mark_fatal(items: &mut [Item<'_>], run_error: &str) -> bool {
         item.error().filter(is_quoted).is_some_and(|error| {
             let ended = moments([item], |it| it.ended);
             let follows = |it: &Item<'_>| ended.precedes((&it.earlier.path, it.made), &starts);
-            ![latest[error], last_calls[item.name()], last_in_task[&place(item)]]
-                .into_iter()
-                .any(follows)
+            // A child with a handle can fail while the function is still starting others.
+            let same_step = [last_calls[item.name()], last_in_task[&place(item)]];
+            let same_step = same_step.into_iter().filter(|_| item.earlier.target.id.is_none());
+            !same_step.chain([latest[error]]).any(follows)
         })
     };
     let fatal: Vec<_> = items.iter().map(is_fatal).collect();

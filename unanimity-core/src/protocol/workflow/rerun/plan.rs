@@ -583,21 +583,45 @@ impl Inheritance {
         if self.arguments.is_some() {
             return;
         }
-        (self.seed, self.script, self.keeps_seed) = (None, Vec::new(), false);
-        self.messages.clear();
+        self.forget_input();
         self.calls.iter_mut().for_each(EarlierCall::invalidate);
-        self.taken_ids.extend(self.calls.iter().filter_map(|it| it.target.id.clone()));
-        self.taken_ids.sort();
-        self.taken_ids.dedup();
         self.calls
             .retain(|it| it.fate.keeps_key() || it.child.is_some() || it.is_dependent_change());
     }
 
+    /// Prepares a child for other arguments or messages. Only the calls that it repeats with the
+    /// same arguments keep their keys. A child that `has_completed` has kept no results.
+    pub(super) fn change_input(&mut self, has_completed: bool) {
+        if self.arguments.is_some() {
+            return;
+        }
+        self.forget_input();
+        for call in self.calls.iter_mut().filter(|it| !it.is_lasting && !it.is_internal()) {
+            if has_completed && call.fate == Fate::Dependent {
+                call.fate = Fate::Repeated;
+                call.child.iter_mut().for_each(|it| it.change_input(true));
+            }
+            if call.child.is_none() {
+                call.if_changed = IfChanged::Ignore;
+            }
+        }
+    }
+
+    /// Drops what was derived from a child's input, and frees the ids of its own children.
+    fn forget_input(&mut self) {
+        (self.seed, self.script, self.keeps_seed) = (None, Vec::new(), false);
+        self.messages.clear();
+        self.taken_ids.extend(self.calls.iter().filter_map(|it| it.target.id.clone()));
+        self.taken_ids.sort();
+        self.taken_ids.dedup();
+    }
+
     /// What the child that a call of the rerun starts inherits.
     pub(super) fn of_child(&self, origin: &Origin) -> Option<Self> {
-        let mut child = *self.calls.get(origin.index?)?.child.clone()?;
+        let earlier = self.calls.get(origin.index?)?;
+        let mut child = *earlier.child.clone()?;
         if origin.is_changed {
-            child.invalidate();
+            child.change_input(earlier.fate == Fate::Reused);
         }
         Some(child)
     }
