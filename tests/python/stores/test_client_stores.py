@@ -564,7 +564,9 @@ def test_nodes_of_a_graph_are_compared_and_erased(tmp_path: Path, falkor: str) -
             found = [(one.id, one.kind, one.is_repaired) for one in report.differences]
             assert found == [("c", "missing", False), ("orphan", "orphaned", True)]
             receipt = await service.erase("ann", keys)
-            assert [one.deleted for one in receipt.stores] == [2, 2] and receipt.left == []
+            assert [one.deleted for one in receipt.stores] == [2, 2]
+            # These nodes were written together with the person's, and keys= does not cover them.
+            assert ["'Kind'" in it for it in receipt.left] == [True]
             assert await graph.fetch("MATCH (n:Fact) RETURN n.id") == [["b"]]
             with pytest.raises(InvalidRequest, match="must have the form LABEL"):
                 await service.compare({"rows": "facts.id", "graph": "fact:{}"})
