@@ -786,7 +786,7 @@ async def test_a_branch_that_a_failure_has_cancelled_runs_again_despite_its_clea
 
 @pytest.mark.parametrize("broken", ["ship", "close"])
 @pytest.mark.parametrize("is_nested", [False, True])
-async def test_a_child_with_other_arguments_keeps_the_keys_of_unchanged_calls(is_nested, broken):
+async def test_a_child_with_other_arguments_keeps_the_keys_of_its_calls(is_nested, broken):
     world = World(broken)
     pay, ship, close = world.step("pay"), world.step("ship"), world.step("close")
 
@@ -808,7 +808,30 @@ async def test_a_child_with_other_arguments_keeps_the_keys_of_unchanged_calls(is
         run = await failed(service, order)
         world.fix()
         await (await run.rerun()).result(30)
-    assert len(set(world.keys["pay"])) == 1 and len(set(world.keys["ship"])) == 2
+    assert len(set(world.keys["pay"])) == len(set(world.keys["ship"])) == 1
+
+
+@pytest.mark.parametrize("fixed", ["zab", "AB"])
+async def test_a_child_in_a_loop_with_other_arguments_neither_repeats_nor_takes_a_key(fixed):
+    world = World("close")
+    pay, close = world.step("pay"), world.step("close")
+
+    @durable.workflow
+    async def payment(item: str) -> None:
+        await pay(item)
+
+    @durable.workflow
+    async def order() -> None:
+        for item in "ab" if world.broken else fixed:
+            await payment(item)
+        await close()
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await failed(service, order)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="was not called"):
+            await (await run.rerun()).result(30)
+    assert not world.since_fix
 
 
 async def test_a_child_that_failed_before_its_siblings_had_started_runs_again():
@@ -843,7 +866,7 @@ async def test_a_child_does_not_use_a_message_that_no_longer_holds(change, broke
 
     @durable.workflow
     async def shipping() -> str:
-        await pay()
+        await pay(durable.uuid4())
         return await ship(await durable.receive("booking"))
 
     @durable.workflow

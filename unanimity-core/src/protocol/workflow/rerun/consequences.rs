@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::history::History;
 use super::arguments::wording;
-use super::plan::{Item, moments};
+use super::plan::{Input, Item, moments};
 use crate::model::rerun::{Fate, IfChanged};
 use crate::model::value::Text;
 
@@ -80,7 +80,7 @@ fn spread_to_children(items: &mut [Item<'_>], stale: &[bool], is_chosen: bool) {
             && has_message(item)
             && let Some(child) = &mut item.earlier.child
         {
-            child.change_input(item.call.has_succeeded());
+            child.change_input(Input::Messages, item.call.has_succeeded());
             item.earlier.fate = Fate::Repeated;
         }
     }

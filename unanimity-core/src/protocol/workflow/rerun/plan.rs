@@ -304,7 +304,9 @@ fn earlier_call(
     };
     if let Some(child) = child.as_mut().filter(|_| fate == Fate::Reused) {
         // It runs again only if its results no longer hold.
+        let seed = child.seed.clone();
         child.invalidate();
+        child.seed = seed;
     }
     let generation = history.generation_number();
     Ok(EarlierCall {
@@ -558,6 +560,20 @@ impl EarlierCall {
     }
 }
 
+/// What has changed for a child that runs again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Input {
+    /// `is_only`: no other child of that workflow could be mistaken for it.
+    Arguments {
+        is_only: bool,
+    },
+    Messages,
+}
+
+fn is_only(calls: &[EarlierCall], call: &EarlierCall) -> bool {
+    calls.iter().filter(|it| it.target.name == call.target.name).nth(1).is_none()
+}
+
 impl Inheritance {
     /// An inheritance without results.
     pub(super) fn empty(of: CoordinationId) -> Self {
@@ -589,21 +605,47 @@ impl Inheritance {
             .retain(|it| it.fate.keeps_key() || it.child.is_some() || it.is_dependent_change());
     }
 
-    /// Prepares a child for other arguments or messages. Only the calls that it repeats with the
-    /// same arguments keep their keys. A child that `has_completed` has kept no results.
-    pub(super) fn change_input(&mut self, has_completed: bool) {
+    /// Prepares a child for other input. A child that `has_completed` has kept no results, so its
+    /// calls are made again with their keys.
+    pub(super) fn change_input(&mut self, input: Input, has_completed: bool) {
         if self.arguments.is_some() {
             return;
         }
+        let (seed, mut script) = (self.seed.take(), std::mem::take(&mut self.script));
         self.forget_input();
-        for call in self.calls.iter_mut().filter(|it| !it.is_lasting && !it.is_internal()) {
-            if has_completed && call.fate == Fate::Dependent {
+        if input == Input::Messages {
+            // Until its first message, it repeats its times and random values.
+            let length = script.iter().take_while(|it| !matches!(it.0, Cue::Message(_))).count();
+            script.truncate(length);
+            (self.seed, self.script, self.script_end) = (seed, script, Timestamp::default());
+        }
+        let only: Vec<_> = self.calls.iter().map(|it| is_only(&self.calls, it)).collect();
+        let calls = self.calls.iter_mut().zip(only);
+        for (call, is_only_call) in calls.filter(|(it, _)| !it.is_lasting && !it.is_internal()) {
+            let is_promoted = has_completed && call.fate == Fate::Dependent;
+            let is_done = is_promoted || call.has_returned();
+            let own = match input {
+                Input::Arguments { is_only } => {
+                    Input::Arguments { is_only: is_only && is_only_call }
+                }
+                Input::Messages => input,
+            };
+            if is_promoted {
                 call.fate = Fate::Repeated;
-                call.child.iter_mut().for_each(|it| it.change_input(true));
+                call.child.iter_mut().for_each(|it| it.change_input(own, true));
             }
-            if call.child.is_none() {
-                call.if_changed = IfChanged::Ignore;
-            }
+            call.if_changed = match own {
+                _ if call.child.is_some() || !call.may_change() => call.if_changed,
+                // It depends on a call that has a new key.
+                Input::Messages => IfChanged::Ignore,
+                Input::Arguments { is_only: true } if is_promoted => IfChanged::Replace,
+                // As in a loop, it may now be for another item.
+                Input::Arguments { is_only: false } if is_done => IfChanged::Fail,
+                Input::Arguments { is_only: false } if call.if_changed == IfChanged::Replace => {
+                    IfChanged::Ignore
+                }
+                Input::Arguments { .. } => call.if_changed,
+            };
         }
     }
 
@@ -621,7 +663,8 @@ impl Inheritance {
         let earlier = self.calls.get(origin.index?)?;
         let mut child = *earlier.child.clone()?;
         if origin.is_changed {
-            child.change_input(earlier.fate == Fate::Reused);
+            let is_only = is_only(&self.calls, earlier);
+            child.change_input(Input::Arguments { is_only }, earlier.fate == Fate::Reused);
         }
         Some(child)
     }
