@@ -280,6 +280,7 @@ def test_a_group_cannot_mix_all_types_with_a_single_type(
     asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_a_server_that_is_killed_and_started_again_loses_nothing(broker: Broker) -> None:
     async def scenario() -> None:
         inbox, alone = Inbox(), Inbox()

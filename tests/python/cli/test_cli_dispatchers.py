@@ -43,6 +43,7 @@ def cells(*arguments: str) -> list[list[str]]:
     return [re.split(r"\s{2,}", line.strip()) for line in done.stdout.splitlines()]
 
 
+@pytest.mark.long
 def test_queues_are_listed_with_their_loads_and_limits(on) -> None:
     row = ["imports", "2", "0", "-", "-", "1", "100 per 1 min", "-"]
     assert cells("list", "--queues", *on)[-1] == row

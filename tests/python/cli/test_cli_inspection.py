@@ -102,6 +102,7 @@ def test_a_parked_step_has_its_process_and_its_time_also_after_a_restart(
     assert f"process {os.getpid()} on this machine" in now["next_step"]
 
 
+@pytest.mark.long
 def test_nothing_is_stuck_after_the_recommended_steps(journal: str, told: Any) -> None:
     assert told("redrive", "parked:0", "--journal", journal)[0] == 0
     resolve = ["resolve", "contrary", "commit", "--reason", "repaired"]
@@ -308,6 +309,7 @@ def test_events_are_chosen_by_stream_type_and_place(journal: str, told: Any) -> 
     assert numbers(told, journal, "--stream", "nobody") == []
 
 
+@pytest.mark.long
 def test_follow_goes_on_with_what_a_service_appends(journal: str) -> None:
     following = start(
         "events", "tail", "--follow", "--type", "Counted", "--from", "3", "--journal", journal
@@ -350,6 +352,7 @@ def test_follow_and_json_are_mutually_exclusive(
 # ---- gc ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_gc_removes_what_has_ended_and_never_what_is_open(journal: str, told: Any) -> None:
     before = {one["coordination_id"] for one in lines_of("--journal", journal)}
     _, dry = told("gc", "--older-than", "0", "--dry-run", "--journal", journal)
@@ -422,6 +425,7 @@ def test_an_invalid_age_is_a_usage_error(age: str, capsys: pytest.CaptureFixture
     assert "30d" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_gc_and_its_shrinking_go_on_beside_a_service(tmp_path: Path, told: Any) -> None:
     journal = str(tmp_path / "journal.db")
 

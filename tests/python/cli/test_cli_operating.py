@@ -31,6 +31,7 @@ async def command(incident: Incident, *words: str, code: int = 0) -> Any:
     return json.loads(out.getvalue()) if "--json" in words else said
 
 
+@pytest.mark.long
 async def test_a_queue_is_paused_overridden_and_resumed(incident: Incident) -> None:
     incident.is_fixed = True
     async with incident.worker() as service:
@@ -74,6 +75,7 @@ async def test_a_run_is_rerun_while_no_worker_is_running(incident: Incident) -> 
         assert ["fetch", "completed", "reused"] in [line[:3] for line in shown]
 
 
+@pytest.mark.long
 async def test_bulk_actions_change_only_the_runs_that_match(incident: Incident) -> None:
     async with incident.worker() as service:
         await incident.start(service, incident.ingest, "failed", "a", "b", tenant="acme")
@@ -177,6 +179,7 @@ async def test_an_interrupted_bulk_rerun_leaves_no_transaction_open(
         assert task.cancelled() and len(await ids_in(service, "queued")) == 1
 
 
+@pytest.mark.long
 async def test_a_command_takes_over_nothing_that_it_has_no_code_for(tmp_path: Path) -> None:
     journal = await asyncio.to_thread(write_story, tmp_path / "journal.db")
     incident = Incident(str(journal), None)

@@ -175,6 +175,7 @@ def test_json_with_escapes_is_indented_like_any_other(monkeypatch: pytest.Monkey
     assert stdout.read() == '{\n  "name": "Zo\\u00eb"\n}\n'
 
 
+@pytest.mark.long
 def test_no_color_and_dumb_terminals_are_plain_and_force_color_is_not(journal: str) -> None:
     for variables in ({"NO_COLOR": "1"}, {"TERM": "dumb"}, {"NO_COLOR": "1", "FORCE_COLOR": "1"}):
         with terminal("stuck", "--journal", journal, **variables) as shown:

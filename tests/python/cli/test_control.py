@@ -543,6 +543,7 @@ def test_probes_report_liveness_and_readiness(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_on_a_full_disk_the_service_is_not_ready_and_can_be_looked_at() -> None:
     async def run(disk: SmallDisk) -> None:
         journal = disk.room_for("shop") / "journal.db"

@@ -109,6 +109,7 @@ def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(cluster: RaftC
     cluster.leader()
 
 
+@pytest.mark.long
 def test_a_minority_decides_nothing_and_says_so(cluster: RaftCluster) -> None:
     last = cluster.leader()
     assert _propose(last, "before")
@@ -300,6 +301,7 @@ def test_the_data_and_the_nodes_of_another_cluster_are_refused(cluster: RaftClus
     assert _propose(leader, "t1")
 
 
+@pytest.mark.long
 def test_without_a_majority_no_node_reports_a_healthy_cluster(tmp_path: Path) -> None:
     """This includes a follower that still hears from a leader without a majority."""
     with RaftCluster(tmp_path, "abcd") as cluster:

@@ -88,6 +88,7 @@ def _configured(cluster: RaftCluster, folder: Path, own: str | None) -> tuple[st
     return "--config", str(path)
 
 
+@pytest.mark.long
 def test_each_node_speaks_for_itself_and_without_a_majority_the_status_is_bad(
     cluster: RaftCluster, secret: str, tmp_path: Path
 ) -> None:

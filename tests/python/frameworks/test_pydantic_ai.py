@@ -355,6 +355,7 @@ async def test_a_synchronous_workflow_is_rejected() -> None:
             await (await service.start_workflow(blocking)).result(timeout=30)
 
 
+@pytest.mark.long
 async def test_the_journal_grows_linearly_with_the_conversation(tmp_path: Path) -> None:
     generator = random.Random(seed())
 

@@ -146,6 +146,7 @@ def test_a_service_starts_and_works_while_somebody_reads_all_tables(
     asyncio.run(serve(dsn, "afterwards"))
 
 
+@pytest.mark.long
 def test_a_service_works_with_tables_of_another_role_which_can_upgrade_them(
     postgres: PostgresCluster, database: str
 ) -> None:

@@ -123,6 +123,7 @@ async def is_asleep(service: CoordinationService, run_id: str) -> bool:
     return (await service.get_workflow(run_id).describe()).state == "asleep"
 
 
+@pytest.mark.long
 def test_open_work_continues_on_the_new_journal(
     tmp_path: Path, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:

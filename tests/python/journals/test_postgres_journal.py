@@ -190,6 +190,7 @@ def test_acknowledged_commits_survive_a_server_restart(postgres: PostgresCluster
         asyncio.run(scenario(server))
 
 
+@pytest.mark.long
 def test_the_command_line_reads_and_resolves_it_and_shows_no_password(
     postgres: PostgresCluster, tmp_path: Path
 ) -> None:

@@ -76,6 +76,7 @@ def test_holders_are_notified_when_zookeeper_pauses_and_resumes() -> None:
         asyncio.run(hears_of_it(manager, lambda: [server.pid]))
 
 
+@pytest.mark.long
 def test_holders_are_notified_when_postgres_pauses_and_resumes(
     postgres: PostgresCluster,
 ) -> None:

@@ -175,6 +175,7 @@ async def test_each_kind_of_change_in_the_meantime_is_named(memory):
     assert await service.stores["texts"].get("never") is None
 
 
+@pytest.mark.long
 async def test_invalid_additions_are_rejected_and_leave_the_draft_usable(memory):
     async def enlist(tx):
         await tx.enlist(None)

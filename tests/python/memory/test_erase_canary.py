@@ -91,6 +91,7 @@ async def assert_advice_completes(world: World, receipts: dict[int, object], peo
         assert not files, (person.number, person.subject, person.ways)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batch", range(HISTORIES // ERASED))
 async def test_every_marker_is_gone_or_listed(place, batch: int) -> None:
     # A tenth of the histories uses the agent frameworks, which are slow.

@@ -74,6 +74,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     return VECTOR_STORES[request.param](str(tmp_path), str(tmp_path / "staging.db"))
 
 
+@pytest.mark.long
 def test_facts_are_found_whose_points_another_program_wrote(
     store: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -92,6 +92,7 @@ def interrupt_at_next_point(times):
 """
 
 
+@pytest.mark.long
 def test_ctrl_c_without_asyncios_own_handler_stops_the_loop_at_once(tmp_path: Path) -> None:
     # The program interrupts itself at each point of the package and its stores. It avoids asyncio's
     # own code, where a KeyboardInterrupt can lose a task's wake-up and hang any program.

@@ -84,6 +84,7 @@ def test_a_panic_is_an_internal_error_now_and_later_and_recovery_finishes(tmp_pa
     assert (code, output, complaints) == (0, "committed\n", "")
 
 
+@pytest.mark.long
 def test_a_panic_where_an_answer_comes_in_breaks_no_runner(tmp_path: Path) -> None:
     source = TELL.replace("put(name)", "request(name, timeout_seconds=2 if name == 'a' else 30)")
     code, output, complaints = run(source, tmp_path, UNANIMITY_PANIC_AT="after_ask:prepare:left")

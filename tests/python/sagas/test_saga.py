@@ -492,6 +492,7 @@ def test_time_that_is_over_turns_it_round(make_service: Make) -> None:
     assert shop.calls == ["a", "b", "undo b", "undo a"]
 
 
+@pytest.mark.long
 def test_a_saga_that_is_still_compensating_is_reported_as_aborting(
     make_service: Make,
 ) -> None:

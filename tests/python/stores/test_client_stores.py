@@ -119,6 +119,7 @@ def pgvector(pgvector_server: PostgresCluster) -> str:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("subject", [with_client(subject, subject.client) for subject in SUBJECTS])
 def test_it_keeps_every_duty(
     subject: Subject, tmp_path: Path, request: pytest.FixtureRequest

@@ -69,6 +69,7 @@ def address(cluster: PostgresCluster, database: str, authority: Path) -> str:
     return f"postgresql+asyncpg://app:s3cret/1@{place}?sslmode=verify-full&sslrootcert={authority}"
 
 
+@pytest.mark.long
 def test_everything_speaks_tls(
     secured: PostgresCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

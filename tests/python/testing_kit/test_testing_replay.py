@@ -30,6 +30,7 @@ def test_a_transaction_is_atomic_wherever_the_process_dies() -> None:
     assert "no crash" in report.table() and "not reached" not in report.table(), report
 
 
+@pytest.mark.long
 def test_a_saga_is_undone_wherever_the_process_dies() -> None:
     points = [
         *("after_record:step_done", "after_record:step_done#2", "before_record:decision"),

@@ -86,6 +86,7 @@ def test_a_lost_answer_is_resolved_by_the_row(
         asyncio.run(scenario())
 
 
+@pytest.mark.long
 def test_while_the_row_cannot_be_read_the_caller_is_told_that_nobody_knows(
     make_service: Make, unprepared: PostgresCluster, dsn: str, tmp_path: Path
 ) -> None:

@@ -32,6 +32,7 @@ def both_processes(program: str, *arguments: object) -> tuple[str, str]:
     return outputs[0], outputs[1]
 
 
+@pytest.mark.long
 def test_generated_values_are_the_same_everywhere_in_a_workflow(tmp_path: Path) -> None:
     count = sized(gate=15, long=200)
     first, second = both_processes("values_workflows.py", tmp_path / "journal.db", seed(), count)

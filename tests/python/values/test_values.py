@@ -234,6 +234,7 @@ class Slow:
         return []
 
 
+@pytest.mark.long
 def test_a_large_request_is_serialized_off_the_event_loop(make_service: Make) -> None:
     Slow.threads = []
     register_type(Slow, Slow.form, lambda _: Slow(), name="slow")

@@ -337,6 +337,7 @@ def test_shutdowns_are_not_crashes(tmp_path: Path) -> None:
 LONG = pytest.mark.long
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind",
     ["step", pytest.param("transaction", marks=LONG), pytest.param("compensation", marks=LONG)],

@@ -602,6 +602,7 @@ else:
 """
 
 
+@pytest.mark.long
 def test_a_thread_that_python_refuses_at_exit_fails_no_step(tmp_path: Path) -> None:
     for life, printed in (("first", ""), ("second", "fetched\n")):
         command = [sys.executable, "-c", EXITS, life]

@@ -167,6 +167,7 @@ def _until_it_draws(stack: ExitStack, program: list[str], folder: Path) -> Any:
     return process
 
 
+@pytest.mark.long
 def test_a_step_of_a_run_that_was_aborted_meanwhile_is_undone_and_not_called_again(
     tmp_path: Path,
 ) -> None:

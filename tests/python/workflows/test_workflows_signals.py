@@ -131,6 +131,7 @@ def test_a_run_that_was_cancelled_while_parked_ends_in_the_next_process(
     assert done == ["claimed", "claimed", "released"]
 
 
+@pytest.mark.long
 def test_a_run_that_the_code_does_not_match_can_be_cancelled(tmp_path: Path) -> None:
     def service(step: Any) -> CoordinationService:
         @durable.workflow
