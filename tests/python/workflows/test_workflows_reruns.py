@@ -834,6 +834,66 @@ async def test_a_child_in_a_loop_with_other_arguments_neither_repeats_nor_takes_
     assert not world.since_fix
 
 
+@pytest.mark.parametrize("is_parallel", [False, True])
+async def test_a_call_in_doubt_gets_no_new_key_in_one_of_several_changed_children(is_parallel):
+    world = World("pay")
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def payment(item: str, parent: str) -> None:
+        if item != "free":
+            await pay(item, parent)
+
+    @durable.workflow
+    async def order() -> None:
+        if is_parallel:
+            await asyncio.gather(*(payment(item, durable.run_id()) for item in ("free", "b")))
+        else:
+            for item in ("free", "b"):
+                await payment(item, durable.run_id())
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await failed(service, order)
+        world.fix()
+        run = await run.rerun()
+        if is_parallel:
+            await run.result(30)
+            assert len(set(world.keys["pay"])) == 1
+        else:
+            with pytest.raises(durable.StepFailed, match="from_step naming the child"):
+                await run.result(30)
+            await (await run.rerun(from_step="payment")).result(30)
+    assert world.since_fix == ["pay"]
+
+
+@pytest.mark.parametrize("id", [None, "chosen", "{}-child"])
+async def test_a_completed_child_with_a_handle_and_other_arguments_runs_again_if_chosen(id):
+    world = World("close")
+    ship, close = world.step("ship"), world.step("close")
+
+    @durable.workflow
+    async def shipping(parent: str) -> str:
+        return await ship(parent, await durable.receive("address"))
+
+    @durable.workflow
+    async def order() -> str:
+        child = shipping.options(id=id.format(durable.run_id())) if id else shipping
+        child = await durable.start_child(child, durable.run_id())
+        await child.send("address", "Elm Street")
+        shipped = await child.result()
+        await close()
+        return shipped
+
+    async with memory_service(workflows=[order, shipping]) as service:
+        run = await failed(service, order)
+        world.fix()
+        run = await run.rerun()
+        with pytest.raises(durable.StepFailed, match="from_step='shipping'"):
+            await run.result(5)
+        run = await run.rerun(id="third", from_step="shipping")
+        assert await run.result(5) == "ship['third', 'Elm Street']#2"
+
+
 async def test_a_child_that_failed_before_its_siblings_had_started_runs_again():
     world = World(("pay", "a"))
     pay = world.step("pay")

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::history::History;
 use super::arguments::wording;
 use super::plan::{Input, Item, moments};
-use crate::model::rerun::{Fate, IfChanged};
+use crate::model::rerun::{EarlierCall, Fate, IfChanged};
 use crate::model::value::Text;
 
 /// The step that sends a message to a child.
-const SEND: &str = "unanimity.send";
+pub(super) const SEND: &str = "unanimity.send";
 
 /// For each item, whether it depends on one of the chosen ones.
 fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
@@ -51,15 +51,17 @@ pub(super) fn spread(items: &mut [Item<'_>], history: &History, from_step: Optio
             item.earlier.if_changed = IfChanged::Fail;
         }
     }
-    // A child that runs again must be awaited again. Its messages keep their ids.
-    let has_child =
-        items.iter().any(|it| it.earlier.target.id.is_some() && it.earlier.fate != Fate::Reused);
-    for item in items {
-        if has_child && item.earlier.is_internal() {
-            item.earlier.fate = Fate::Repeated;
+}
+
+/// A child that runs again must be awaited again. Its messages keep their ids.
+pub(super) fn await_children_again(calls: Vec<&mut EarlierCall>) {
+    let has_child = calls.iter().any(|it| it.target.id.is_some() && it.fate != Fate::Reused);
+    for call in calls {
+        if has_child && call.is_internal() {
+            call.fate = Fate::Repeated;
         }
-        if item.earlier.fate != Fate::Reused {
-            (item.earlier.completion, item.earlier.published) = (None, Vec::new());
+        if call.fate != Fate::Reused {
+            (call.completion, call.published) = (None, Vec::new());
         }
     }
 }

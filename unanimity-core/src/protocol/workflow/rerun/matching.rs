@@ -10,6 +10,7 @@ use super::super::Workflow;
 use super::super::boundary::NewCall;
 use super::arguments::{digest_of, wording};
 use super::branches::task_of;
+use super::consequences::SEND;
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
 use crate::model::rerun::{EarlierCall, Fate, ForeignCall, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -63,6 +64,16 @@ impl Heir {
         }
         Self { inheritance, by_path, by_digest, by_task, effects, effects_by_digest }
     }
+
+    /// Whether a completed child cannot run again in place of a new call, because its id is in use,
+    /// or its messages count as sent.
+    fn is_bound(&self, earlier: &EarlierCall, new: &NewCall) -> bool {
+        let is_sent = |it: &EarlierCall| it.target.name == SEND && it.fate == Fate::Reused;
+        let (id, calls) = (&earlier.target.id, &self.inheritance.calls);
+        earlier.fate == Fate::Reused
+            && id.is_some()
+            && (*id == new.policy.target.id || calls.iter().any(is_sent))
+    }
 }
 
 /// What may be in effect of a call, or of the calls that it has made as a child. `holds` says
@@ -83,10 +94,15 @@ fn effects_of(call: &EarlierCall, holds: bool) -> Vec<ForeignCall> {
 }
 
 /// Why a call that may repeat an effect of the original is not made.
-fn conflict(earlier: &EarlierCall) -> String {
+fn conflict(earlier: &EarlierCall, is_in_child: bool) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
     let is_step = earlier.target.kind == CallKind::Step && !earlier.target.is_pivot;
-    let advice = if is_step || !earlier.has_returned() {
+    let can_be_chosen = is_step || !earlier.has_returned() || !earlier.is_lasting;
+    let advice = if can_be_chosen && is_in_child && !earlier.is_lasting {
+        "pass it the same arguments, or make all calls of the child again: rerun the outermost \
+         run with from_step naming the child that it has called"
+            .to_owned()
+    } else if can_be_chosen && !is_in_child {
         format!("to make all calls of it again, rerun with from_step='{name}'")
     } else {
         "if this is another call, give it another name; otherwise pass it the same arguments, for \
@@ -137,8 +153,9 @@ impl Workflow {
         }
         // In another position, it may be a further call, which must not get this key.
         let is_unclear = earlier.fate == Fate::Reused && earlier.path != new.path;
-        if is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
-            return stop(conflict(earlier));
+        let is_guarded = earlier.if_changed == IfChanged::Fail || is_unclear;
+        if is_changed && (is_guarded || heir.is_bound(earlier, new)) {
+            return stop(conflict(earlier, self.assignment.request.parent().is_some()));
         }
         let completion = earlier.completion.clone().filter(|_| !is_changed);
         let key = earlier.fate.keeps_key().then(|| earlier.key.clone());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::super::history::{Call, History};
 use super::arguments::{digest_of, has_time, has_uuid};
 use super::branches::{Earliest, task_of};
-use super::consequences::spread;
+use super::consequences::{await_children_again, spread};
 use super::failures;
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
 use crate::model::ids::CoordinationId;
@@ -141,6 +141,7 @@ pub fn plan(
         choose(name, &mut items, &mut unused)?;
     }
     spread(&mut items, &history, from_step);
+    await_children_again(items.iter_mut().map(|it| &mut it.earlier).chain(&mut unused).collect());
     let mut plan = Inheritance {
         arguments: history.generation.as_ref().map(|it| it.arguments.clone()),
         seed: Some(own_seed(original.request, &history)),
@@ -160,9 +161,8 @@ pub fn plan(
         messages.splice(..0, missed);
     }
     write_script(&mut plan, &mut items, &history, messages, has_expired)?;
-    let again = items.iter().filter(|it| it.earlier.fate != Fate::Reused);
-    plan.taken_ids.extend(again.filter_map(|it| it.earlier.target.id.clone()));
     plan.calls = items.into_iter().map(|it| it.earlier).chain(unused).collect();
+    plan.free_ids(|it| it.fate != Fate::Reused);
     Ok(plan)
 }
 
@@ -401,7 +401,7 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
         } else if call.fate == Fate::Reused {
             (call.fate, call.is_lasting) = (Fate::Repeated, false);
             call.if_changed = call.if_changed.min(IfChanged::Replace);
-        } else if call.is_internal() {
+        } else if call.is_internal() || call.child.is_some() {
             call.invalidate();
         }
     }
@@ -563,15 +563,26 @@ impl EarlierCall {
 /// What has changed for a child that runs again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Input {
-    /// `is_only`: no other child of that workflow could be mistaken for it.
-    Arguments {
-        is_only: bool,
-    },
+    Arguments(Siblings),
     Messages,
 }
 
-fn is_only(calls: &[EarlierCall], call: &EarlierCall) -> bool {
-    calls.iter().filter(|it| it.target.name == call.target.name).nth(1).is_none()
+/// The other calls of the same workflow, for which a child with other arguments could be mistaken.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Siblings {
+    None,
+    /// Each of them has its own task.
+    Parallel,
+    /// Its position identifies it only if no item was added or removed before it.
+    InLoop,
+}
+
+fn siblings(calls: &[EarlierCall], call: &EarlierCall) -> Siblings {
+    let others = calls.iter().filter(|it| it.target.name == call.target.name);
+    let others = others.filter(|it| !std::ptr::eq(*it, call));
+    let is_in_loop = |it: &EarlierCall| task_of(&it.path) == task_of(&call.path);
+    let kinds = others.map(|it| if is_in_loop(it) { Siblings::InLoop } else { Siblings::Parallel });
+    kinds.max().unwrap_or(Siblings::None)
 }
 
 impl Inheritance {
@@ -594,7 +605,7 @@ impl Inheritance {
         }
     }
 
-    /// Keeps only what must not happen twice, for a child whose input no longer holds.
+    /// Drops the results of a child, and keeps the calls that may be in effect.
     fn invalidate(&mut self) {
         if self.arguments.is_some() {
             return;
@@ -619,15 +630,13 @@ impl Inheritance {
             script.truncate(length);
             (self.seed, self.script, self.script_end) = (seed, script, Timestamp::default());
         }
-        let only: Vec<_> = self.calls.iter().map(|it| is_only(&self.calls, it)).collect();
-        let calls = self.calls.iter_mut().zip(only);
-        for (call, is_only_call) in calls.filter(|(it, _)| !it.is_lasting && !it.is_internal()) {
+        let all: Vec<_> = self.calls.iter().map(|it| siblings(&self.calls, it)).collect();
+        let calls = self.calls.iter_mut().zip(all);
+        for (call, siblings) in calls.filter(|(it, _)| !it.is_lasting && !it.is_internal()) {
             let is_promoted = has_completed && call.fate == Fate::Dependent;
             let is_done = is_promoted || call.has_returned();
             let own = match input {
-                Input::Arguments { is_only } => {
-                    Input::Arguments { is_only: is_only && is_only_call }
-                }
+                Input::Arguments(outer) => Input::Arguments(outer.max(siblings)),
                 Input::Messages => input,
             };
             if is_promoted {
@@ -638,13 +647,15 @@ impl Inheritance {
                 _ if call.child.is_some() || !call.may_change() => call.if_changed,
                 // It depends on a call that has a new key.
                 Input::Messages => IfChanged::Ignore,
-                Input::Arguments { is_only: true } if is_promoted => IfChanged::Replace,
-                // As in a loop, it may now be for another item.
-                Input::Arguments { is_only: false } if is_done => IfChanged::Fail,
-                Input::Arguments { is_only: false } if call.if_changed == IfChanged::Replace => {
-                    IfChanged::Ignore
+                Input::Arguments(Siblings::None) if is_promoted => IfChanged::Replace,
+                // It may now be for another item, or for the same one.
+                Input::Arguments(Siblings::Parallel | Siblings::InLoop) if is_done => {
+                    IfChanged::Fail
                 }
-                Input::Arguments { .. } => call.if_changed,
+                Input::Arguments(Siblings::InLoop) if call.if_changed == IfChanged::Replace => {
+                    IfChanged::Fail
+                }
+                Input::Arguments(_) => call.if_changed,
             };
         }
     }
@@ -653,7 +664,13 @@ impl Inheritance {
     fn forget_input(&mut self) {
         (self.seed, self.script, self.keeps_seed) = (None, Vec::new(), false);
         self.messages.clear();
-        self.taken_ids.extend(self.calls.iter().filter_map(|it| it.target.id.clone()));
+        self.free_ids(|_| true);
+    }
+
+    /// Gives new ids to the children that run again.
+    fn free_ids(&mut self, runs_again: impl Fn(&EarlierCall) -> bool) {
+        let children = self.calls.iter().filter(|it| runs_again(it));
+        self.taken_ids.extend(children.filter_map(|it| it.target.id.clone()));
         self.taken_ids.sort();
         self.taken_ids.dedup();
     }
@@ -663,8 +680,8 @@ impl Inheritance {
         let earlier = self.calls.get(origin.index?)?;
         let mut child = *earlier.child.clone()?;
         if origin.is_changed {
-            let is_only = is_only(&self.calls, earlier);
-            child.change_input(Input::Arguments { is_only }, earlier.fate == Fate::Reused);
+            let input = Input::Arguments(siblings(&self.calls, earlier));
+            child.change_input(input, earlier.fate == Fate::Reused);
         }
         Some(child)
     }
