@@ -345,7 +345,7 @@ fn closing_answers_every_wait_and_releases_every_lock() {
     assert!(manager.try_acquire(&lock_request("d", "r", Share)).is_none());
     assert!(!manager.release_now(&held.lock_id, &name("a")));
     assert_nothing_is_left(&manager);
-    assert!(lock(&manager.shared.state).timer.is_none(), "its thread has ended");
+    assert!(lock(&manager.shared.state).timer.is_none(), "its thread has stopped");
 }
 
 #[test]

@@ -50,13 +50,13 @@ def print_json(value: object) -> None:
     print(_printable(as_json(value, indent=2)))
 
 
-def report(arguments: Namespace, data: object, *texts: str) -> None:
-    """Print a command's result: the data with --json, and otherwise the texts."""
+def report(arguments: Namespace, data: object, *lines: str) -> None:
+    """Print a command's result: the data with --json, and otherwise the lines."""
     if arguments.json:
         print_json(data)
     else:
-        for text in texts:
-            say(text)
+        for line in lines:
+            say(line)
 
 
 def print_json_list(values: Iterable[object]) -> None:

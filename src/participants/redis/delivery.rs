@@ -115,8 +115,8 @@ pub(super) async fn list(
 ) -> Result<Vec<CoordinationId>, String> {
     let answer = inner.connection.ask(redis::cmd("HKEYS").arg(scope.prepared()), by).await;
     let answer = answer.map_err(CallError::message)?;
-    let texts = answer.as_sequence().unwrap_or_default().iter().filter_map(text_of);
-    Ok(texts.filter_map(|text| CoordinationId::new(text).ok()).collect())
+    let ids = answer.as_sequence().unwrap_or_default().iter().filter_map(text_of);
+    Ok(ids.filter_map(|id| CoordinationId::new(id).ok()).collect())
 }
 
 /// Deletes all stored state of finished coordinations.
