@@ -161,15 +161,19 @@ impl LockTable {
         for (at, mode, from) in held.chain(waiting) {
             let waiters = &self.queues[at].waiters;
             let until = visited.get(&(at, mode)).copied().unwrap_or(waiters.len());
-            let is_blocked = |other: LockMode| !other.is_compatible_with(mode);
-            *checks = checks.checked_sub(until - from.min(until))?;
-            let behind = waiters.range(from.min(until)..until);
-            let blocked = behind.filter(|other| other.requester != slot && is_blocked(other.mode));
-            found.extend(blocked.map(|other| other.requester));
+            if from >= until {
+                continue;
+            }
+            *checks = checks.checked_sub(until - from)?;
+            for other in waiters.range(from..until) {
+                if other.requester != slot && !other.mode.is_compatible_with(mode) {
+                    found.push(other.requester);
+                }
+            }
             // The start node's own waits were filtered out above, and other requesters must still
             // be able to find them.
             if slot != start {
-                visited.insert((at, mode), from.min(until));
+                visited.insert((at, mode), from);
             }
         }
         Some(found)
