@@ -19,6 +19,7 @@ from unanimity import (
 )
 from unanimity._coordination.internals import Internals
 from unanimity.testing import memory_service, skip_time
+from waiting import until
 from workflow_journals import on_journal as on_journal
 from workflow_journals import shows
 
@@ -786,7 +787,7 @@ async def test_a_branch_that_a_failure_has_cancelled_runs_again_despite_its_clea
 
 @pytest.mark.parametrize("broken", ["ship", "close"])
 @pytest.mark.parametrize("is_nested", [False, True])
-async def test_a_child_with_other_arguments_keeps_the_keys_of_its_calls(is_nested, broken):
+async def test_a_child_with_other_arguments_keeps_its_keys_or_is_not_called(is_nested, broken):
     world = World(broken)
     pay, ship, close = world.step("pay"), world.step("ship"), world.step("close")
 
@@ -807,8 +808,136 @@ async def test_a_child_with_other_arguments_keeps_the_keys_of_its_calls(is_neste
     async with memory_service(workflows=[order, shipping, payment]) as service:
         run = await failed(service, order)
         world.fix()
-        await (await run.rerun()).result(30)
+        run = await run.rerun()
+        if broken == "close":
+            with pytest.raises(durable.StepFailed, match="from_step='shipping', which repeats"):
+                await run.result(30)
+        else:
+            await run.result(30)
+    assert world.since_fix == ([] if broken == "close" else ["ship", "close"])
     assert len(set(world.keys["pay"])) == len(set(world.keys["ship"])) == 1
+
+
+@pytest.mark.parametrize("broken", ["pay", "close"])
+async def test_a_child_with_other_arguments_does_not_wait_for_a_message_that_it_had(broken):
+    world = World(broken)
+    ask, pay, close = world.step("ask"), world.step("pay"), world.step("close")
+
+    @durable.workflow
+    async def payment(parent: str) -> None:
+        await ask()
+        await pay(await durable.receive("approval"))
+
+    @durable.workflow
+    async def order() -> None:
+        await payment.options(id=f"{durable.run_id()}-payment")(durable.run_id())
+        await close()
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await service.start_workflow(order, id="first")
+        await until(lambda: world.calls)
+        await service.get_workflow("first-payment").send("approval", "yes")
+        with pytest.raises(ValueError, match="broken"):
+            await run.result(30)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="from_step='payment'"):
+            await (await run.rerun()).result(5)
+
+
+async def test_a_rerun_does_not_repeat_a_compensable_step_that_is_in_effect():
+    world = World()
+    reserve, ship = world.step("reserve", undone=True), world.step("ship")
+
+    @durable.workflow
+    async def order() -> None:
+        await reserve(durable.run_id())
+        await ship(durable.run_id())
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await run.result(30)
+        world.fix()
+        world.broken.add("ship")
+        with pytest.raises(durable.StepFailed, match="from_step='reserve'"):
+            await (await run.rerun()).result(30)
+    assert not world.since_fix
+
+
+async def test_a_rerun_in_which_an_added_call_has_taken_a_key_cannot_be_rerun():
+    world = World("close")
+    pay, close = world.step("pay"), world.step("close")
+
+    @durable.workflow
+    async def order() -> None:
+        for item in "b" if world.broken else "ab":
+            await pay(item)
+        await close()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        run = await run.rerun()
+        with pytest.raises(durable.StepFailed, match="has taken the position"):
+            await run.result(30)
+        with pytest.raises(InvalidRequest, match="unknown which of them is in effect"):
+            await run.rerun()
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_a_call_of_a_child_is_repeated_by_its_parent_only_beyond_the_failure(is_moved):
+    world = World("close")
+    pay, close = world.step("pay"), world.step("close")
+
+    @durable.workflow
+    async def payment() -> None:
+        await pay("a")
+
+    @durable.workflow
+    async def order() -> None:
+        await payment()
+        if is_moved and not world.broken:
+            await pay("a")
+        await close()
+        await pay("a")
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await failed(service, order)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="has moved") if is_moved else suppress():
+            await (await run.rerun()).result(30)
+    assert world.since_fix == ([] if is_moved else ["close", "pay"])
+
+
+@pytest.mark.parametrize("broken", ["ship", "close"])
+async def test_a_forwarded_message_that_no_longer_holds_is_replaced(broken):
+    world = World(broken)
+    book, ship, close = world.step("book", undone=True), world.step("ship"), world.step("close")
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def carrier() -> str:
+        await pay()
+        return await ship(await durable.receive("booking"))
+
+    @durable.workflow
+    async def shipping() -> str:
+        child = await durable.start_child(carrier)
+        await child.send("booking", await durable.receive("booking"))
+        return await child.result()
+
+    @durable.workflow
+    async def order() -> str:
+        child = await durable.start_child(shipping)
+        await child.send("booking", await book())
+        shipped = await child.result()
+        await close()
+        return shipped
+
+    async with memory_service(workflows=[order, shipping, carrier]) as service:
+        run = await failed(service, order)
+        world.fix()
+        assert "book#2" in await (await run.rerun()).result(5)
+    assert sorted(world.since_fix) == ["book", "close", "ship"]
 
 
 @pytest.mark.parametrize("fixed", ["zab", "AB"])

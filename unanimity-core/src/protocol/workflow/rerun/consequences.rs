@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::history::History;
 use super::arguments::wording;
-use super::plan::{Input, Item, moments};
-use crate::model::rerun::{EarlierCall, Fate, IfChanged};
+use super::plan::{Item, moments};
+use crate::model::rerun::IfChanged;
+use crate::model::time::Timestamp;
 use crate::model::value::Text;
 
 /// The step that sends a message to a child.
-pub(super) const SEND: &str = "unanimity.send";
+const SEND: &str = "unanimity.send";
 
 /// For each item, whether it depends on one of the chosen ones.
 fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<bool> {
@@ -53,37 +54,15 @@ pub(super) fn spread(items: &mut [Item<'_>], history: &History, from_step: Optio
     }
 }
 
-/// A child that runs again must be awaited again. Its messages keep their ids.
-pub(super) fn await_children_again(calls: Vec<&mut EarlierCall>) {
-    let has_child = calls.iter().any(|it| it.target.id.is_some() && it.fate != Fate::Reused);
-    for call in calls {
-        if has_child && call.is_internal() {
-            call.fate = Fate::Repeated;
-        }
-        if call.fate != Fate::Reused {
-            (call.completion, call.published) = (None, Vec::new());
-        }
-    }
-}
-
 /// Runs the children again that may have got a stale result in a message.
 fn spread_to_children(items: &mut [Item<'_>], stale: &[bool], is_chosen: bool) {
-    let sends = items.iter().zip(stale).filter(|(it, is_stale)| it.name() == SEND && **is_stale);
+    let sends = items.iter().zip(stale).filter(|(it, _)| it.name() == SEND);
+    let sends = sends.filter(|(_, is_stale)| **is_stale || is_chosen);
     let sent = sends.map(|(it, _)| it.call.scheduled.at).min();
-    let has_message = |it: &Item<'_>| {
+    let Some(sent) = sent.or(is_chosen.then(Timestamp::default)) else { return };
+    for (item, _) in items.iter_mut().zip(stale).filter(|(_, is_stale)| !**is_stale) {
         // In a rerun, the messages of a child are older than the calls that send them.
-        let is_inherited = it.call.scheduled.origin.is_some();
-        let is_later = |sent| is_inherited || it.last_message.is_some_and(|at| at >= sent);
-        it.earlier.target.id.is_some() && (is_chosen || sent.is_some_and(is_later))
-    };
-    for (item, is_stale) in items.iter_mut().zip(stale) {
-        if !is_stale
-            && !item.earlier.is_lasting
-            && has_message(item)
-            && let Some(child) = &mut item.earlier.child
-        {
-            child.change_input(Input::Messages, item.call.has_succeeded());
-            item.earlier.fate = Fate::Repeated;
-        }
+        let is_inherited = item.call.scheduled.origin.is_some();
+        item.earlier.drop_messages(if is_inherited { Timestamp::default() } else { sent });
     }
 }

@@ -10,7 +10,6 @@ use super::super::Workflow;
 use super::super::boundary::NewCall;
 use super::arguments::{digest_of, wording};
 use super::branches::task_of;
-use super::consequences::SEND;
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
 use crate::model::rerun::{EarlierCall, Fate, ForeignCall, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -64,16 +63,6 @@ impl Heir {
         }
         Self { inheritance, by_path, by_digest, by_task, effects, effects_by_digest }
     }
-
-    /// Whether a completed child cannot run again in place of a new call, because its id is in use,
-    /// or its messages count as sent.
-    fn is_bound(&self, earlier: &EarlierCall, new: &NewCall) -> bool {
-        let is_sent = |it: &EarlierCall| it.target.name == SEND && it.fate == Fate::Reused;
-        let (id, calls) = (&earlier.target.id, &self.inheritance.calls);
-        earlier.fate == Fate::Reused
-            && id.is_some()
-            && (*id == new.policy.target.id || calls.iter().any(is_sent))
-    }
 }
 
 /// What may be in effect of a call, or of the calls that it has made as a child. `holds` says
@@ -97,13 +86,17 @@ fn effects_of(call: &EarlierCall, holds: bool) -> Vec<ForeignCall> {
 fn conflict(earlier: &EarlierCall, is_in_child: bool) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
     let is_step = earlier.target.kind == CallKind::Step && !earlier.target.is_pivot;
-    let can_be_chosen = is_step || !earlier.has_returned() || !earlier.is_lasting;
-    let advice = if can_be_chosen && is_in_child && !earlier.is_lasting {
-        "pass it the same arguments, or make all calls of the child again: rerun the outermost \
-         run with from_step naming the child that it has called"
-            .to_owned()
-    } else if can_be_chosen && !is_in_child {
-        format!("to make all calls of it again, rerun with from_step='{name}'")
+    let can_be_chosen = !earlier.is_lasting || !is_in_child && (is_step || !earlier.has_returned());
+    let advice = if can_be_chosen {
+        let choice = if is_in_child {
+            "the outermost run with from_step naming the child that it has called".to_owned()
+        } else {
+            format!("with from_step='{name}'")
+        };
+        format!(
+            "pass it the same arguments, or rerun {choice}, which repeats the effects of its \
+             completed calls with new idempotency keys"
+        )
     } else {
         "if this is another call, give it another name; otherwise pass it the same arguments, for \
          example by creating times and ids inside it, or finish the work without this call"
@@ -121,7 +114,8 @@ fn displacement(earlier: &EarlierCall) -> String {
     format!(
         "{name}() was not called, because an added call of {name}() has taken the position that \
          this call had in the run '{run}', and has got its idempotency key; check whether the \
-         added call has had its effect, and add such calls after the existing ones"
+         added call has had its effect, and finish the work in a new run; before you rerun other \
+         runs, move the added call after the existing ones"
     )
 }
 
@@ -138,24 +132,24 @@ impl Workflow {
     /// How a new call relates to the original, and its outcome if it needs no attempt.
     pub(in super::super) fn inherit(&self, new: &NewCall) -> Option<(Origin, Option<Completion>)> {
         let (heir, digest) = (self.heir()?, digest_of(&new.arguments));
-        let stop = |message| {
+        // A stopped call has no position. It is marked as changed if another call has its key.
+        let stop = |message, is_changed| {
             let stopped = Completion::Stopped { message, cause: None };
-            Some((Origin { is_reused: true, ..Origin::default() }, Some(stopped)))
+            Some((Origin { is_reused: true, is_changed, ..Origin::default() }, Some(stopped)))
         };
         let same = self.same_call(heir, new, &digest);
         let is_changed = same.is_none();
         if is_changed && let Some(moved) = self.moved_call(heir, new, &digest) {
-            return stop(relocation(moved));
+            return stop(relocation(moved), false);
         }
         let (index, earlier) = same.or_else(|| self.changed_call(heir, new, &digest))?;
         if self.history.by_origin.contains_key(&index) {
-            return stop(displacement(earlier));
+            return stop(displacement(earlier), true);
         }
         // In another position, it may be a further call, which must not get this key.
         let is_unclear = earlier.fate == Fate::Reused && earlier.path != new.path;
-        let is_guarded = earlier.if_changed == IfChanged::Fail || is_unclear;
-        if is_changed && (is_guarded || heir.is_bound(earlier, new)) {
-            return stop(conflict(earlier, self.assignment.request.parent().is_some()));
+        if is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
+            return stop(conflict(earlier, self.assignment.request.parent().is_some()), false);
         }
         let completion = earlier.completion.clone().filter(|_| !is_changed);
         let key = earlier.fate.keeps_key().then(|| earlier.key.clone());
@@ -219,7 +213,7 @@ impl Workflow {
         places.into_iter().flat_map(|it| self.unused(heir, it, (new, digest))).find(is_related)
     }
 
-    /// The same call in a child that this run has skipped, or in its parent.
+    /// The same call in a child of this run, or in its parent.
     fn moved_call<'a>(
         &self,
         heir: &'a Heir,
@@ -229,8 +223,13 @@ impl Workflow {
         let name = &new.policy.target.name;
         let found = heir.effects_by_digest.get(&(name.clone(), digest.clone()));
         let effects = found.into_iter().flatten().map(|it| &heir.effects[*it]);
-        let skipped = effects.filter(|it| !self.history.by_origin.contains_key(&it.0));
-        let mut all = skipped.map(|it| &it.1).chain(&heir.inheritance.elsewhere);
+        let (calls, used) = (&heir.inheritance.calls, &self.history.by_origin);
+        // Beyond the point where the original ended, it may be an equal call that it never reached.
+        let is_added = || used.len() < calls.len() && self.follows_script();
+        let is_moved =
+            |at: usize| !used.contains_key(&at) || calls[at].child.is_some() && is_added();
+        let mut all =
+            effects.filter(|it| is_moved(it.0)).map(|it| &it.1).chain(&heir.inheritance.elsewhere);
         all.find(|it| it.name == *name && it.digest == *digest)
     }
 

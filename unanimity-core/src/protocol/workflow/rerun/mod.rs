@@ -1,16 +1,17 @@
 //! Runs a finished run again, as a new run that reuses the results that still hold.
 //!
 //! `plan` derives an [`Inheritance`] from the original's history, with the dependencies from
-//! `branches`, the causes of its end from `failures`, and their effects from `consequences`. The
-//! function of the rerun is called like any other. `matching` recognizes the calls that the
-//! original has made, and completes them without an attempt. `script` delivers the first events in
-//! the original's order and with its times, so that the function repeats those calls.
+//! `branches`, the causes of its end from `failures`, and their effects from `consequences` and
+//! `children`. The function of the rerun is called like any other. `matching` recognizes the calls
+//! that the original has made, and completes them without an attempt. `script` delivers the first
+//! events in the original's order and with its times, so that the function repeats those calls.
 //!
 //! Invariants: a reused call is an ordinary entry of the rerun's history, so a replay does not
 //! depend on the inheritance. It is never compensated. A call of the original is used at most once.
 
 mod arguments;
 mod branches;
+mod children;
 mod consequences;
 mod failures;
 mod matching;

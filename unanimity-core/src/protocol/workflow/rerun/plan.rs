@@ -10,9 +10,10 @@ use std::sync::Arc;
 use super::super::history::{Call, History};
 use super::arguments::{digest_of, has_time, has_uuid};
 use super::branches::{Earliest, task_of};
-use super::consequences::{await_children_again, spread};
+use super::children::await_again;
+use super::consequences::spread;
 use super::failures;
-use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key, Origin};
+use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
 use crate::model::rerun::{Cue, EarlierCall, Fate, IfChanged, Inheritance, RESUMPTION_TOPIC, Seed};
@@ -62,8 +63,6 @@ pub(super) struct Item<'a> {
     pub(super) is_fatal: bool,
     /// When the function received the event that has led to it.
     pub(super) cause: usize,
-    /// For a child: when its last message was sent.
-    pub(super) last_message: Option<Timestamp>,
     /// The number of events that the function had received when it made the call.
     events: usize,
 }
@@ -141,7 +140,7 @@ pub fn plan(
         choose(name, &mut items, &mut unused)?;
     }
     spread(&mut items, &history, from_step);
-    await_children_again(items.iter_mut().map(|it| &mut it.earlier).chain(&mut unused).collect());
+    await_again(items.iter_mut().map(|it| &mut it.earlier).chain(&mut unused).collect());
     let mut plan = Inheritance {
         arguments: history.generation.as_ref().map(|it| it.arguments.clone()),
         seed: Some(own_seed(original.request, &history)),
@@ -237,28 +236,24 @@ fn items_of<'a>(
     let mut items = Vec::new();
     for (number, call) in &history.calls {
         let origin = call.scheduled.origin.as_deref();
+        if origin.is_some_and(|it| it.index.is_none() && it.is_changed) {
+            return Err(format!(
+                "an added call of {}() has got the idempotency key of another, so it is unknown \
+                 which of them is in effect; check that, and finish the work in a new run",
+                call.scheduled.target.name
+            ));
+        }
         if call.scheduled.undoes.is_some() || origin.is_some_and(|it| it.index.is_none()) {
             continue;
         }
         let own_plan = child_id(&original.request.id, call).and_then(|id| children.remove(&id));
         let child = own_plan.or_else(|| inherited?.of_child(origin?));
-        let last_message = child.iter().flat_map(|it| &it.messages).map(|it| it.sent_at).max();
         let mut earlier = earlier_call(&original.request.id, history, call, child)?;
         earlier.published = published.remove(number).unwrap_or_default();
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
-        items.push(Item {
-            call,
-            earlier,
-            made,
-            ended,
-            timed_out,
-            is_fatal: false,
-            cause,
-            last_message,
-            events,
-        });
+        items.push(Item { call, earlier, made, ended, timed_out, is_fatal: false, cause, events });
     }
     guard_repeated_steps(&mut items);
     Ok(items)
@@ -294,19 +289,21 @@ fn earlier_call(
     let is_opaque = target.kind == CallKind::Child
         && child.as_ref().map_or(fate == Fate::Reused, |it| it.arguments.is_some());
     let is_once = target.kind == CallKind::Transaction || target.is_pivot || is_opaque;
+    let is_lasting = is_opaque || (fate == Fate::Reused && (is_once || target.is_compensable));
+    let has_messages = child.as_ref().is_some_and(|it| !it.messages.is_empty());
+    let has_changes = child.iter().flat_map(|it| &it.calls).any(EarlierCall::may_change);
     let if_changed = match fate {
-        Fate::Reused if is_once => IfChanged::Fail,
-        _ if is_opaque => IfChanged::Fail,
+        // The messages of a child may be responses to what it did with its arguments.
+        _ if is_lasting || has_messages => IfChanged::Fail,
+        Fate::Reused if has_changes || target.id.is_some() => IfChanged::Fail,
         _ if target.is_read_only => IfChanged::Ignore,
         Fate::Reused | Fate::Repeated => IfChanged::Replace,
         _ if child.is_some() => IfChanged::Replace,
         _ => IfChanged::Ignore,
     };
-    if let Some(child) = child.as_mut().filter(|_| fate == Fate::Reused) {
-        // It runs again only if its results no longer hold.
-        let seed = child.seed.clone();
+    if let Some(child) = child.as_mut().filter(|_| fate == Fate::Reused && !has_messages) {
+        // Only a new message could make it run again with its results.
         child.invalidate();
-        child.seed = seed;
     }
     let generation = history.generation_number();
     Ok(EarlierCall {
@@ -321,7 +318,7 @@ fn earlier_call(
         if_changed,
         completion: Some(completion),
         published: Vec::new(),
-        is_lasting: is_opaque || (fate == Fate::Reused && (is_once || target.is_compensable)),
+        is_lasting,
         is_cleanup: false,
         may_differ: false,
         needs_script: false,
@@ -553,36 +550,15 @@ impl EarlierCall {
             self.fate = if self.fate == Fate::Reused { Fate::Dependent } else { self.fate };
             (self.completion, self.published) = (None, Vec::new());
         }
-        match &mut self.child {
-            Some(child) => child.invalidate(),
-            None => self.if_changed = IfChanged::Ignore,
+        let Some(child) = &mut self.child else {
+            self.if_changed = IfChanged::Ignore;
+            return;
+        };
+        child.invalidate();
+        if self.fate != Fate::Reused {
+            self.if_changed = IfChanged::Replace;
         }
     }
-}
-
-/// What has changed for a child that runs again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Input {
-    Arguments(Siblings),
-    Messages,
-}
-
-/// The other calls of the same workflow, for which a child with other arguments could be mistaken.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Siblings {
-    None,
-    /// Each of them has its own task.
-    Parallel,
-    /// Its position identifies it only if no item was added or removed before it.
-    InLoop,
-}
-
-fn siblings(calls: &[EarlierCall], call: &EarlierCall) -> Siblings {
-    let others = calls.iter().filter(|it| it.target.name == call.target.name);
-    let others = others.filter(|it| !std::ptr::eq(*it, call));
-    let is_in_loop = |it: &EarlierCall| task_of(&it.path) == task_of(&call.path);
-    let kinds = others.map(|it| if is_in_loop(it) { Siblings::InLoop } else { Siblings::Parallel });
-    kinds.max().unwrap_or(Siblings::None)
 }
 
 impl Inheritance {
@@ -603,86 +579,5 @@ impl Inheritance {
             taken_ids: Vec::new(),
             stores: Vec::new(),
         }
-    }
-
-    /// Drops the results of a child, and keeps the calls that may be in effect.
-    fn invalidate(&mut self) {
-        if self.arguments.is_some() {
-            return;
-        }
-        self.forget_input();
-        self.calls.iter_mut().for_each(EarlierCall::invalidate);
-        self.calls
-            .retain(|it| it.fate.keeps_key() || it.child.is_some() || it.is_dependent_change());
-    }
-
-    /// Prepares a child for other input. A child that `has_completed` has kept no results, so its
-    /// calls are made again with their keys.
-    pub(super) fn change_input(&mut self, input: Input, has_completed: bool) {
-        if self.arguments.is_some() {
-            return;
-        }
-        let (seed, mut script) = (self.seed.take(), std::mem::take(&mut self.script));
-        self.forget_input();
-        if input == Input::Messages {
-            // Until its first message, it repeats its times and random values.
-            let length = script.iter().take_while(|it| !matches!(it.0, Cue::Message(_))).count();
-            script.truncate(length);
-            (self.seed, self.script, self.script_end) = (seed, script, Timestamp::default());
-        }
-        let all: Vec<_> = self.calls.iter().map(|it| siblings(&self.calls, it)).collect();
-        let calls = self.calls.iter_mut().zip(all);
-        for (call, siblings) in calls.filter(|(it, _)| !it.is_lasting && !it.is_internal()) {
-            let is_promoted = has_completed && call.fate == Fate::Dependent;
-            let is_done = is_promoted || call.has_returned();
-            let own = match input {
-                Input::Arguments(outer) => Input::Arguments(outer.max(siblings)),
-                Input::Messages => input,
-            };
-            if is_promoted {
-                call.fate = Fate::Repeated;
-                call.child.iter_mut().for_each(|it| it.change_input(own, true));
-            }
-            call.if_changed = match own {
-                _ if call.child.is_some() || !call.may_change() => call.if_changed,
-                // It depends on a call that has a new key.
-                Input::Messages => IfChanged::Ignore,
-                Input::Arguments(Siblings::None) if is_promoted => IfChanged::Replace,
-                // It may now be for another item, or for the same one.
-                Input::Arguments(Siblings::Parallel | Siblings::InLoop) if is_done => {
-                    IfChanged::Fail
-                }
-                Input::Arguments(Siblings::InLoop) if call.if_changed == IfChanged::Replace => {
-                    IfChanged::Fail
-                }
-                Input::Arguments(_) => call.if_changed,
-            };
-        }
-    }
-
-    /// Drops what was derived from a child's input, and frees the ids of its own children.
-    fn forget_input(&mut self) {
-        (self.seed, self.script, self.keeps_seed) = (None, Vec::new(), false);
-        self.messages.clear();
-        self.free_ids(|_| true);
-    }
-
-    /// Gives new ids to the children that run again.
-    fn free_ids(&mut self, runs_again: impl Fn(&EarlierCall) -> bool) {
-        let children = self.calls.iter().filter(|it| runs_again(it));
-        self.taken_ids.extend(children.filter_map(|it| it.target.id.clone()));
-        self.taken_ids.sort();
-        self.taken_ids.dedup();
-    }
-
-    /// What the child that a call of the rerun starts inherits.
-    pub(super) fn of_child(&self, origin: &Origin) -> Option<Self> {
-        let earlier = self.calls.get(origin.index?)?;
-        let mut child = *earlier.child.clone()?;
-        if origin.is_changed {
-            let input = Input::Arguments(siblings(&self.calls, earlier));
-            child.change_input(input, earlier.fate == Fate::Reused);
-        }
-        Some(child)
     }
 }
