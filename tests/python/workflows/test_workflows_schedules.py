@@ -134,3 +134,25 @@ async def test_an_invalid_schedule_is_rejected(arguments, words):
             await service.schedule(tick, id="wrong", **arguments)
         assert await service.schedules() == []
         await service.get_schedule("wrong").delete()
+
+
+@pytest.mark.parametrize("changes", [[0.25], [100], [100, 0.25, 2], [1]])
+@pytest.mark.parametrize(("missed", "hours"), [("all", [0, 1, 2, 3]), ("last", [0, 3])])
+async def test_new_times_neither_add_nor_drop_missed_ones(changes, missed, hours):
+    @durable.workflow
+    async def slow_start(at: datetime):
+        await note((at, None))
+        if at == first:
+            await durable.receive("go")
+
+    async with memory_service(workflows=[slow_start]) as service:
+        schedule = await service.schedule(slow_start, id="s", every_seconds=HOUR, missed=missed)
+        first = (await schedule.describe()).next_time
+        await skip_time(service, 4.6 * 3600)
+        for every in changes:
+            await service.schedule(slow_start, id="s", every_seconds=every * HOUR, missed=missed)
+        await service.send((await schedule.describe()).last_run, "go")
+        await skip_time(service, 60)
+        assert hours_since(first) == hours
+        step = {0.25: 3.75, 1: 4, 2: 5, 100: 103}[changes[-1]]
+        assert (await schedule.describe()).next_time == first + step * HOUR

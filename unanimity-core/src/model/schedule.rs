@@ -98,4 +98,24 @@ pub struct ScheduleState {
     pub is_running: bool,
     /// The definition and the time of that run, until it is known to be in the journal.
     pub starting: Option<(Arc<ScheduleDefinition>, Timestamp)>,
+    /// The times of earlier definitions that still have missed times, each with when it was
+    /// replaced, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backlog: Vec<(Times, Timestamp)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_of_a_backlog_stays_readable() {
+        let stored = concat!(
+            r#"{"definition":null,"is_paused":false,"position":1,"anchor":1,"last_run":null,"#,
+            r#""is_running":false,"starting":null,"backlog":[[{"every":5},9]]}"#
+        );
+        let state: ScheduleState = serde_json::from_str(stored).unwrap();
+        assert_eq!(state.backlog, [(Times::Every(5), Timestamp(9))]);
+        assert_eq!(serde_json::to_string(&state).unwrap(), stored);
+    }
 }

@@ -490,6 +490,7 @@ impl<'a> Footprint<'a> {
             position: _,
             anchor: _,
             is_running: _,
+            backlog: _,
         } = state;
         let starting = starting.iter().map(|(definition, _)| definition);
         definition.iter().chain(starting).for_each(|it| self.definition(it));

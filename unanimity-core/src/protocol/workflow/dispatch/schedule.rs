@@ -101,7 +101,30 @@ impl Schedule {
     fn advance_to(&mut self, time: Timestamp) {
         let state = &mut self.state;
         state.position = state.position.max(time);
+        while let Some((times, until)) = state.backlog.first() {
+            let next =
+                Timetable::new(times).ok().and_then(|it| it.after(state.anchor, state.position));
+            self.next = next.filter(|it| it <= until);
+            if self.next.is_some() {
+                return;
+            }
+            state.position = state.position.max(state.backlog.remove(0).1);
+        }
         self.next = self.timetable.as_ref().and_then(|it| it.after(state.anchor, state.position));
+    }
+
+    /// Advances to the latest time that is due, and returns it. `first` is the next one.
+    fn advance_to_latest(&mut self, first: Timestamp, time: Timestamp) -> Timestamp {
+        let mut latest = first;
+        while let Some(next) = self.next.filter(|it| *it <= time) {
+            let (timetable, until) = match self.state.backlog.first() {
+                Some((times, until)) => (Timetable::new(times).ok(), time.min(*until)),
+                None => (self.timetable.clone(), time),
+            };
+            latest = timetable.map_or(next, |it| it.latest(self.state.anchor, next, until));
+            self.advance_to(latest);
+        }
+        latest
     }
 
     fn define(&mut self, at: Timestamp, definition: &Arc<ScheduleDefinition>) {
@@ -111,8 +134,13 @@ impl Schedule {
             let unit = if is_fine { 1_000 } else { 1_000_000 };
             (self.state.anchor, self.state.is_paused) = (Timestamp(at.0 - at.0 % unit), false);
         }
-        // The new times do not apply to a past in which nothing was missed.
-        self.advance_to(self.next.map_or(at, |next| at.min(Timestamp(next.0 - 1))));
+        // The new times do not apply to the past.
+        let old = self.state.definition.as_ref().map(|it| &it.plan.times);
+        if self.next.is_none_or(|next| next > at) {
+            self.advance_to(at);
+        } else if let Some(old) = old.filter(|it| **it != definition.plan.times) {
+            self.state.backlog.push((old.clone(), at));
+        }
         self.set_definition(Some(Arc::clone(definition)));
     }
 
@@ -153,6 +181,7 @@ impl Rules for Schedule {
             }
             ScheduleCommand::Delete => {
                 state.last_run.take_if(|_| !state.is_running);
+                state.backlog.clear();
                 self.set_definition(None);
             }
             ScheduleCommand::RunEnded(run)
@@ -170,18 +199,14 @@ impl Rules for Schedule {
 
     fn decide(&mut self, time: Timestamp, roster: &Roster) {
         let first = self.next_due(roster).filter(|at| *at <= time && self.decides_from <= time);
-        let (Some(first), Some(timetable), Some(definition)) =
-            (first, &self.timetable, self.state.definition.clone())
-        else {
-            return;
-        };
+        let Some((first, definition)) = first.zip(self.state.definition.clone()) else { return };
         if !roster.can_run(&definition) {
             return self.apply(Rule::Block);
         }
         self.has_warned = false;
         let at = match definition.plan.missed {
             Missed::All => first,
-            Missed::Last | Missed::None => timetable.latest(self.state.anchor, first, time),
+            Missed::Last | Missed::None => self.advance_to_latest(first, time),
         };
         self.advance_to(at);
         let tolerance = self.next.map_or(DELAY_MAX, |next| DELAY_MAX.min(next.since(at) / 2));
@@ -192,6 +217,8 @@ impl Rules for Schedule {
         let state = &mut self.state;
         (state.anchor, state.last_run, state.is_running) = (at, run_id(&definition, at), true);
         state.starting = Some((definition, at));
+        // The next time may be that of a new interval, which counts from the new anchor.
+        self.advance_to(at);
     }
 
     fn next_due(&self, _: &Roster) -> Option<Timestamp> {
