@@ -9,6 +9,7 @@ import pytest
 
 from unanimity import CoordinationService, InvalidRequest, InvalidUse, durable
 from unanimity.testing import memory_service
+from waiting import until
 from workflow_journals import next_due, until_suspended
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
@@ -136,3 +137,32 @@ async def test_a_step_that_publishes_is_an_ordinary_function_outside_a_workflow(
     assert await talk() == "done"
     with pytest.raises(InvalidUse, match="only inside a workflow"):
         durable.publish("words", "hello")
+
+
+async def test_code_that_continues_as_new_earlier_does_not_publish_values_again(tmp_path):
+    def release(size):
+        @durable.workflow
+        async def relay():
+            for _ in range(size):
+                await durable.publish("out", await durable.receive("in"))
+            await durable.continue_as_new(relay)
+
+        return CoordinationService({}, journal=tmp_path / "journal.db", workflows=[relay])
+
+    async def has_all():
+        return await run.latest("out") == 4
+
+    async def has_reacted():
+        found = await run.describe()
+        return found.generation or found.state == "parked"
+
+    async with release(100) as service:
+        run = await service.start_workflow("relay", id="relay")
+        for number in range(5):
+            await run.send("in", number)
+        await until(has_all)
+    async with release(2) as service:
+        run = service.get_workflow("relay")
+        await run.send("in", 5)
+        await until(has_reacted)
+        assert "has published 5 values" in str(await run.describe())

@@ -132,6 +132,11 @@ impl RunHistory {
         self.0.patches.iter().map(|name| &**name).collect()
     }
 
+    /// The number of values that the function has published.
+    fn published(&self) -> u64 {
+        self.0.streams.count_of_function()
+    }
+
     /// Each event that the function has received: its kind, its time, and the path of its call or
     /// the id of its message.
     fn events(&self) -> Vec<(&'static str, i64, &str)> {

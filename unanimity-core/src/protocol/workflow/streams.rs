@@ -38,6 +38,11 @@ impl Streams {
         self.values.iter().map(|(value, _)| &**value)
     }
 
+    /// The number of values that this generation's function has published.
+    pub fn count_of_function(&self) -> u64 {
+        self.by_function.values().map(|(count, _)| count).sum()
+    }
+
     /// The values that earlier generations have published, in order.
     pub(super) fn carried(&self) -> impl Iterator<Item = &Publication> {
         self.values.iter().filter(|(_, is_carried)| *is_carried).map(|(value, _)| &**value)
