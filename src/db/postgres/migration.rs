@@ -36,7 +36,7 @@ impl Schema {
     pub fn changes(&self) -> Vec<Change> {
         let (table, version) = (self.version_table, self.steps.len());
         let sql = format!(
-            "CREATE TABLE {table} (version integer NOT NULL);\n\
+            "CREATE TABLE {table} (version integer PRIMARY KEY);\n\
              INSERT INTO {table} VALUES ({version});\n\n{}",
             self.steps.join("\n")
         );
@@ -494,8 +494,9 @@ pub async fn migrate_schema(client: &Client, label: &str, schema: &Schema) -> Re
         check_encoding(client, label).await?;
         let dropped = design_tables::drop_unused(client, table).await;
         dropped.map_err(|error| open_error(label, &describe(&error)))?;
+        // A publication rejects the update of a table without a key.
         let create = format!(
-            "CREATE TABLE {table} (version integer NOT NULL); INSERT INTO {table} VALUES (0)"
+            "CREATE TABLE {table} (version integer PRIMARY KEY); INSERT INTO {table} VALUES (0)"
         );
         run(client, label, &create).await?;
     }

@@ -230,3 +230,27 @@ def test_migrate_creates_the_tables_of_workflows_and_keeps_the_version(
     code, out, _ = cli("doctor", "--journal", dsn)
     assert code == 0 and "schema version 2" in out, out
     assert postgres.query(database, "SELECT to_regclass('unanimity_prepared') IS NULL") == [["t"]]
+
+
+async def test_a_new_database_works_with_a_publication_of_all_tables(postgres):
+    dsn = postgres.dsn(postgres.create_database())
+    with psycopg.connect(dsn, autocommit=True) as db:
+        db.execute("CREATE PUBLICATION everything FOR ALL TABLES")
+
+        @durable.workflow
+        async def nothing() -> None: ...
+
+        stores, bus = {"rows": PostgresStore(dsn)}, PostgresEventBus(dsn)
+        async with CoordinationService(
+            stores, journal=dsn, event_bus=bus, workflows=[nothing]
+        ) as service:
+            await (await service.start_workflow(nothing)).result(30)
+            await service.read_stream("a")
+            await hear(bus, "first")
+        await bus.close()
+        found = db.execute(
+            "SELECT relname FROM pg_class c WHERE relkind = 'r' AND relreplident = 'd' "
+            "AND relnamespace = 'public'::regnamespace "
+            "AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)"
+        )
+        assert found.fetchall() == []

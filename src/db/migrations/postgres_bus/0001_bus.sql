@@ -13,6 +13,8 @@
 CREATE TABLE bus_meta (
     last_position BIGINT NOT NULL
 ) WITH (fillfactor = 10, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0);
+-- A publication rejects updates otherwise. A key would need an index entry for each update.
+ALTER TABLE bus_meta REPLICA IDENTITY FULL;
 INSERT INTO bus_meta VALUES (0);
 
 -- A process. Its beat grows while it lives.

@@ -36,6 +36,8 @@ CREATE TABLE coordination_events (
 CREATE TABLE coordination_event_counter (
     last_position BIGINT NOT NULL
 ) WITH (fillfactor = 10, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scale_factor = 0);
+-- A publication rejects updates otherwise. A key would need an index entry for each update.
+ALTER TABLE coordination_event_counter REPLICA IDENTITY FULL;
 INSERT INTO coordination_event_counter VALUES (0);
 
 CREATE TABLE coordination_event_snapshots (
