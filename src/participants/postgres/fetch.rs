@@ -3,6 +3,7 @@
 //! Everything here runs in a read-only transaction that is then rolled back, so the server rejects
 //! any write. Columns whose types we cannot decode are cast to text by the server.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -83,7 +84,14 @@ pub(super) async fn rows(
     };
     let casting = casting(text, &description);
     let client = &lease.session().client;
+    let styles = casting.as_ref().map(|_| styles(&description)).unwrap_or_default();
     let requests: Vec<Request<'_, Vec<Row>>> = vec![
+        Box::pin(async {
+            if !styles.is_empty() {
+                client.batch_execute(&styles).await?;
+            }
+            Ok(Vec::new())
+        }),
         Box::pin(all_rows(
             client,
             casting.as_deref().unwrap_or(text),
@@ -166,6 +174,17 @@ fn casting(text: &str, description: &Description) -> Option<String> {
     let inner = text.trim_end_matches(|c: char| c.is_whitespace() || c == ';');
     // The newline terminates any trailing comment in the statement.
     Some(format!("SELECT {} FROM ({inner}\n) AS q({})", shown.join(", "), names.join(", ")))
+}
+
+/// The SQL that gives the columns the standard text form, whatever the settings of the server. The
+/// order of days and months in the input remains.
+fn styles(description: &Description) -> String {
+    let setting = |(_, ty): &(String, Type)| match base(ty).name().trim_start_matches('_') {
+        "date" | "timestamp" | "timestamptz" => "SET LOCAL DateStyle = ISO;",
+        "interval" => "SET LOCAL IntervalStyle = postgres;",
+        _ => "",
+    };
+    description.columns.iter().map(setting).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Decodes a row according to its statement's description.

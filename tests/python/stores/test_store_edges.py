@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from datetime import date, datetime, timedelta
 
+import psycopg
 import pytest
 
 from postgres_cluster import PostgresCluster
@@ -41,3 +43,20 @@ async def test_an_id_is_not_called_unknown_while_an_outbox_cannot_be_read(make_s
             postgres.kill()
             with pytest.raises(StoreError):
                 await service.wait_for("order-7")
+
+
+@pytest.mark.parametrize("style", ["SQL,DMY sql_standard", "German iso_8601", "Postgres postgres"])
+async def test_typed_values_do_not_depend_on_the_styles_of_the_server(postgres, style):
+    dates, intervals = style.split()
+    dsn = postgres.dsn(name := postgres.create_database())
+    with psycopg.connect(dsn, autocommit=True) as db:
+        db.execute(f"ALTER DATABASE {name} SET DateStyle = '{dates}'")
+        db.execute(f"ALTER DATABASE {name} SET IntervalStyle = '{intervals}'")
+    store = PostgresStore(dsn)
+    found = await store.fetch_typed(
+        "SELECT date '2030-02-03' a, ARRAY[timestamp '2030-02-03 04:05'] b, "
+        "make_interval(months => -1, days => 2, hours => 1) c"
+    )
+    await store.close()
+    expected = [date(2030, 2, 3), [datetime(2030, 2, 3, 4, 5)], timedelta(days=-28, hours=1)]
+    assert list(found[0].values()) == expected
