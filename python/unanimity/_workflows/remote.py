@@ -113,6 +113,9 @@ def completed_options(
     if is_child or "start_at" in given:
         # Neither can be combined with a delay.
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None)
+    if "succession" in given:
+        # It is a rerun whose original had neither.
+        own = replace(own, debounce_seconds=None, debounce_max_seconds=None, replaces=False)
     try:
         args, kwargs = workflow.shape.arguments(arguments)
         named = workflow.shape.bind(tuple(args), kwargs, name)

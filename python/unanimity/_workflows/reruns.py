@@ -237,10 +237,14 @@ def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
         fields["labels"] = metadata[LABELS_KEY]
     options = json.loads(metadata.get(OPTIONS_KEY, "{}"))
     options.pop("start_at", None)
-    if options:
-        fields["options"] = json.dumps(options)
     # With debounce or replace, it must not supersede a run that was started after the original.
-    return {**fields, "at": metadata[WORKFLOW_KEY] + 1 if "succession" in options else at}
+    # A remote start gets them from the code, unless its options exclude them.
+    may_supersede = options.get("succession", options.get("is_remote"))
+    if "queue" not in options and not may_supersede:
+        # The fix may have added a queue, which the first process with the code fills in.
+        options |= {"is_remote": True, "succession": None}
+    fields["options"] = json.dumps(options)
+    return {**fields, "at": metadata[WORKFLOW_KEY] + 1 if may_supersede else at}
 
 
 async def rerun(

@@ -1619,3 +1619,32 @@ def test_a_synchronous_program_reruns(tmp_path):
         service.get_queue("jobs").override(max_running=2)
         assert service.rerun_workflows(job).changed == 1
         assert run.rerun().result(30) == "ab" and calls == ["a", "b", "b"]
+
+
+async def test_a_rerun_enters_the_queue_that_a_fix_has_added_but_replaces_no_run(tmp_path):
+    world = World("pay")
+    pay = world.step("pay")
+
+    def release(**options):
+        @durable.workflow(**options)
+        async def order() -> None:
+            await pay()
+
+        return CoordinationService({}, journal=tmp_path / "journal.db", workflows=[order])
+
+    async with release() as service:
+        await failed(service, "order")
+    world.fix()
+    async with release(queue=durable.Queue("slow", max_running=1), replace=True) as service:
+        queue = service.get_queue("slow")
+        await queue.pause()
+        later = await service.start_workflow("order")
+        again = await service.get_workflow("first").rerun()
+
+        async def are_waiting():
+            return world.since_fix or (await queue.describe()).waiting == 2
+
+        await until(are_waiting)
+        assert not world.since_fix
+        await queue.resume()
+        await asyncio.gather(later.result(30), again.result(30))

@@ -267,7 +267,12 @@ fn earlier_call(
     mut child: Option<Inheritance>,
 ) -> Result<EarlierCall, String> {
     let (path, target) = (call.scheduled.path.clone(), Arc::clone(&call.scheduled.target));
-    let missing = || format!("the records of its call of {}() are incomplete", target.name);
+    let missing = || {
+        let name = &target.name;
+        format!(
+            "retention or an erasure has removed records of its call of {name}(); start a new run"
+        )
+    };
     let arguments = history.values.get(&call.scheduled.arguments).ok_or_else(missing)?;
     let completion = history.completion_of(call).ok_or_else(missing)?;
     let is_undone =
