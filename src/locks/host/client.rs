@@ -164,7 +164,7 @@ impl SharedClient {
                 drop(state);
                 if is_new {
                     server.request_restore();
-                    server.member_joined();
+                    server.member_joined(&self.process);
                 }
                 self.submit_here(&server, number, operation, answer);
             }
@@ -279,13 +279,16 @@ impl SharedClient {
         if matches!(state.role, Role::Closed) {
             return;
         }
+        let is_known = directory.read_record().clients.contains(&self.process);
+        let lost = if is_known { BTreeMap::new() } else { std::mem::take(&mut state.held) };
         self.become_server(&mut state, directory, lock);
         let pending = std::mem::take(&mut state.pending);
         let Role::LockServer(server) = &state.role else { return };
         let server = Arc::clone(server);
         drop(state);
+        self.report_lost(lost);
         server.request_restore();
-        server.member_joined();
+        server.member_joined(&self.process);
         for (number, pending) in pending {
             self.submit_here(&server, number, pending.operation, pending.answer);
         }
@@ -590,7 +593,7 @@ impl SharedClient {
     }
 
     /// Called when the server accepts this process. `grants` contains the new grant for each lock
-    /// in `ids`, or `None` if another process now holds it.
+    /// in `ids`, or `None` if another process may have held it.
     fn connected(
         &self,
         connection: ServerConnection,
@@ -615,6 +618,10 @@ impl SharedClient {
         }
         state.role = Role::Client(Some(connection));
         drop(state);
+        self.report_lost(lost);
+    }
+
+    fn report_lost(&self, lost: impl IntoIterator<Item = (LockId, HeldLock)>) {
         for (id, held) in lost {
             let reason =
                 "this process was unresponsive while another process took over as lock server";

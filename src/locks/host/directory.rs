@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::system::{LocalListener, LocalStream, SocketFolder, unless_missing};
+use crate::base::system::{LocalListener, LocalStream, SocketFolder, is_stopped, unless_missing};
 use crate::db::identity::{RealPath, beside};
 use crate::db::lock_file::LockFile;
 use crate::db::{private, process};
@@ -52,6 +52,12 @@ impl Process {
         }
         own == self.machine && process::has_ended(&self.run)
     }
+
+    /// The id of the process, if it is known to be stopped.
+    pub(super) fn id_if_stopped(&self) -> Option<u32> {
+        let id = self.run.split_once(' ')?.0.parse().ok()?;
+        (process::machine() == self.machine && is_stopped(id) && !self.has_ended()).then_some(id)
+    }
 }
 
 /// The state recorded by the most recent server.
@@ -64,9 +70,9 @@ pub(super) struct ServerRecord {
 }
 
 impl ServerRecord {
-    /// The number of other clients that are alive.
-    pub(super) fn live_clients(&self, own: &Process) -> usize {
-        self.clients.iter().filter(|client| *client != own && !client.has_ended()).count()
+    /// The other clients that are alive.
+    pub(super) fn live_clients(&self, own: &Process) -> Vec<Process> {
+        self.clients.iter().filter(|it| *it != own && !it.has_ended()).cloned().collect()
     }
 }
 

@@ -7,12 +7,15 @@
 //!   keeps them until the engine releases them.
 //! - A new server grants new locks only after the engine has restored the locks of the journal's
 //!   open coordinations, and every client has reported its locks or the grace period has expired.
-//!   Requests made by recovery do not wait for this.
+//!   That period does not end while a client is known to be stopped. Requests made by recovery do
+//!   not wait for this.
+//! - The record lists every process that may hold locks. One that it lacks has lost them, because
+//!   they may have been granted to others and released again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::BufReader;
 use tokio::sync::{mpsc, watch};
@@ -91,12 +94,21 @@ impl From<&LockRequest> for Holder {
     }
 }
 
-type Deferred = Box<dyn FnOnce(&Arc<LockServer>) + Send>;
+/// A request that waits for the server to open.
+struct Deferred {
+    pending: Arc<PendingRequests>,
+    number: u64,
+    requests: Vec<LockRequest>,
+    answer: Responder,
+    since: Instant,
+}
 
 /// The conditions that a new server waits for before it grants new locks.
 struct Opening {
-    /// The number of processes, including this one, that have not reported their locks yet.
-    missing: usize,
+    /// The processes, including this one, that have not reported their locks yet.
+    missing: Vec<Process>,
+    /// Whether the grace period for them has expired.
+    has_expired: bool,
     /// Whether the locks of the journal's open coordinations have been restored.
     is_restored: bool,
     /// Whether the conditions were met, and a thread has begun to run the deferred requests.
@@ -118,6 +130,7 @@ pub(super) struct LockServer {
     /// The listeners of this process.
     own: Weak<dyn LockListener>,
     clients: Mutex<HashMap<u64, Arc<Client>>>,
+    process: Process,
     directory: LockDirectory,
     lock: Mutex<Option<LockFile>>,
     closing: watch::Sender<bool>,
@@ -136,18 +149,23 @@ impl LockServer {
         let local =
             if detects { LocalLockManager::new() } else { LocalLockManager::without_detection() };
         let last = directory.read_record();
-        let others = last.live_clients(own);
+        let mut missing = last.live_clients(own);
+        let has_others = !missing.is_empty();
+        missing.push(own.clone());
+        let opening =
+            |is_restored| Opening { missing, has_expired: false, is_restored, has_begun: false };
         // Nothing to restore if the previous server held no locks and had no other clients.
         let is_restored = last.is_clean && last.clients.iter().all(|client| client == own);
         let server = Arc::new(Self {
             local,
             is_open: AtomicBool::new(false),
             deferred: Mutex::default(),
-            opening: Mutex::new(Opening { missing: others + 1, is_restored, has_begun: false }),
+            opening: Mutex::new(opening(is_restored)),
             left: Mutex::default(),
             has_orphaned: AtomicBool::new(false),
             own: listener,
             clients: Mutex::default(),
+            process: own.clone(),
             directory,
             lock: Mutex::new(Some(lock)),
             closing: watch::Sender::new(false),
@@ -161,14 +179,8 @@ impl LockServer {
                  coordinations will be rejected if they use consistency_level \"strong\""
             ),
         }
-        if others > 0 {
-            let weak = Arc::downgrade(&server);
-            spawn_boxed(async move {
-                sleep(RECONNECT_GRACE).await;
-                if let Some(server) = weak.upgrade() {
-                    server.open_if(|opening| opening.missing = 0);
-                }
-            });
+        if has_others {
+            spawn_boxed(end_grace_period(Arc::downgrade(&server)));
         }
         spawn_boxed(remind_of_orphaned(Arc::downgrade(&server)));
         server
@@ -187,11 +199,16 @@ impl LockServer {
     fn open_if(self: &Arc<Self>, change: impl FnOnce(&mut Opening)) {
         let mut opening = lock(&self.opening);
         change(&mut opening);
-        let is_complete = opening.missing == 0 && opening.is_restored;
+        let is_complete =
+            (opening.missing.is_empty() || opening.has_expired) && opening.is_restored;
         if !is_complete || std::mem::replace(&mut opening.has_begun, true) {
             return;
         }
+        let has_late = !std::mem::take(&mut opening.missing).is_empty();
         drop(opening);
+        if has_late {
+            self.update_record();
+        }
         // New requests are deferred until none is left, so that they cannot overtake earlier ones.
         loop {
             let mut deferred = lock(&self.deferred);
@@ -200,9 +217,29 @@ impl LockServer {
             }
             let requests = std::mem::take(&mut *deferred);
             drop(deferred);
-            for acquire in requests {
-                acquire(self);
+            for it in requests {
+                self.acquire_now(&it.pending, it.number, it.requests, it.answer);
             }
+        }
+    }
+
+    /// Fails the deferred requests that were cancelled or have timed out, while the process with
+    /// this id keeps the server from opening.
+    fn fail_deferred(&self, id: u32) {
+        let is_cancelled = |it: &Deferred| {
+            matches!(lock(&it.pending.stages).get(&it.number), Some((_, Stage::Cancelled)))
+        };
+        let is_over = |it: &mut Deferred| {
+            let mut timeouts = it.requests.iter().filter_map(|request| request.timeout);
+            is_cancelled(it) || timeouts.any(|timeout| timeout <= it.since.elapsed())
+        };
+        let over: Vec<_> = lock(&self.deferred).extract_if(.., is_over).collect();
+        for it in over {
+            let server = "the journal's lock server".to_owned();
+            let unavailable = LockError::Unavailable { server, message: awaiting(id) };
+            let error = if is_cancelled(&it) { LockError::Cancelled } else { unavailable };
+            lock(&it.pending.stages).remove(&it.number);
+            (it.answer)(Err(error));
         }
     }
 
@@ -252,10 +289,8 @@ impl LockServer {
             // Check again: if the server has opened in the meantime, it has already drained the
             // deferred requests.
             if !self.is_open() {
-                let pending = Arc::clone(pending);
-                deferred.push(Box::new(move |server| {
-                    server.acquire_now(&pending, number, requests, answer);
-                }));
+                let (pending, since) = (Arc::clone(pending), Instant::now());
+                deferred.push(Deferred { pending, number, requests, answer, since });
                 return;
             }
         }
@@ -373,12 +408,17 @@ impl LockServer {
     }
 
     fn write_record(&self, is_clean: bool) {
-        let clients = lock(&self.clients).values().map(|client| client.process.clone()).collect();
+        let mut clients = lock(&self.opening).missing.clone();
+        clients.retain(|it| *it != self.process);
+        clients.extend(lock(&self.clients).values().map(|client| client.process.clone()));
         self.directory.write(&ServerRecord { clients, is_clean });
     }
 
     /// Restores the locks that an earlier server granted to a client.
     fn restore_client(&self, client: &Client, held: &[LockRequest]) -> Vec<Option<Grant>> {
+        if !lock(&self.opening).missing.contains(&client.process) {
+            return vec![None; held.len()];
+        }
         let grants: Vec<_> = held.iter().map(|request| self.local.try_acquire(request)).collect();
         for (request, grant) in held.iter().zip(&grants) {
             self.release_superseded(&request.requester, grant.as_slice());
@@ -392,9 +432,9 @@ impl LockServer {
         grants
     }
 
-    /// Records that one more process has reported its locks.
-    pub(super) fn member_joined(self: &Arc<Self>) {
-        self.open_if(|opening| opening.missing = opening.missing.saturating_sub(1));
+    /// Records that a process has reported its locks.
+    pub(super) fn member_joined(self: &Arc<Self>, process: &Process) {
+        self.open_if(|opening| opening.missing.retain(|it| it != process));
     }
 
     /// Asks this process's engine for the locks of open coordinations, unless there is nothing to
@@ -550,6 +590,31 @@ impl Client {
     }
 }
 
+/// Stops waiting for the clients that have not reported their locks. A stopped process would use
+/// its locks before it learned of their loss, so it gets a whole period after it has been resumed.
+async fn end_grace_period(server: Weak<LockServer>) {
+    let mut was_stopped = false;
+    loop {
+        sleep(RECONNECT_GRACE).await;
+        let Some(server) = server.upgrade().filter(|server| !server.is_closing()) else { return };
+        let stopped = lock(&server.opening).missing.iter().find_map(Process::id_if_stopped);
+        match stopped {
+            Some(id) if was_stopped => server.fail_deferred(id),
+            Some(id) => tracing::warn!("{}", awaiting(id)),
+            None if was_stopped => {}
+            None => return server.open_if(|opening| opening.has_expired = true),
+        }
+        was_stopped = stopped.is_some();
+    }
+}
+
+fn awaiting(id: u32) -> String {
+    format!(
+        "no lock is granted while process {id} is stopped, because it may hold locks of the \
+         previous lock server; resume it (kill -CONT {id}) or terminate it"
+    )
+}
+
 /// Periodically reminds the engine of orphaned locks, since it may have been busy or a store may
 /// have become available again.
 async fn remind_of_orphaned(server: Weak<LockServer>) {
@@ -622,7 +687,7 @@ async fn serve(server: Weak<LockServer>, mut stream: LocalStream, key: u64) {
     owner.update_record();
     let held = owner.restore_client(&client, &held);
     let _ = client.out.send(ServerMessage::Welcome { process: std::process::id(), held });
-    owner.member_joined();
+    owner.member_joined(&client.process);
     drop(owner);
     let reading = async {
         while let Ok(message) = messages::read_message(&mut from, &mut text).await {

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
 
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use super::*;
 use crate::base::reply::Reply;
@@ -111,6 +111,46 @@ fn a_client_replaces_an_ended_server_and_all_processes_keep_their_locks() {
     assert!(is_free(&three, "b") && is_free(&two, "c"));
     let fourth = world.manager();
     assert!(!is_free(&fourth, "a"));
+}
+
+/// Reports the locks that are lost.
+struct Losses(std::sync::mpsc::Sender<LockId>);
+
+impl LockListener for Losses {
+    fn lost(&self, lock_id: &LockId, _: &RequesterId, _: &str) {
+        self.0.send(lock_id.clone()).unwrap();
+    }
+
+    fn deadlock(&self, _: &Deadlock) {}
+}
+
+#[test]
+fn a_client_that_a_server_has_not_waited_for_loses_its_locks() {
+    for has_server_ended in [false, true] {
+        let world = World::new();
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let file = world.folder.path().join("j.db");
+        let (one, late) =
+            (world.manager(), HostLockManager::new(&file, true, runtime.handle().clone()));
+        let ((loses, losses), (blocks, blocked), (resume, resumed)) =
+            (channel(), channel(), channel());
+        late.listen(Arc::new(Losses(loses)));
+        assert!(is_free(&one, "a"));
+        let lock_id = held(&late, "a", "x");
+        runtime.spawn(async move {
+            blocks.send(()).unwrap();
+            resumed.recv().unwrap_or(());
+        });
+        blocked.recv_timeout(LONG).unwrap();
+        one.close();
+        let two = world.manager();
+        assert!(is_free(&two, "a"));
+        if has_server_ended {
+            two.close();
+        }
+        resume.send(()).unwrap();
+        assert_eq!(losses.recv_timeout(LONG).unwrap(), lock_id);
+    }
 }
 
 #[test]

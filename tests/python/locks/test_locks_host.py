@@ -1,0 +1,47 @@
+"""The locks of a file journal, when their server dies while a holder is frozen."""
+
+import asyncio
+import signal
+
+import pytest
+
+from boundary.programs import line_of, start
+from unanimity import CoordinationService, LockError
+
+HOLDER = """
+from pathlib import Path
+from unanimity import CoordinationService, LockLost
+
+async def main():
+    async with CoordinationService({}, journal="../journal.db") as service:
+        try:
+            async with service.lock(Path.cwd().name):
+                print("held", flush=True)
+                while not Path("end").exists():
+                    await asyncio.sleep(0.01)
+        except LockLost:
+            print("result: lost")
+        else:
+            print("result: kept")
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+async def test_a_frozen_process_keeps_its_lock_when_the_server_is_killed(tmp_path):
+    with start(HOLDER, tmp_path / "server") as server:
+        line_of(server, "held")
+        with start(HOLDER, tmp_path / "frozen") as frozen:
+            line_of(frozen, "held")
+            frozen.send_signal(signal.SIGSTOP)
+            server.kill()
+            server.wait()
+            async with CoordinationService({}, journal=tmp_path / "journal.db") as service:
+                with pytest.raises(LockError, match=f"process {frozen.pid} is stopped"):
+                    async with service.lock("frozen", timeout_seconds=3):
+                        pass
+                frozen.send_signal(signal.SIGCONT)
+                async with service.lock("server", timeout_seconds=30):
+                    (tmp_path / "frozen" / "end").touch()
+                assert await asyncio.to_thread(line_of, frozen, "result") == "result: kept"
