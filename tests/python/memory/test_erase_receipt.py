@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sqlite3
 import subprocess
 from contextlib import closing, suppress
@@ -758,6 +759,17 @@ async def test_a_subject_after_an_escape_is_found(service, subject, text):
         tx.on("files").put("letter", text.format(subject))
     receipt = await service.erase(subject, KEYS, confirmed=["journal"])
     assert receipt.locations == ["store/files/letter"]
+
+
+@pytest.mark.parametrize("subject", ["Zoë O'Neil", 'Ann "A" Lee'])
+@pytest.mark.parametrize("depth", [2, 3])
+async def test_a_subject_in_nested_json_is_found(service, subject, depth):
+    text = subject
+    for _ in range(depth):
+        text = json.dumps({"by": text})
+    async with service.transaction() as tx:
+        tx.on("files").put("letter", text)
+    assert (await service.erase(subject, KEYS)).locations == ["store/files/letter"]
 
 
 async def test_an_empty_folder_that_is_named_after_an_id_is_removed(service, tmp_path):

@@ -5,6 +5,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use std::collections::BTreeSet;
+use std::iter::successors;
 
 use super::changes::literals;
 use crate::model::notes::{RERUN_KEY, WORKFLOWS_STORE};
@@ -29,6 +31,8 @@ pub(super) const STRUCTURAL_FIELDS: [&str; 9] = [
     "max_retries",
     "timeout_seconds",
 ];
+/// How many times the subject may have been encoded as JSON.
+const NESTING_MAX: usize = 4;
 
 /// How surely something refers to a subject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,13 +81,19 @@ impl Subject {
     /// [`Self::fragments`].
     pub fn words(&self) -> Vec<String> {
         let text = &self.spellings[0];
-        let json = Value::from(text.as_str()).to_json();
-        let json = &json[1..json.len() - 1];
+        let escape = |text: &String| {
+            let json = Value::from(text.as_str()).to_json();
+            json[1..json.len() - 1].to_owned()
+        };
+        let json = escape(text);
         let ascii = json.encode_utf16().map(|unit| match u8::try_from(unit) {
             Ok(byte) if byte < 0x7f => char::from(byte).to_string(),
             _ => format!("\\u{unit:04x}"),
         });
-        let escaped = [json.to_owned(), ascii.collect(), text.replace('\'', "\\'")];
+        // A string in JSON may be JSON again.
+        let nested = |form| successors(Some(form), |it| Some(escape(it))).take(NESTING_MAX);
+        let forms = [ascii.collect(), json].into_iter().flat_map(nested);
+        let escaped: BTreeSet<_> = forms.chain([text.replace('\'', "\\'")]).collect();
         let digests = self.placeholders.iter().filter_map(|it| it.get("$omitted")?.get("sha256"));
         let digests = digests.filter_map(Value::as_text).map(str::to_owned);
         self.spellings.iter().cloned().chain(escaped).chain(digests).collect()
