@@ -335,7 +335,7 @@ impl EngineState {
             let message = format!("{lock_id}: {reason}");
             if entry.locks.granted.is_some() {
                 let message = format!("a lock was lost while waiting in the queue: {message}");
-                return self.abort_queued(core, key, code, message);
+                return self.abort_queued(core, key, LOCKS_UNAVAILABLE, message);
             }
             let withheld = entry.withhold_calls(&message);
             self.step(core, key, Input::LockLost { message });
@@ -620,13 +620,15 @@ fn tokens_of(planned: &[PlannedLock], grants: &[Grant]) -> Vec<u64> {
     planned.iter().enumerate().map(token).collect()
 }
 
+/// Unlike `lock_lost`, this code tells the caller that the id can be used again.
+const LOCKS_UNAVAILABLE: &str = "transaction.aborted.locks_unavailable";
+
 /// The outcome code for a failed lock request.
 pub(super) fn code_of(error: &LockError) -> &'static str {
     match error {
         LockError::Timeout { .. } => "transaction.aborted.lock_timeout",
         LockError::Deadlock(_) => "transaction.aborted.deadlock",
-        LockError::Lost { .. } => "transaction.aborted.lock_lost",
-        _ => "transaction.aborted.locks_unavailable",
+        _ => LOCKS_UNAVAILABLE,
     }
 }
 

@@ -565,7 +565,8 @@ fn a_lock_lost_while_the_next_one_is_awaited_aborts_before_any_store_is_called()
     shared.revoke("c1", &first.lock_id.unwrap());
     fixture.release_all("client");
     let result = result(&results);
-    assert_eq!(kind_and_code(&result), (OutcomeKind::Aborted, "transaction.aborted.lock_lost"));
+    let code = "transaction.aborted.locks_unavailable";
+    assert_eq!(kind_and_code(&result), (OutcomeKind::Aborted, code));
     assert!(fixture.left.calls().is_empty());
     fixture.wait_until_all_are_free();
 }

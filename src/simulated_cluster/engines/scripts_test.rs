@@ -392,7 +392,7 @@ fn a_lock_that_expired_only_by_the_local_clock_is_released() {
         }
         world.process(0).is_paused = false;
         let code = world.answer(&result).unwrap().outcome.code;
-        assert_eq!(code.as_deref(), Some("transaction.aborted.lock_lost"));
+        assert_eq!(code.as_deref(), Some("transaction.aborted.locks_unavailable"));
         assert!(world.facts(&queued.id).is_none());
         let locks = |world: &World| world.cluster.leader().replica.lock_table().status(None);
         world.run_until("the release", |world| locks(world).is_empty());
