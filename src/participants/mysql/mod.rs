@@ -62,7 +62,7 @@ use super::last_resource::LastResourceUse;
 use super::outbox::{OutboxSink, ServedOutbox};
 use super::sql::habits::Database;
 use super::sql::pool::Purpose;
-use super::sql::{AttemptError, Dialect, SqlParticipant};
+use super::sql::{AttemptError, Dialect, QueryError, SqlParticipant};
 use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
 
 type Store = super::sql::Store<MySql>;
@@ -279,7 +279,7 @@ impl Dialect for MySql {
         Ok(Xids::new(cluster, name, &database))
     }
 
-    async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, String> {
+    async fn fetch(store: &Store, text: &str, parameters: &[Value]) -> Result<Rows, QueryError> {
         let rows = match fetch(store, text, parameters).await {
             // The server may have restarted. Reads are safe to retry.
             Err(error) if error.is_fatal() => {
@@ -288,7 +288,10 @@ impl Dialect for MySql {
             }
             rows => rows,
         };
-        rows.map_err(|error| format!("the query {}", error.reason()))
+        rows.map_err(|error| QueryError {
+            reason: format!("the query {}", error.reason()),
+            is_lost: error.is_fatal(),
+        })
     }
 
     async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {

@@ -53,7 +53,7 @@ use super::last_resource::LastResourceUse;
 use super::outbox::{OutboxSink, ServedOutbox};
 use super::sql::habits::Database;
 use super::sql::pool::Purpose;
-use super::sql::{AttemptError, Dialect, SqlParticipant};
+use super::sql::{AttemptError, Dialect, QueryError, SqlParticipant};
 use super::{EndedCoordination, Participant as _, ParticipantError, PrepareCall, Rows};
 
 type Store = super::sql::Store<Postgres>;
@@ -268,10 +268,19 @@ impl Dialect for Postgres {
         Ok(Gids::new(cluster, name, encodes_all))
     }
 
-    async fn fetch(store: &Store, statement: &str, parameters: &[Value]) -> Result<Rows, String> {
+    async fn fetch(
+        store: &Store,
+        statement: &str,
+        parameters: &[Value],
+    ) -> Result<Rows, QueryError> {
         let mut lease = store.pool.lease(Purpose::Work).await?;
-        let query = (statement, parameters);
-        fetch::rows(&mut lease, query, &fetch::STANDALONE).await
+        match fetch::rows(&mut lease, (statement, parameters), &fetch::STANDALONE).await {
+            Ok(rows) => Ok(rows),
+            Err(reason) => {
+                let is_lost = lease.session().client.batch_execute("").await.is_err();
+                Err(QueryError { reason, is_lost })
+            }
+        }
     }
 
     async fn begin_snapshot(lease: &mut Lease) -> Result<(), String> {

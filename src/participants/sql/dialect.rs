@@ -101,7 +101,7 @@ pub(crate) trait Dialect:
         store: &Store<Self>,
         statement: &str,
         parameters: &[Value],
-    ) -> impl Future<Output = Result<Rows, String>> + Send;
+    ) -> impl Future<Output = Result<Rows, QueryError>> + Send;
 
     /// Replaces the current transaction with one that reads from a snapshot taken now.
     fn begin_snapshot(lease: &mut Lease<Self>) -> impl Future<Output = Result<(), String>> + Send;
@@ -244,4 +244,17 @@ pub(crate) trait StepDialect<D: Dialect> {
 
     /// Deletes a batch of expired barrier rows.
     fn purge_steps(lease: &mut Lease<D>) -> impl Future<Output = Result<(), String>> + Send;
+}
+
+/// Why a query has failed.
+pub(crate) struct QueryError {
+    pub(crate) reason: String,
+    /// Whether the connection broke, which is an outage even if the server is back already.
+    pub(crate) is_lost: bool,
+}
+
+impl From<String> for QueryError {
+    fn from(reason: String) -> Self {
+        Self { reason, is_lost: false }
+    }
 }

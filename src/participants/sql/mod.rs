@@ -45,7 +45,7 @@ use crate::model::value::Value;
 use crate::protocol::DecisionStatus;
 
 pub(super) use self::attempt::{Attempt, AttemptError};
-pub(super) use self::dialect::{DeliveryDialect, Dialect, StepDialect};
+pub(super) use self::dialect::{DeliveryDialect, Dialect, QueryError, StepDialect};
 use self::in_flight::PreparesInFlight;
 use self::marker_gc::MarkerGc;
 use self::pool::{Connector, Purpose};
@@ -207,16 +207,17 @@ impl<D: Dialect> Store<D> {
         let store = Arc::clone(self);
         self.handle.spawn_boxed(async move {
             let rows = match D::query_refusal(&statement, &parameters) {
-                Some(refusal) => Err(format!("the query {refusal}")),
+                Some(refusal) => Err(format!("the query {refusal}").into()),
                 None => timeout(FETCH_TIMEOUT, D::fetch(&store, &statement, &parameters))
                     .await
-                    .unwrap_or_else(|_| Err("the query timed out after 300 s".to_owned())),
+                    .unwrap_or_else(|_| Err("the query timed out after 300 s".to_owned().into())),
             };
             reply.send(match rows {
                 Ok(rows) => Ok(rows),
-                Err(reason) => {
+                Err(QueryError { reason, is_lost }) => {
                     let error = store.error("fetch from", &reason);
-                    let is_away = with_default_timeout(store.pool.connector.open()).await.is_err();
+                    let is_away =
+                        is_lost || with_default_timeout(store.pool.connector.open()).await.is_err();
                     Err(if is_away { error.away() } else { error })
                 }
             });

@@ -60,3 +60,13 @@ async def test_typed_values_do_not_depend_on_the_styles_of_the_server(postgres, 
     await store.close()
     expected = [date(2030, 2, 3), [datetime(2030, 2, 3, 4, 5)], timedelta(days=-28, hours=1)]
     assert list(found[0].values()) == expected
+
+
+async def test_a_connection_that_breaks_during_a_query_is_an_outage(postgres):
+    store = PostgresStore(postgres.dsn(postgres.create_database()))
+    with pytest.raises(StoreError) as broken:
+        await store.fetch("SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(5)::text")
+    with pytest.raises(StoreError) as wrong:
+        await store.fetch("SELECT 1 / 0")
+    await store.close()
+    assert (broken.value.retryable, wrong.value.retryable) == (True, False)
