@@ -732,7 +732,11 @@ def _merged(old: Any, new: Any) -> Any:
     """Return the new vector. If both are dicts of named vectors, keep the old names too."""
     if new is None:
         return old
-    return {**old, **new} if isinstance(old, Mapping) and isinstance(new, Mapping) else new
+    if isinstance(new, Mapping):
+        named = {name: _merged(None, one) for name, one in new.items()}
+        return {**old, **named} if isinstance(old, Mapping) else named
+    # The result is compared with `==`, which an array applies to each item.
+    return new.tolist() if hasattr(new, "tolist") else new
 
 
 def _bytes_of(embedding: Any) -> bytes:

@@ -8,6 +8,7 @@ from contextlib import closing
 from datetime import datetime, timezone
 from pathlib import Path
 
+import numpy
 import pytest
 
 import waiting
@@ -237,3 +238,11 @@ async def test_indexing_keywords_is_not_a_change_that_needs_a_new_embedding():
         await memory.recall(words="dog")
         await memory.compare(repair=True, changed_since=datetime.now(timezone.utc))
     assert model.texts == []
+
+
+@pytest.mark.parametrize("make", SWITCHES)
+async def test_a_fact_with_a_numpy_embedding_can_be_replaced(make):
+    async with open_memory(make(0), lambda texts: numpy.array(Model(0)(texts), "f4")) as memory:
+        for text in ("tea", "tea", "boat"):
+            await memory.put("1", text)
+        assert [(it.text, round(it.score)) for it in await memory.recall("boat")] == [("boat", 1)]
