@@ -328,7 +328,8 @@ class ServiceReader:
 
     def resume(self, store: str, by: str | None = None, reason: str | None = None) -> bool:
         """Resume a paused store. Returns False if it was not paused."""
-        if store not in self.service().stores:
+        # A workflow can be paused too, under the name of its participant.
+        if store not in self.service().stores and store not in dict(self.coordinator().paused()):
             raise _unknown_store(store, self.service())
         _log(f"resume the store {store}", reason, by)
         was_paused = self.coordinator().resume(store)

@@ -51,7 +51,7 @@ def export_verb(arguments: Namespace) -> int:
             return 0
         records = (
             _exported(reader, record, is_short=arguments.short)
-            for record in whole_records(reader, outlines, is_short=False)
+            for record in whole_records(reader, outlines)
         )
         if arguments.json:
             print_json_list(records)

@@ -18,17 +18,19 @@ from .._base.formatting import count_of, plain
 from .._base.journal_address import is_postgres_journal, refuse_address, shown_journal
 from .._base.paths import is_file
 from .._base.shell import command
-from .._base.workflow_names import call_in
+from .._base.workflow_names import WORKFLOW_KEY, call_in
 from .._control.client import ServiceClient
 from .._control.store_states import StoreState, one_per_store, states_of
 from .._engine import without_secrets
 from .._exceptions import InvalidRequest, JournalError
 from .._history.disk_space import full_disk
 from .._history.records import ALL, CoordinationRecord, History, history_filter
+from .._values.credentials import secrets_in_value
+from .._views.masked import masked
 from .._views.shortened import shortened
 from .._workflows.listing import reject_dispatcher, summary_of
 from .._workflows.step_records import describe_or_step
-from .output import pairs, print_json, print_json_list, report, say, warn
+from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
 from .services import driver_of, is_in_cluster, reader_in_cluster, services_by_owner
 from .signature import signed_reason
@@ -157,6 +159,8 @@ def list_verb(arguments: Namespace) -> int:
         from .workflows import list_runs
 
         return list_runs(arguments)
+    if getattr(arguments, "label", None):
+        raise UsageError("--label requires --runs")
     if arguments.queues or arguments.schedules:
         from .workflows import list_dispatchers
 
@@ -166,7 +170,8 @@ def list_verb(arguments: Namespace) -> int:
     with open_reader(arguments.journal) as reader:
         rows = reader.history(chosen)
         if arguments.json:
-            print_json_list(whole_records(reader, rows, is_short=arguments.short))
+            records = map(masked_record, whole_records(reader, rows))
+            print_json_list(map(short_record, records) if arguments.short else records)
             return 0
         stores = stores_held_up(reader, arguments.journal)
     say(str(History(map(CoordinationRecord.from_engine, rows))))
@@ -175,14 +180,13 @@ def list_verb(arguments: Namespace) -> int:
 
 
 def whole_records(
-    reader: Reader, outlines: Iterable[dict[str, Any]], *, is_short: bool
+    reader: Reader, outlines: Iterable[dict[str, Any]]
 ) -> Iterator[CoordinationRecord]:
     """Load the full record of one coordination at a time, because values may be large."""
     for outline in outlines:
         # None if it has been removed in the meantime.
         if (row := _stored_row(reader, outline)) is not None:
-            record = CoordinationRecord.from_engine(row)
-            yield short_record(record) if is_short else record
+            yield CoordinationRecord.from_engine(row)
 
 
 def _stored_row(reader: Reader, outline: dict[str, Any]) -> dict[str, Any] | None:
@@ -194,6 +198,19 @@ def _stored_row(reader: Reader, outline: dict[str, Any]) -> dict[str, Any] | Non
     every = history_filter(None, None, None, None, ALL)
     rows = reader.history({**every, "since": at, "until": at})
     return next((row for row in rows if row["coordination_id"] == known), None)
+
+
+def masked_record(record: CoordinationRecord) -> CoordinationRecord:
+    """Hide the credentials in the values of a workflow run, or of one of its calls."""
+    if WORKFLOW_KEY not in record.metadata and call_in(record.coordination_id) is None:
+        return record
+    secrets = secrets_in_value(record.operations)
+    return replace(
+        record,
+        operations=masked(record.operations, secrets),
+        metadata=masked(record.metadata, secrets),
+        steps=[replace(it, result=masked(it.result, secrets)) for it in record.steps],
+    )
 
 
 def short_record(record: CoordinationRecord) -> CoordinationRecord:
@@ -288,6 +305,11 @@ def _preview(arguments: Namespace) -> int:
     with open_reader(arguments.journal) as reader:
         driver = driver_of(reader, arguments.journal, known)
         row = reader.describe(known)
+        if row is None and describe_or_step(reader, known) is not None:
+            raise InvalidRequest(
+                f"'{known}' is a step of a workflow run, for which --dry-run is not available; "
+                f"see it with `{command('show', known)}`"
+            )
         if row is None:
             raise unknown_id(arguments)
         is_open = row["completed_at"] is None
@@ -340,7 +362,7 @@ def print_record(row: dict[str, Any], arguments: Namespace) -> int:
     """Print the details of a coordination."""
     record = CoordinationRecord.from_engine(row)
     if arguments.json:
-        print_json(record)
+        print_json(masked_record(record))
     elif record._run is not None:
         run = summary_of(record._run)
         facts = {"run": run.id, "workflow": run.workflow, "state": run.state}

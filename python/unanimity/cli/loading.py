@@ -6,6 +6,7 @@ import os
 import sys
 from importlib import import_module
 from importlib.util import find_spec
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,16 @@ def load_service(name: str) -> Any:
                 "returns one"
             )
         found = getattr(found, part)
+    try:
+        if callable(found):
+            signature(found).bind()
+    except TypeError:
+        raise UsageError(
+            f"{name} needs arguments; specify a service, or a function that returns one"
+        ) from None
+    except ValueError:
+        # Some built-in callables have no signature.
+        pass
     made = found() if callable(found) else found
     if not isinstance(async_of(made), CoordinationService):
         raise UsageError(f"{name} must be a CoordinationService, got {type(made).__name__}")

@@ -506,7 +506,7 @@ def _add_compare(verbs: Verbs) -> None:
     compare.add_argument(
         "--truth",
         metavar="NAME",
-        help=("the store to treat as the source of truth (default: the first one)"),
+        help="the source of truth (default: the first store); required with --repair",
     )
     compare.add_argument(
         "--contents",

@@ -15,16 +15,14 @@ from .._base.workflow_names import is_dispatcher
 from .._control.stuck import AFTER_SECONDS, OpenWork, find_open_work
 from .._engine import QUEUE_WORKFLOW
 from .._history.records import CoordinationRecord
-from .._values.credentials import secrets_in_value
 from .._views.data import as_json, as_plain
-from .._views.masked import masked
 from .._views.model import View
 from .._views.shortened import shortened
 from .._views.text import text_of, text_table
 from .._workflows.describing import read_run
 from .._workflows.dispatchers import queues_in, schedules_in
 from .._workflows.step_records import describe_or_step
-from .journal import open_reader, print_record, short_record, unknown_id
+from .journal import masked_record, open_reader, print_record, short_record, unknown_id
 from .output import pairs, print_json, report, say
 from .services import services_by_owner
 from .store_states import print_states
@@ -114,11 +112,7 @@ def _print_next_step(work: OpenWork, stores: list[str]) -> None:
 def _print_json(
     row: dict[str, object], arguments: Namespace, run: WorkflowDescription | None = None
 ) -> int:
-    record = CoordinationRecord.from_engine(row)
-    if run is not None:
-        secrets = secrets_in_value(record.operations)
-        steps = [replace(it, result=masked(it.result, secrets)) for it in record.steps]
-        record = replace(record, operations=masked(record.operations, secrets), steps=steps)
+    record = masked_record(CoordinationRecord.from_engine(row))
     shown = as_plain(short_record(record) if arguments.short else record)
     if run is not None:
         described = {"arguments": shortened(run.arguments), "result": shortened(run.result)}

@@ -15,7 +15,7 @@ import pytest
 from bad_release import Incident, ids_in, reach
 from bad_release import incident as incident
 from cli_journals import start, write_story
-from unanimity import CoordinationService
+from unanimity import CoordinationService, durable
 from unanimity._base.users import user_name
 from unanimity._workflows import bulk
 from unanimity._workflows.runtime import Workflows
@@ -218,3 +218,28 @@ def test_invalid_commands_create_no_journal(
 ) -> None:
     assert main([*words.split(), "--journal", str(tmp_path / "journal.db")]) == code
     assert message in capsys.readouterr().err and not list(tmp_path.iterdir())
+
+
+async def test_commands_mask_the_credentials_of_a_run_and_resume_its_workflow(tmp_path) -> None:
+    incident, waits = Incident(str(tmp_path / "journal.db"), None), asyncio.Event()
+
+    @durable.step
+    async def log_in(password: str) -> None:
+        waits.set()
+
+    @durable.workflow
+    async def session(password: str) -> None:
+        await log_in(password)
+        await durable.receive("end")
+
+    async with CoordinationService({}, journal=incident.journal, workflows=[session]) as service:
+        await service.start_workflow(session, "topsecret9", id="run")
+        await waits.wait()
+        await command(incident, "pause", "workflow session", "--reason", "it fails")
+        await command(incident, "resume", "workflow session")
+        assert "--runs" in await command(incident, "list", "--label", "a=b", code=2)
+        words = "resolve", "run//0", "commit", "--dry-run", "--reason", "it has worked"
+        assert "is a step of" in await command(incident, *words, code=1)
+        for words in (["list"], ["show", "run//0"], ["abort", "run", "--reason", "a test"]):
+            shown = str(await command(incident, *words, "--json"))
+            assert "***" in shown and "topsecret9" not in shown

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta, timezone
 from itertools import combinations, permutations, product
 
@@ -903,7 +903,7 @@ async def test_a_call_of_a_child_is_repeated_by_its_parent_only_beyond_the_failu
     async with memory_service(workflows=[order, payment]) as service:
         run = await failed(service, order)
         world.fix()
-        with pytest.raises(durable.StepFailed, match="has moved") if is_moved else suppress():
+        with pytest.raises(durable.StepFailed, match="has moved") if is_moved else nullcontext():
             await (await run.rerun()).result(30)
     assert world.since_fix == ([] if is_moved else ["close", "pay"])
 
