@@ -4,9 +4,9 @@ The decision is a row written in the user's transaction, so both commit or neith
 connection is returned to the user with no open transaction.
 
 Invariants: the row and the user's statements are in the same database transaction; "refused" is
-returned only if nothing can have been committed; if the outcome is unknown, the error is raised and
-the engine looks up the row; only one task uses the connection at a time, and none does after
-`leave` returns.
+returned only if nothing can have been committed, which an error from `commit` alone never proves;
+if the outcome is unknown, the error is raised and the engine looks up the row; only one task uses
+the connection at a time, and none does after `leave` returns.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Sequence
 from typing import Any, TypeVar
 
 from .._drivers.connections import OpenConnection, connection_of
-from .._exceptions import ConfigError, InvalidUse
+from .._exceptions import ConfigError, InvalidUse, StoreError
 from .._runtime.cleanup import run_to_completion
 from .enlist_databases import Database, database_of
 
@@ -65,6 +65,7 @@ class EnlistedTransaction:
         self._connection = connection_of(connection)
         self.database = database_of(self._connection)
         self._open: OpenConnection | None = self._connection
+        self._store: Any = None
         self._transaction: object = None
         # Completes when the commit has finished, if one was requested.
         self._decided: asyncio.Future[None] | None = None
@@ -78,7 +79,7 @@ class EnlistedTransaction:
         If the request `may_repeat` an earlier one, also check whether the transaction has already
         written something.
         """
-        self.store = name
+        self.store, self._store = name, store
         self._connection.check()
         await self.database.locate(store)
         try:
@@ -136,13 +137,26 @@ class EnlistedTransaction:
             await connection.commit()
         except BaseException as error:
             self.error = error
-            is_refused = self.database.is_refused(error, connection)
+            is_settled = isinstance(error, Exception) and (
+                connection.was_commit_prevented() or self.database.is_settled(error, connection)
+            )
             await self._roll_back()
-            if is_refused:
+            if is_settled and not await self._has_committed(row):
                 return "refused", f"{type(error).__name__}: {error}"
             raise
         self._open = None
+        # PostgreSQL responds to the COMMIT of a failed transaction with a rollback, not an error.
+        if connection.has_listeners and not await self._has_committed(row):
+            self.error = StoreError(
+                "the database rolled the transaction back, because a listener ignored a failed "
+                "statement or ended the transaction; run statements that may fail in a savepoint"
+            )
+            raise self.error
         return "committed"
+
+    async def _has_committed(self, row: Sequence[str]) -> bool:
+        cluster, coordination, *_ = row
+        return await self.database.has_committed(self._store, cluster, coordination)
 
     async def leave(self) -> None:
         """Release the connection, even if the caller is cancelled in the meantime."""

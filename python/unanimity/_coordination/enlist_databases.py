@@ -58,8 +58,14 @@ class Database(Protocol):
     async def restore(self, connection: OpenConnection) -> None:
         """Restore the connection's settings after the transaction."""
 
-    def is_refused(self, error: BaseException, connection: OpenConnection) -> bool:
-        """Whether a commit that raised this error definitely had no effect."""
+    def is_settled(self, error: BaseException, connection: OpenConnection) -> bool:
+        """Whether a commit that raised this error can no longer take effect, unless it already has.
+
+        The error may come from the user's code that ran after a successful commit.
+        """
+
+    async def has_committed(self, store: Any, cluster: str, coordination: str) -> bool:
+        """Whether the store's database has a COMMIT row for the coordination."""
 
 
 _TABLE = "CAST(CAST(to_regclass('unanimity_decisions') AS oid) AS text)"
@@ -87,8 +93,12 @@ _ROW = (
 )
 _ROW_OF_TRANSACTION, _ROW_OF_TABLE = _ROW.format(_TRANSACTION_KEY), _ROW.format(_TABLE)
 _UNDEFINED_TABLE = "42P01"
-# A deferred constraint violation or a serialization failure: definitely rolled back.
-_ROLLED_BACK = ("23", "40")
+# The server's responses to a deferred constraint or trigger, and to a serialization failure.
+_ROLLED_BACK = ("23", "P0", "40")
+_SELECT_COMMIT = (
+    "SELECT 1 AS found FROM unanimity_decisions "
+    "WHERE cluster_id = {} AND coordination_id = {} AND decision = 'COMMIT'"
+)
 
 
 class _Postgres:
@@ -172,8 +182,11 @@ class _Postgres:
     async def restore(self, connection: OpenConnection) -> None:
         """Do nothing, because no setting was changed."""
 
-    def is_refused(self, error: BaseException, connection: OpenConnection) -> bool:
+    def is_settled(self, error: BaseException, connection: OpenConnection) -> bool:
         return (sqlstate_of(error) or "")[:2] in _ROLLED_BACK
+
+    async def has_committed(self, store: Any, cluster: str, coordination: str) -> bool:
+        return bool(await store.fetch(_SELECT_COMMIT.format("$1", "$2"), [cluster, coordination]))
 
 
 def _raw_connection(connection: OpenConnection) -> Any:
@@ -207,7 +220,7 @@ class _Sqlite:
     async def begin(
         self, connection: OpenConnection, store: Any, *, may_repeat: bool
     ) -> tuple[object, bool]:
-        await connection.resolve()
+        await connection.begin()
         await connection.check_can_commit()
         was_open = bool(connection.is_in_transaction())
         await self._check_file(connection, store)
@@ -287,9 +300,12 @@ class _Sqlite:
         if level is not None:
             await connection.row(f"PRAGMA synchronous = {level}")
 
-    def is_refused(self, error: BaseException, connection: OpenConnection) -> bool:
-        # A failed commit that left the transaction open has written nothing.
+    def is_settled(self, error: BaseException, connection: OpenConnection) -> bool:
+        # Either the failed commit left the transaction open, or another one has begun since.
         return bool(connection.is_in_transaction())
+
+    async def has_committed(self, store: Any, cluster: str, coordination: str) -> bool:
+        return bool(await store.fetch(_SELECT_COMMIT.format("?", "?"), [cluster, coordination]))
 
 
 _POSTGRES, _SQLITE = _Postgres(), _Sqlite()

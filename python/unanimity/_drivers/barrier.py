@@ -11,7 +11,18 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from .._exceptions import InvalidUse
-from .quirks import begins_with_write, class_names, text_for_driver, tuple_cursor
+from .quirks import (
+    begins_with_write,
+    class_names,
+    decoded,
+    default_bind,
+    inspect_aiosqlite,
+    paramstyle_of,
+    synchronized,
+    text_for_cursor,
+    text_for_driver,
+    tuple_cursor,
+)
 
 _Answer = TypeVar("_Answer")
 
@@ -45,6 +56,9 @@ class Driver:
             right, problem = ("async with", "with") if self.is_async else ("with", "async with")
             name = type(self._connection).__qualname__
             raise TypeError(f"{name} requires '{right} barrier(...)', not '{problem}'")
+        self._require_transaction()
+
+    def _require_transaction(self) -> None:
         if not self._has_transaction():
             raise InvalidUse(_NONE_OPEN)
 
@@ -80,15 +94,19 @@ class Driver:
         raise NotImplementedError
 
 
+def _has_sqlite_transaction(connection: Any) -> bool:
+    return connection.in_transaction or begins_with_write(connection)
+
+
 class _Sqlite(Driver):
     def _has_transaction(self) -> bool:
-        return self._connection.in_transaction or begins_with_write(self._connection)
+        return _has_sqlite_transaction(self._connection)
 
     def _run(self, query: Query) -> Any:
         cursor = self._connection.cursor()
         cursor.row_factory = None
         cursor.execute(query.text, query.parameters)
-        return cursor.fetchall() if query.reads else cursor.rowcount
+        return list(map(decoded, cursor)) if query.reads else cursor.rowcount
 
 
 class _Psycopg(Driver):
@@ -104,12 +122,17 @@ class _Psycopg(Driver):
 
     def _run(self, query: Query) -> Any:
         cursor = tuple_cursor(self._connection)
-        cursor.execute(query.text.replace("?", "%s"), query.parameters or None)
+        with synchronized(self._connection):
+            cursor.execute(text_for_cursor(query.text, cursor), query.parameters or None)
+        # A busy pipeline hides autocommit until after the first statement, which is harmless.
+        self._require_transaction()
         return cursor.fetchall() if query.reads else cursor.rowcount
 
     async def _run_async(self, query: Query) -> Any:
         cursor = tuple_cursor(self._connection)
-        await cursor.execute(query.text.replace("?", "%s"), query.parameters or None)
+        async with synchronized(self._connection):
+            await cursor.execute(text_for_cursor(query.text, cursor), query.parameters or None)
+        self._require_transaction()
         return await cursor.fetchall() if query.reads else cursor.rowcount
 
 
@@ -138,7 +161,7 @@ class _AsyncSqlAlchemy(Driver):
     def __init__(self, connection: Any, is_session: bool) -> None:
         super().__init__(connection)
         self._is_session = is_session
-        self._dialect = (connection.get_bind() if is_session else connection).dialect
+        self._dialect = (default_bind(connection) if is_session else connection).dialect
         if self._dialect.name not in ("postgresql", "sqlite"):
             raise TypeError(f"barrier() does not support connections to {self._dialect.name}")
         self.is_postgres = self._dialect.name == "postgresql"
@@ -148,20 +171,22 @@ class _AsyncSqlAlchemy(Driver):
 
     async def _run_async(self, query: Query) -> Any:
         core = await self._connection.connection() if self._is_session else self._connection
-        text = text_for_driver(query.text, self._dialect.paramstyle)
+        text = text_for_driver(query.text, paramstyle_of(self._dialect))
         answer = await core.exec_driver_sql(text, query.parameters or None)
         # Detect autocommit. This is possible only after the first statement, which is harmless.
         driver = core.sync_connection.connection.driver_connection
-        if self.is_postgres and not driver_of(driver)._has_transaction():
+        if self.is_postgres:
+            driver_of(driver)._require_transaction()
+        elif not await inspect_aiosqlite(driver, _has_sqlite_transaction):
             raise InvalidUse(_NONE_OPEN)
-        return [tuple(row) for row in answer] if query.reads else answer.rowcount
+        return list(map(decoded, answer)) if query.reads else answer.rowcount
 
 
 def _of_sqlalchemy(connection: Any, names: set[str]) -> Any:
     """Return the driver connection behind a synchronous SQLAlchemy session or connection."""
     if "Session" in names:
         # This begins a transaction, unless one is already open.
-        connection = connection.connection()
+        connection = connection.connection(bind_arguments={"bind": default_bind(connection)})
     elif not connection.in_transaction():
         raise InvalidUse(_NONE_OPEN)
     return connection.connection.driver_connection

@@ -20,7 +20,18 @@ from .._exceptions import InvalidUse
 from .._runtime import bridge
 from .._runtime.cleanup import run_to_completion
 from .._runtime.loop_thread import waiting_thread
-from .quirks import begins_with_write, class_names, ignores_commit, text_for_driver, tuple_cursor
+from .quirks import (
+    begins_with_write,
+    class_names,
+    default_bind,
+    ignores_commit,
+    inspect_aiosqlite,
+    is_pipelined,
+    paramstyle_of,
+    text_for_cursor,
+    text_for_driver,
+    tuple_cursor,
+)
 
 _SUPPORTED = (
     "pass an asyncpg, psycopg, psycopg2, sqlite3 or aiosqlite connection, or a SQLAlchemy "
@@ -34,6 +45,10 @@ _OPEN = (
     "a transaction is already open on this connection, and {block} will end that transaction; "
     "enlist the connection outside that block, because service.transaction() must begin and "
     "commit the transaction itself"
+)
+_SEVERAL = (
+    "this session has used more than one connection in its transaction, and they cannot commit "
+    "atomically; use a separate session for each engine"
 )
 
 
@@ -76,6 +91,8 @@ class OpenConnection:
     """The SQLAlchemy dialect name of the database."""
     was_open = False
     """Whether the user had already begun the transaction, for example by running a query."""
+    has_listeners = False
+    """Whether the user's listeners may have run statements in `commit`, before the COMMIT."""
 
     def __init__(self, connection: Any) -> None:
         """Wrap the connection."""
@@ -86,7 +103,7 @@ class OpenConnection:
         raise NotImplementedError
 
     async def check_can_commit(self) -> None:
-        """Raise if `commit` would have no effect. Call `resolve` first."""
+        """Raise if `commit` or `roll_back` would have no effect. Call `resolve` first."""
 
     async def resolve(self) -> None:
         """Find the current connection of a session."""
@@ -137,8 +154,7 @@ class OpenConnection:
         """Call a function with the sqlite3 connection, in the thread that may use it."""
         driver = self.driver()
         if self.is_async:
-            # aiosqlite has no public access to its connection or its thread.
-            return bool(await driver._execute(predicate, driver._conn))
+            return await inspect_aiosqlite(driver, predicate)
         return bool(await self._do(predicate, driver))
 
     async def _has_savepoints(self) -> bool:
@@ -180,6 +196,10 @@ class OpenConnection:
     async def commit(self) -> None:
         """Commit."""
         await self._do(self._connection.commit)
+
+    def was_commit_prevented(self) -> bool:
+        """Whether `commit` raised before it sent a COMMIT. False if that is unknown."""
+        return False
 
     async def roll_back(self) -> None:
         """Roll back."""
@@ -256,8 +276,23 @@ class _Psycopg(OpenConnection):
             raise InvalidUse(_OPEN.format(block="its transaction() block"))
         self.was_open = bool(self.is_in_transaction())
 
+    async def _is_transactional(self) -> bool:
+        # A pipeline with pending results is busy, even if no transaction is open. Entering a
+        # nested pipeline waits for them.
+        if not (self._connection.autocommit and is_pipelined(self._connection)):
+            return await super()._is_transactional()
+        if self.is_async:
+            async with self._connection.pipeline():
+                return bool(self.is_in_transaction())
+        return bool(await self._do(self._is_pipeline_in_transaction))
+
+    def _is_pipeline_in_transaction(self) -> bool:
+        with self._connection.pipeline():
+            return bool(self.is_in_transaction())
+
     async def row(self, text: str, *parameters: object) -> Sequence[Any] | None:
-        cursor, text = tuple_cursor(self._connection), text_for_driver(text, "format")
+        cursor = tuple_cursor(self._connection)
+        text = text_for_cursor(text, cursor)
         if self.is_async:
             await cursor.execute(text, parameters or None)
             found = await cursor.fetchone()
@@ -270,12 +305,7 @@ class _Psycopg(OpenConnection):
         # all.
         begin = getattr(self._connection, "_get_tx_start_command", None)
         is_known = begin is not None and getattr(self._connection, "_autocommit", None) is False
-        if (
-            begin is None
-            or not is_known
-            or self.was_open
-            or self._connection.pgconn.pipeline_status
-        ):
+        if begin is None or not is_known or self.was_open or is_pipelined(self._connection):
             return await self.row(query)
         cursor = tuple_cursor(self._connection)
         # Otherwise the driver would send its own BEGIN and wait for the response.
@@ -397,8 +427,10 @@ class _SqlAlchemy(OpenConnection):
         self._is_session = not names.isdisjoint({"Session", "AsyncSession"})
         self._core: Any = None
         plain = self._sync_connection()
-        dialect = (plain.get_bind() if self._is_session else plain).dialect
-        self.dialect, self._paramstyle = dialect.name, dialect.paramstyle
+        dialect = (default_bind(plain) if self._is_session else plain).dialect
+        self.dialect, self._paramstyle = dialect.name, paramstyle_of(dialect)
+        self._committing: Any = None
+        self._was_rejected = False
 
     def _sync_connection(self) -> Any:
         """Return the synchronous session or connection, unwrapping an async one."""
@@ -423,6 +455,10 @@ class _SqlAlchemy(OpenConnection):
     async def check_can_commit(self) -> None:
         if self.dialect == "sqlite" and await self._inspect_sqlite(ignores_commit):
             raise InvalidUse(_autocommit("autocommit=True"))
+        dialect, driver = self._core.dialect, self._core.connection.dbapi_connection
+        skips_rollback = getattr(dialect, "skip_autocommit_rollback", False)
+        if skips_rollback and dialect.detect_autocommit_setting(driver):
+            raise InvalidUse(_autocommit("skip_autocommit_rollback=True"))
 
     async def resolve(self) -> None:
         await self._run_with_sync(self._resolve)
@@ -438,9 +474,11 @@ class _SqlAlchemy(OpenConnection):
         await self._run_with_sync(self._begin)
 
     def _begin(self, plain: Any) -> None:
-        core = self._resolve(plain)
-        if not core.in_transaction():
-            core.begin()
+        if not plain.in_transaction():
+            plain.begin()
+        self._resolve(plain)
+        if self._is_session and len(_connections_of(plain)) > 1:
+            raise InvalidUse(_SEVERAL)
 
     def transaction(self) -> object | None:
         driver = self._core.connection.dbapi_connection
@@ -449,7 +487,47 @@ class _SqlAlchemy(OpenConnection):
 
     async def flush(self) -> None:
         if self._is_session:
-            await self._do(self._connection.flush)
+            await self._run_with_sync(self._flush)
+
+    def _flush(self, session: Any) -> None:
+        session.flush()
+        # If the user has ended the transaction, a session without autobegin needs a new one.
+        self._begin(session)
+
+    async def commit(self) -> None:
+        await self._run_with_sync(self._commit)
+
+    def _commit(self, plain: Any) -> None:
+        self._committing = self._core.get_transaction()
+        self.has_listeners = bool(self._core.dispatch.commit) or (
+            self._is_session
+            and bool(plain.dispatch.before_commit or plain.dispatch.after_flush_postexec)
+        )
+        if not (self._is_session and self.has_listeners):
+            plain.commit()
+            return
+        # A listener, or the flush that follows it, may open a second connection.
+        event = sys.modules["sqlalchemy.event"]
+        event.listen(plain, "after_begin", self._reject_second_connection)
+        try:
+            plain.commit()
+        except Exception as error:
+            if self._was_rejected:
+                raise InvalidUse(_SEVERAL) from error
+            raise
+        finally:
+            event.remove(plain, "after_begin", self._reject_second_connection)
+
+    def _reject_second_connection(self, session: Any, *_: object) -> None:
+        """Make the commit fail. A listener could catch an exception and continue."""
+        if len(used := _connections_of(session)) > 1:
+            self._was_rejected = True
+            for connection in used:
+                connection.invalidate()
+
+    def was_commit_prevented(self) -> bool:
+        # SQLAlchemy deactivates a transaction when it attempts the COMMIT.
+        return self._was_rejected or bool(self._committing and self._committing.is_active)
 
     async def row(self, text: str, *parameters: object) -> Sequence[Any] | None:
         text = text_for_driver(text, self._paramstyle)
@@ -477,6 +555,12 @@ class _SqlAlchemy(OpenConnection):
         # close() alone would return the connection to its pool with the transaction still open.
         await self._do(self._connection.invalidate)
         await self._do(self._connection.close)
+
+
+def _connections_of(session: Any) -> set[Any]:
+    """Return the connections in a session's transaction, which it commits one at a time."""
+    # SQLAlchemy has no public list of them.
+    return {used[0] for used in session.get_transaction()._connections.values()}
 
 
 def _disconnect(driver: Any) -> None:
