@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from langgraph.store.base import (
     BaseStore,
     GetOp,
+    InvalidNamespaceError,
     Item,
     ListNamespacesOp,
     MatchCondition,
@@ -131,6 +132,9 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
     # ---- operations -----------------------------------------------------------------------------
 
     async def _run(self, ops: list[Op], writer: Writer | None) -> list[Result]:
+        for op in ops:
+            if isinstance(op, (GetOp, PutOp, SearchOp)):
+                _check_labels(op.namespace_prefix if isinstance(op, SearchOp) else op.namespace)
         await self._stores.start()
         # Snapshot the buffer before reading the stores, so that a write committed in between is
         # found in the stores.
@@ -164,12 +168,18 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
     ) -> PreparedItem | None:
         """Validate and embed an item now, so that its commit cannot fail. None is a deletion."""
         check_id(id)
+        old = await self._read(id, waiting)
+        if old is not None and _OWN in old["metadata"] and _namespace(old) != tuple(op.namespace):
+            raise InvalidRequest(
+                f"The item {op.key!r} has the same id as an item in the namespace "
+                f"{_namespace(old)!r}; remove that item with memory.forget({id!r})"
+            )
         if op.value is None:
             return None
         if _OWN in op.value:
             raise InvalidRequest(f"The key {_OWN!r} is reserved; rename it in the item {op.key!r}")
         subject = self._subject_of(tuple(op.namespace))
-        old, text = await self._read(id, waiting), self._text_of(op)
+        text = self._text_of(op)
         own = _description(op, now, old)
         if not text:
             own["is_searched"] = False
@@ -219,6 +229,8 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         id = _id_of(op.namespace, op.key)
         fact = await self._read(id, waiting)
         if fact is None or _OWN not in fact["metadata"] or _is_expired(fact):
+            return None
+        if _namespace(fact) != tuple(op.namespace):
             return None
         await self._renew({id: fact}, op.refresh_ttl)
         return Item(**_item(fact))
@@ -298,7 +310,7 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
                     f"match_type must be 'prefix' or 'suffix', got {condition.match_type!r}"
                 )
         found = {
-            tuple(_own(fact)["namespace"])
+            _namespace(fact)
             for fact in (await self._facts((), waiting)).values()
             if not _is_expired(fact)
         }
@@ -322,7 +334,11 @@ class LangGraphStore(BaseStore):  # type: ignore[misc, unused-ignore]
         for id, item in waiting.items():
             if item is not None and id.startswith(prefix):
                 found[id] = item.fact
-        return {id: fact for id, fact in found.items() if _OWN in fact["metadata"]}
+        return {
+            id: fact
+            for id, fact in found.items()
+            if _OWN in fact["metadata"] and _namespace(fact)[: len(namespace)] == tuple(namespace)
+        }
 
     async def _renew(self, facts: Mapping[str, _Fact], is_wanted: bool) -> None:
         """Refresh the TTL of items that were just read."""
@@ -346,6 +362,16 @@ def _captured(op: Op) -> Op:
     if isinstance(op, PutOp):
         return op._replace(value=snapshot(op.value), index=snapshot(op.index))
     return op._replace(filter=snapshot(op.filter)) if isinstance(op, SearchOp) else op
+
+
+def _check_labels(namespace: Sequence[str]) -> None:
+    """Reject ambiguous labels. LangGraph checks them in its own methods, but not in a batch."""
+    for label in namespace:
+        if not isinstance(label, str) or not label or "." in label:
+            raise InvalidNamespaceError(
+                f"Namespace labels must be non-empty strings without periods, got {label!r} in "
+                f"{tuple(namespace)!r}"
+            )
 
 
 def _id_of(namespace: Sequence[str], key: str) -> str:
@@ -376,12 +402,17 @@ def _own(fact: _Fact) -> dict[str, Any]:
     return own
 
 
+def _namespace(fact: _Fact) -> tuple[str, ...]:
+    """Return an item's namespace. Its id is ambiguous if an earlier release stored a period."""
+    return tuple(_own(fact)["namespace"])
+
+
 def _item(fact: _Fact) -> dict[str, Any]:
     """Return the arguments for an `Item`."""
     # Copy the value, so that a caller cannot modify a buffered item.
     value = deepcopy({name: one for name, one in fact["metadata"].items() if name != _OWN})
     names = ("key", "created_at", "updated_at")
-    namespace = tuple(_own(fact)["namespace"])
+    namespace = _namespace(fact)
     return {"value": value, "namespace": namespace, **{name: _own(fact)[name] for name in names}}
 
 

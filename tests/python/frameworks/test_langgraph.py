@@ -180,6 +180,40 @@ def test_a_batch_changes_as_one_and_the_times_are_kept(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("label", ["ann.lee", ""])
+def test_a_batch_rejects_labels_that_could_name_another_namespace(
+    store: LangGraphStore, label: str
+) -> None:
+    namespace, valid = ("users", label), PutOp(("users",), "k", {"n": 1})
+    for op in (
+        GetOp(namespace, "k"),
+        SearchOp(namespace),
+        PutOp(namespace, "k", {"n": 2}),
+        PutOp(namespace, "k", None),
+    ):
+        with pytest.raises(InvalidNamespaceError, match="periods"):
+            store.batch([valid, op])
+        with pytest.raises(InvalidNamespaceError, match="periods"):
+            asyncio.run(store.abatch([valid, op]))
+    assert store.search(()) == []
+
+
+def test_a_stored_item_with_a_period_in_a_label_stays_in_its_namespace(tmp_path: Path) -> None:
+    with sync.Memory(sync.SqliteStore(tmp_path / "r.db"), journal="memory:") as memory:
+        store, other = LangGraphStore(memory), ("users", "ann", "lee")
+        # Earlier releases accepted such a label in a batch.
+        own = _langgraph._description(
+            PutOp(("users", "ann.lee"), "k", {}), datetime.now(timezone.utc), None
+        )
+        memory.remember("users.ann.lee..k", "{}", metadata={"langgraph_item": own})
+        assert store.get(other, "k") is None and store.search(("users", "ann")) == []
+        with pytest.raises(InvalidRequest, match="forget"):
+            store.put(other, "k", {"n": 1})
+        with pytest.raises(InvalidRequest, match="forget"):
+            store.delete(other, "k")
+        assert [item.namespace for item in store.search(("users",))] == [("users", "ann.lee")]
+
+
 def test_items_expire_unless_they_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = datetime(2030, 1, 1, tzinfo=timezone.utc)
 
