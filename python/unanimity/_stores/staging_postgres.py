@@ -221,7 +221,9 @@ class _Connections:
                 self._keep(session.connection)
 
     def _connect(self) -> Any:
-        return self._driver.connect(self._dsn, autocommit=True, prepare_threshold=None)
+        return self._driver.connect(
+            self._dsn, autocommit=True, prepare_threshold=None, client_encoding="utf8"
+        )
 
     def _keep(self, connection: Any) -> None:
         """Return a connection to the pool, or close it if it has an open transaction."""

@@ -411,6 +411,21 @@ def test_keys_that_postgres_cannot_store_are_rejected(
     asyncio.run(work())
 
 
+async def test_a_staging_area_in_postgres_ignores_the_default_client_encoding(
+    tmp_path: Path, postgres: PostgresCluster
+) -> None:
+    database = postgres.create_database()
+    postgres.query(database, f'ALTER DATABASE "{database}" SET client_encoding = LATIN1')
+    store = Folder(str(tmp_path), postgres.dsn(database))
+    try:
+        await vote(store, "茶", put("key", "€"))
+        assert await store.list_prepared_transactions() == ["茶"]
+        await store.commit_transaction("茶")
+        assert store.read("key") == "€"
+    finally:
+        await store.close()
+
+
 def test_a_staging_area_of_version_1_in_postgres_keeps_its_promises(
     tmp_path: Path, postgres: PostgresCluster
 ) -> None:
