@@ -10,16 +10,22 @@ import sys
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any
-from urllib.parse import quote, urlencode
+from urllib.parse import parse_qsl, quote, urlencode, urlsplit
+from urllib.request import url2pathname
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
+from .._base.log import logger
 from .._exceptions import InvalidUse
 from . import blocking
 
 # Options that Django passes to the driver, but that are not PostgreSQL connection parameters.
 _DRIVER_OPTIONS = ("client_encoding", "prepare_threshold")
+# Parameters of a SQLite URI that change how the file is accessed.
+_ACCESS_PARAMETERS = ("immutable", "mode", "nolock", "vfs")
+
+_LOG = logger("unanimity")
 
 
 def database_store(
@@ -44,19 +50,36 @@ def database_store(
     options = {"name": using, "last_resource": "auto", **options}
     if connection.vendor == "postgresql":
         parameters = _with_role(connection, connection.get_connection_params())
-        return blocking.PostgresStore(_address(parameters), **options)
+        return blocking.PostgresStore(_address(_with_time_zone(connection, parameters)), **options)
     if connection.vendor != "sqlite":
         raise ImproperlyConfigured(
             f"the database '{using}' has the unsupported vendor {connection.vendor}; stores are "
             "available for PostgreSQL, SQLite, MySQL and MariaDB"
         )
-    if connection.is_in_memory_db():
+    path = _sqlite_path(using, os.fspath(connection.settings_dict["NAME"]))
+    if connection.is_in_memory_db() or path == ":memory:":
         raise ImproperlyConfigured(
             f"the database '{using}' is in memory, so a store cannot connect to it; use a file (in "
             f'tests, set DATABASES["{using}"]["TEST"] = {{"NAME": "test.sqlite3"}}), or use a '
             "service without this store in a TestCase"
         )
-    return blocking.SqliteStore(connection.settings_dict["NAME"], **options)
+    # Django enforces foreign keys on each of its connections.
+    options.setdefault("foreign_keys", True)
+    return blocking.SqliteStore(path, **options)
+
+
+def _sqlite_path(using: str, name: str) -> str:
+    """Return the path of a SQLite database, whose name Django allows to be a URI."""
+    if not name.startswith("file:"):
+        return name
+    uri = urlsplit(name)
+    for key, value in parse_qsl(uri.query):
+        if key in _ACCESS_PARAMETERS and value not in ("rw", "rwc", "memory", "0"):
+            raise ImproperlyConfigured(
+                f"the database '{using}' has {key}={value} in its NAME, which a store does not "
+                "support; remove the parameter"
+            )
+    return url2pathname(uri.path)
 
 
 def _mysql_address(using: str, settings: dict[str, Any]) -> str:
@@ -80,11 +103,44 @@ def _mysql_address(using: str, settings: dict[str, Any]) -> str:
 def _with_role(connection: Any, parameters: dict[str, Any]) -> dict[str, Any]:
     """Add the role from the `assume_role` option, which Django sets on each new connection."""
     role = connection.settings_dict.get("OPTIONS", {}).get("assume_role")
-    if not role:
+    return _with_setting(parameters, "role", str(role)) if role else parameters
+
+
+def _with_time_zone(connection: Any, parameters: dict[str, Any]) -> dict[str, Any]:
+    """Add the time zone, which Django sets on each new connection, or log a warning."""
+    zone = connection.timezone_name
+    if not zone:
         return parameters
-    escaped = str(role).replace("\\", "\\\\").replace(" ", "\\ ")
-    options = f"{parameters.get('options', '')} -c role={escaped}".strip()
-    return {**parameters, "options": options}
+    changed = _with_setting(parameters, "TimeZone", zone)
+    # The options in a service file would be overridden.
+    has_service = "service" in parameters or "PGSERVICE" in os.environ
+    if ("options" in parameters or not has_service) and _accepts_options(connection, changed):
+        return changed
+    _LOG.warning(
+        "cannot set the time zone of the store for the database '%s', because it uses a service "
+        "file or a pooler that rejects options; make sure that the server's default is %s, for "
+        "example with ALTER ROLE ... SET timezone",
+        connection.alias,
+        zone,
+    )
+    return parameters
+
+
+def _accepts_options(connection: Any, parameters: dict[str, Any]) -> bool:
+    """Whether the server accepts the `options` parameter. PgBouncer before 1.20 does not."""
+    try:
+        connection.Database.connect(**{"connect_timeout": 5, **parameters}).close()
+    except connection.Database.OperationalError as error:
+        # The store reports any other failure when it connects.
+        return "options" not in str(error)
+    return True
+
+
+def _with_setting(parameters: dict[str, Any], name: str, value: str) -> dict[str, Any]:
+    """Add a server setting to the connection's `options`."""
+    escaped = value.replace("\\", "\\\\").replace(" ", "\\ ")
+    options = parameters.get("options", os.environ.get("PGOPTIONS", ""))
+    return {**parameters, "options": f"{options} -c {name}={escaped}".strip()}
 
 
 def _address(parameters: dict[str, Any]) -> str:

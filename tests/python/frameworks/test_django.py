@@ -19,10 +19,12 @@ import django
 import pytest
 from celery import Celery
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import IntegrityError, connections, models, transaction
 from django.test import TestCase, override_settings
 
+from pgbouncer_server import PgBouncer
 from postgres_cluster import PostgresCluster
 from server_places import free_port
 from suite import ROOT
@@ -237,6 +239,43 @@ def test_its_store_has_the_role_that_django_assumes(postgres: PostgresCluster) -
     finally:
         del options["assume_role"]
         store.close()
+
+
+def test_its_store_has_djangos_time_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(vars(connections["postgres"]), "timezone_name", "Asia/Tokyo")
+    monkeypatch.setenv("PGOPTIONS", "-c work_mem=5MB")
+    query = "SELECT current_setting('TimeZone') AS zone, current_setting('work_mem') AS memory"
+    with closing(database_store("postgres")) as store:
+        assert store.fetch(query) == [{"zone": "Asia/Tokyo", "memory": "5MB"}]
+
+
+def test_its_store_works_through_a_pooler_that_rejects_options(
+    postgres: PostgresCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with PgBouncer(postgres.port, 2) as pooler:
+        monkeypatch.setitem(connections["postgres"].settings_dict, "PORT", str(pooler.port))
+        with closing(database_store("postgres")) as store:
+            assert store.fetch("SELECT 1 AS n") == [{"n": 1}]
+
+
+def test_its_sqlite_store_opens_a_uri_and_enforces_foreign_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, database = tmp_path / "my rows.db", connections["default"].settings_dict
+    with closing(sqlite3.connect(path)) as own:
+        own.executescript("CREATE TABLE p (n INT PRIMARY KEY); CREATE TABLE c (n REFERENCES p)")
+    for name in (path, f"{path.as_uri()}?mode=rwc"):
+        monkeypatch.setitem(database, "NAME", name)
+        with (
+            sync.CoordinationService({"rows": database_store()}, journal="memory:") as service,
+            pytest.raises(TransactionAborted, match="FOREIGN KEY"),
+            service.transaction() as tx,
+        ):
+            tx.add("rows", "execute", statement="INSERT INTO c VALUES (1)")
+    for name, reason in ((f"{path.as_uri()}?mode=ro", "mode=ro"), ("file::memory:", "in memory")):
+        monkeypatch.setitem(database, "NAME", name)
+        with pytest.raises(ImproperlyConfigured, match=reason):
+            database_store()
 
 
 def make_test_service() -> sync.CoordinationService:
