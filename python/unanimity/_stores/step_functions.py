@@ -1,7 +1,8 @@
 """Saga steps defined as functions with ordinary parameters.
 
 Invariant: the arguments, including the current default values, are recorded as the operation's
-fields, so that a step that is retried after a code change receives the same arguments.
+fields, so that a step that is retried after a code change receives the same arguments. Only a
+default that cannot be recorded is left out.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from difflib import get_close_matches
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-from .._exceptions import ConfigError, InvalidUse
+from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._values.annotations import signature_of
-from .._values.binder import Binder
-from .._values.calls import read_arguments, record_arguments, record_step_result
+from .._values.binder import Binder, accepts_call, unmarked
+from .._values.calls import read_arguments, record_argument, record_step_result
+from .._values.declarations import may_alter_arguments
 from . import AbortResult, CommitResult, OperationRequest, OperationResult, PrepareResult, is_async
 from .operations import COMMON_FIELDS
 
@@ -39,6 +41,8 @@ _RESERVED_FIELDS = frozenset(
 )
 # The attribute of a registered handler that holds the signature of its step function.
 _SIGNATURE = "_step_signature"
+# The attribute that holds the parameters for which an operation must have fields.
+_REQUIRED = "_step_required"
 _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
@@ -80,9 +84,12 @@ class StepFunction(Generic[_Parameters, _Result]):
         self.participant = participant
         self.function = function
         self._parameters = _checked_parameters(function)
-        self._binder = Binder(self._parameters)
+        self._is_wrapped = may_alter_arguments(function)
+        self._binder = Binder(self._parameters, is_partial=self._is_wrapped)
         self.type: str = function.__name__
-        self._registered = participant.operation(self.type)(_handler(function, self._parameters))
+        self._registered = participant.operation(self.type)(
+            _handler(function, self._parameters, self)
+        )
         update_wrapper(self, function)
 
     def __call__(self, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
@@ -91,8 +98,19 @@ class StepFunction(Generic[_Parameters, _Result]):
 
     def bind(self, *args: _Parameters.args, **kwargs: _Parameters.kwargs) -> StepCall:
         """Bind the arguments, and return the call to pass to `Saga.step` or `Saga.pivot`."""
-        arguments = self._binder.named(args, kwargs)
-        return StepCall(self.participant, self.type, record_arguments(self.function, arguments))
+        records = {}
+        for name, value in self._binder.named(args, kwargs).items():
+            try:
+                records[name] = self._record(name, value)
+            except InvalidRequest:
+                if value is not self._binder.defaults.get(name, inspect.Parameter.empty):
+                    raise
+        if self._is_wrapped:
+            self._binder.mark_passed(records, self._binder.form(args, kwargs), self._record)
+        return StepCall(self.participant, self.type, records)
+
+    def _record(self, name: str, value: Any) -> Any:
+        return record_argument(self.function, name, value)
 
     def compensation(self, function: _Undo) -> _Undo:
         """A decorator that registers the function that undoes the step.
@@ -108,7 +126,7 @@ class StepFunction(Generic[_Parameters, _Result]):
                 f"the compensation {function.__name__}() of the step '{self.type}' has the "
                 f"parameter '{min(unknown)}', which the step does not have"
             )
-        self._registered.compensation(_handler(function, parameters))
+        self._registered.compensation(_handler(function, parameters, self))
         return function
 
     def __repr__(self) -> str:
@@ -131,9 +149,8 @@ def mistake_in_arguments(handler: object, operation: Mapping[str, Any]) -> str |
             meant = get_close_matches(name, parameters, 1)
             advice = f"; did you mean '{meant[0]}'?" if meant else ""
             return f"has the field '{name}', which {shown} does not accept{advice}"
-    for name, parameter in parameters.items():
-        is_given = name in operation or name == "result"
-        if parameter.default is inspect.Parameter.empty and not is_given:
+    for name in getattr(handler, _REQUIRED):
+        if name not in operation and name != "result":
             return f"is missing '{name}', which {shown} requires"
     return None
 
@@ -157,16 +174,26 @@ def _checked_parameters(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def _handler(
-    function: Callable[..., Any], signature: inspect.Signature
+    function: Callable[..., Any], signature: inspect.Signature, step: StepFunction[..., Any]
 ) -> Callable[[OperationRequest], Any]:
-    """Wrap the function in a handler that takes a request."""
-    names = tuple(signature.parameters)
+    """Wrap the function of a step, or its compensation, in a handler that takes a request."""
+    names, binder = tuple(signature.parameters), Binder(signature)
+    is_wrapped, step_defaults = may_alter_arguments(function), step._binder.defaults
+    required = [name for name in names if name not in binder.defaults]
+    inherited = {name: step_defaults[name] for name in required if name in step_defaults}
+    required = [] if is_wrapped else [name for name in required if name not in inherited]
 
     def arguments(request: OperationRequest) -> dict[str, Any]:
         given = {name: request.operation[name] for name in names if name in request.operation}
         if "result" in names and "result" not in given:
             given["result"] = request.context.get(request.operation_id)
-        return read_arguments(function, given)
+        values = inherited | read_arguments(function, unmarked(given))
+        if not is_wrapped:
+            return values
+        omitted = binder.defaulted(given, partial(record_argument, function))
+        omitted &= step._binder.defaulted(given, step._record)
+        passed = {name: it for name, it in values.items() if name not in omitted}
+        return passed if accepts_call(function, (), passed) else values
 
     def recorded(result: Any) -> Any:
         if isinstance(result, (OperationResult, PrepareResult, CommitResult, AbortResult)):
@@ -182,18 +209,19 @@ def _handler(
             finally:
                 _CURRENT_REQUEST.reset(token)
 
-        return _with_signature(update_wrapper(run_async, function), signature)
+        return _with_signature(update_wrapper(run_async, function), signature, required)
 
     def run(request: OperationRequest) -> Any:
         # No reset is needed: this runs in a copy of the caller's context.
         _CURRENT_REQUEST.set(request)
         return recorded(function(**arguments(request)))
 
-    return _with_signature(update_wrapper(run, function), signature)
+    return _with_signature(update_wrapper(run, function), signature, required)
 
 
-def _with_signature(handler: _Undo, signature: inspect.Signature) -> _Undo:
+def _with_signature(handler: _Undo, signature: inspect.Signature, required: list[str]) -> _Undo:
     setattr(handler, _SIGNATURE, signature)
+    setattr(handler, _REQUIRED, required)
     return handler
 
 

@@ -15,7 +15,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-__all__ = ["Unresolved", "annotations_of", "evaluated", "namespace_of", "signature_of"]
+from .declarations import inserted_parameters
+
+__all__ = [
+    "Unresolved",
+    "annotations_of",
+    "evaluated",
+    "namespace_of",
+    "outer_signature_of",
+    "signature_of",
+]
 
 
 class _UnresolvedType(type):
@@ -40,12 +49,11 @@ class _Namespace(ChainMap[str, Any]):
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
 
-    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-        """Return the signature without requiring that its annotations can be evaluated."""
+    def _signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:
         try:
-            return inspect.signature(function, annotation_format=Format.FORWARDREF)
+            return inspect.signature(function, annotation_format=Format.FORWARDREF, **options)
         except Exception:
-            return inspect.signature(function, annotation_format=Format.STRING)
+            return inspect.signature(function, annotation_format=Format.STRING, **options)
 
     def _own_annotations(owner: Any) -> Mapping[str, Any]:
         try:
@@ -56,12 +64,25 @@ if sys.version_info >= (3, 14):
 
 else:
 
-    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-        """Return the signature without requiring that its annotations can be evaluated."""
-        return inspect.signature(function)
+    def _signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:
+        return inspect.signature(function, **options)
 
     def _own_annotations(owner: Any) -> Mapping[str, Any]:
         return inspect.get_annotations(owner)
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature for callers, without requiring that its annotations can be evaluated."""
+    found = _signature(function)
+    if inserted := inserted_parameters(function):
+        kept = [it for it in found.parameters.values() if it.name not in inserted]
+        return found.replace(parameters=kept)
+    return found
+
+
+def outer_signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a wrapper, instead of that of the function that it wraps."""
+    return _signature(function, follow_wrapped=False)
 
 
 def _defining(owner: Any) -> Any:

@@ -13,7 +13,7 @@ from .recording import SAGAS, Codec
 __all__ = [
     "read_arguments",
     "read_result",
-    "record_arguments",
+    "record_argument",
     "record_result",
     "record_step_result",
 ]
@@ -29,12 +29,10 @@ def _name_of(function: Callable[..., Any]) -> str:
     return getattr(function, "__name__", type(function).__name__)
 
 
-def record_arguments(step: Callable[..., Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Record the arguments of a step, which become the fields of its operation."""
-    hints, what = _step_hints(step), f"the arguments of {_name_of(step)}()"
-    return {
-        name: SAGAS.record(it, hints.get(name, ANY), what, name) for name, it in arguments.items()
-    }
+def record_argument(step: Callable[..., Any], name: str, value: Any) -> Any:
+    """Record an argument of a step, which becomes a field of its operation."""
+    hint = _step_hints(step).get(name, ANY)
+    return SAGAS.record(value, hint, f"the arguments of {_name_of(step)}()", name)
 
 
 def read_arguments(step: Callable[..., Any], records: Mapping[str, Any]) -> dict[str, Any]:

@@ -37,6 +37,7 @@ from .._runtime.steps import waiting_for_thread
 from .._stores import is_async
 from .._values import module_of
 from .._values.annotations import signature_of
+from .._values.binder import CallForm
 from . import retries
 from .fingerprint import fingerprint
 from .inbox import checked_id
@@ -72,6 +73,7 @@ __all__ = [
 _Parameters = ParamSpec("_Parameters")
 _Rest = ParamSpec("_Rest")
 _Result = TypeVar("_Result")
+_Target = TypeVar("_Target", bound="Decorated")
 
 _NAME_MAX = 64
 _RETRIES_MAX = 2**31
@@ -151,8 +153,10 @@ def policy_of(step: Registered, location: str | None = None) -> Policy:
     )
 
 
-def for_call(step: Registered, run: Run, arguments: dict[str, Any]) -> Registered:
-    """Return a step whose policy has the key of this call, and the location of its object."""
+def for_call(
+    step: Registered, run: Run, arguments: dict[str, Any], form: CallForm | None = None
+) -> Registered:
+    """Return a step that has the key and the form of this call, and the location of its object."""
     options, policy = step.options, step.policy
     if step.unbound is not None and (options.is_pivot or options.compensation is not None):
         policy = policy_of(step.unbound, location_of(step, run.workflow))
@@ -163,7 +167,13 @@ def for_call(step: Registered, run: Run, arguments: dict[str, Any]) -> Registere
     if policy is not step.policy:
         step = copy(step)
         step.policy = policy
-    return step
+    return step if form is None else _with_form(step, form)
+
+
+def _with_form(target: _Target, form: CallForm) -> _Target:
+    target = copy(target)
+    target.shape = target.shape.with_form(form)
+    return target
 
 
 def scope_of(function: Callable[..., Any]) -> str:
@@ -245,7 +255,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         self.options = options
         self.name = checked_name(function, name)
         self.module, self.class_name = scope_of(function), class_of(function)
-        self.shape = Shape(function)
+        self.shape = Shape(function, is_step=True)
         check_queue_use(self.name, self.shape.names - {"self"}, options.queue, options.key)
         if options.key is not None and options.queue is None:
             raise ConfigError(f"the key of {self.name}() has no effect without a queue; add queue=")
@@ -283,13 +293,16 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"
             call.__qualname__ = f"{self.__name__}{advice}"
             return call  # type: ignore[no-any-return]
-        return self.call_with(run, self.shape.bind(args, kwargs, self.name))
+        arguments = self.shape.bind(args, kwargs, self.name)
+        return self.call_with(run, arguments, self.shape.form(args, kwargs))
 
-    def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
+    def call_with(
+        self, run: Run, arguments: dict[str, Any], form: CallForm | None
+    ) -> Coroutine[Any, Any, _Result]:
         """Call the step with arguments that are already serialized."""
         if _STEPS[self.name][self.module] is not self and self.unbound is None:
             check_unshadowed(self)
-        return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
+        return run.later(self.name, arguments, self.options, for_call(self, run, arguments, form))
 
     def _check_unrecorded(self) -> None:
         options = self.options
@@ -447,7 +460,8 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         """Run the workflow as a child of the calling workflow, and return its result."""
         run = run_here()
         if run is not None:
-            return self.call_with(run, self.shape.bind(args, kwargs, self.name))
+            arguments = self.shape.bind(args, kwargs, self.name)
+            return self.call_with(run, arguments, self.shape.form(args, kwargs))
         # A direct call would not survive a restart.
         raise InvalidUse(
             f"{self.name}() is a workflow and cannot be called directly; use await "
@@ -455,9 +469,13 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
             "a test"
         )
 
-    def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
+    def call_with(
+        self, run: Run, arguments: dict[str, Any], form: CallForm | None
+    ) -> Coroutine[Any, Any, _Result]:
         """Run the workflow as a child, with arguments that are already serialized."""
-        return run.later(self.name, arguments, _CHILD, self.as_child(run, arguments))
+        child = self.as_child(run, arguments)
+        child = child if form is None else _with_form(child, form)
+        return run.later(self.name, arguments, _CHILD, child)
 
     def __repr__(self) -> str:
         return f"<workflow {self.name}>"
@@ -490,10 +508,9 @@ def compensation_arguments(
     compensation: Shape, step: Shape, arguments: dict[str, Any], result: Any
 ) -> dict[str, Any]:
     """Return the step's recorded arguments and result, as far as the compensation accepts them."""
-    wanted = compensation.names
     try:
-        given = {name: value for name, value in step.by_name(arguments).items() if name in wanted}
-        if "result" in wanted:
+        given = step.for_compensation(arguments, compensation)
+        if "result" in compensation.names:
             given["result"] = None if result is None else step.result(result)
     except InvalidRequest as problem:
         # Retrying does not help; a process with other code may be able to read the record.

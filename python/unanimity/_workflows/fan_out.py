@@ -36,10 +36,10 @@ _START_POLLS = 8
 class _Call:
     """A call that is made later, with arguments that are serialized now."""
 
-    __slots__ = ("_arguments", "target")
+    __slots__ = ("_arguments", "_form", "target")
 
     def __init__(self, target: Any, shared: Any, /, *args: Any, **kwargs: Any) -> None:
-        self.target = target
+        self.target, self._form = target, target.shape.form(args, kwargs)
         self._arguments: dict[str, Any] | Exception
         try:
             self._arguments = target.shape.bind(args, kwargs, target.name, shared)
@@ -50,7 +50,7 @@ class _Call:
     def make(self) -> Any:
         if isinstance(self._arguments, Exception):
             raise self._arguments
-        return self.target.call_with(current_run(self.target.name), self._arguments)
+        return self.target.call_with(current_run(self.target.name), self._arguments, self._form)
 
 
 def calls_for(function: Any, items: Iterable[Any]) -> tuple[Callable[[Any], Any], list[Any]]:

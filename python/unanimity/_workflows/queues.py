@@ -123,6 +123,8 @@ def _normalized(key: Any) -> Any:
 
 def digest_of_key(name: str, key: str, arguments: dict[str, Any]) -> str:
     """Return the key of a call. Queues store only this digest, because a key may name a person."""
+    if key not in arguments:
+        raise InvalidRequest(f"the argument {key} of {name}() is its key; pass it in the call")
     try:
         text = json.dumps(_normalized(untagged(arguments[key])), sort_keys=True, default=str)
     except (TypeError, ValueError) as problem:

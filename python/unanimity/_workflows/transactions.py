@@ -24,6 +24,7 @@ from .._stores.names import name_in, offered_by
 from .._stores.operations import add_to
 from .._types import CoordinationRequest, CoordinationType
 from .._values.annotations import signature_of
+from .._values.binder import CallForm
 from .._values.hints import ANY
 from .._values.operation_id import OperationId
 from .._values.recording import WORKFLOWS
@@ -251,7 +252,7 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
         self.function = function
         self.options = options
         self.name = checked_name(function, name)
-        self.shape = Shape(function, skips_first=True)
+        self.shape = Shape(function, skips_first=True, is_step=True)
         self.module, self.class_name = scope_of(function), class_of(function)
         if options.compensation is not None:
             check_compensation(options.compensation, function, skips_first=True)
@@ -268,14 +269,17 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
                 f"{self.name}() can be called only inside a workflow; elsewhere, use "
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...))"
             )
-        return self.call_with(run, self.shape.bind(args, kwargs, self.name))
+        arguments = self.shape.bind(args, kwargs, self.name)
+        return self.call_with(run, arguments, self.shape.form(args, kwargs))
 
-    def call_with(self, run: Run, arguments: dict[str, Any]) -> Coroutine[Any, Any, _Result]:
+    def call_with(
+        self, run: Run, arguments: dict[str, Any], form: CallForm | None
+    ) -> Coroutine[Any, Any, _Result]:
         """Call the function with arguments that are already serialized."""
         # Unlike a local function that is defined again, another partial or object has other state.
         if self.options.compensation is not None and is_adapted(self.function):
             check_unshadowed(self)
-        return run.later(self.name, arguments, self.options, for_call(self, run, arguments))
+        return run.later(self.name, arguments, self.options, for_call(self, run, arguments, form))
 
     @property
     def __signature__(self) -> Signature:

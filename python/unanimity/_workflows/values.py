@@ -7,6 +7,7 @@ rebuilt before the function sees it. The conversion itself is in `unanimity._val
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from inspect import Parameter
 from types import UnionType
 from typing import Annotated, Any, get_origin
@@ -16,8 +17,9 @@ from .._engine import REMOTE_ARGUMENTS
 from .._exceptions import InvalidRequest
 from .._values import errors
 from .._values.annotations import signature_of
-from .._values.binder import Binder
+from .._values.binder import Binder, CallForm, accepts_call, unmarked
 from .._values.compare import is_same
+from .._values.declarations import computed_defaults, may_alter_arguments
 from .._values.hints import ANY, Hint, hint_of, hints_of
 from .._values.limits import check_limits
 from .._values.recording import WORKFLOWS, recording
@@ -72,15 +74,39 @@ def unchecked_message(record: Any, kind: Any) -> Any:
 class Shape:
     """The parameters and the result of a function, with their annotations."""
 
-    def __init__(self, function: Callable[..., Any], *, skips_first: int = 0) -> None:
-        """Read the signature now, and the annotations when they are needed."""
-        self._function, self._skipped = function, skips_first
+    def __init__(
+        self, function: Callable[..., Any], *, skips_first: int = 0, is_step: bool = False
+    ) -> None:
+        """Read the signature now, and the annotations when they are needed.
+
+        The workflow that calls a step supplies the form of the call, so that is not recorded.
+        """
+        self._function, self._skipped, self._is_step = function, skips_first, is_step
         found = signature_of(function)
         if skips_first:
             found = found.replace(parameters=list(found.parameters.values())[skips_first:])
         self._signature = found
-        binder = Binder(found)
+        self._is_wrapped = may_alter_arguments(function)
+        binder = self._binder = Binder(found, is_partial=is_step and self._is_wrapped)
         self._named, self._simple = binder.named, binder.simple
+        self._form: CallForm | None = None
+
+    @cached_property
+    def _computed(self) -> frozenset[str]:
+        return computed_defaults(self._function) if self._binder.defaults else frozenset()
+
+    def form(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallForm | None:
+        """Return how a call passes its arguments, or None if that makes no difference."""
+        return self._binder.form(args, kwargs) if self._is_wrapped or self._computed else None
+
+    def with_form(self, form: CallForm) -> Shape:
+        """Return the shape for one call."""
+        shape = copy(self)
+        shape._hints, shape._form = self._hints, form
+        return shape
+
+    def _record(self, name: str, value: Any) -> Any:
+        return WORKFLOWS.record(value, self._hints[name], name, name)
 
     @cached_property
     def _hints(self) -> dict[str, Hint]:
@@ -90,7 +116,7 @@ class Shape:
     @cached_property
     def of_method(self) -> Shape:
         """The shape of the same function once it is bound to an object."""
-        return Shape(self._function, skips_first=self._skipped + 1)
+        return Shape(self._function, skips_first=self._skipped + 1, is_step=self._is_step)
 
     @property
     def names(self) -> frozenset[str]:
@@ -118,12 +144,13 @@ class Shape:
         name: str,
         shared: dict[int, dict[str, Any]] | None = None,
     ) -> dict[str, Any]:
-        """Record the arguments of a call of `name`, including the current defaults.
+        """Record the arguments of a call of `name`, including the defaults that can be recorded.
 
         `shared` has the ids of objects that several calls pass, and keeps their records.
         """
         named = self._named(args, kwargs)
         record, hints = WORKFLOWS.record, self._hints
+        unrecorded: tuple[str, ...] = ()
         for key, value in named.items():
             if type(value) in _UNLIMITED and type(value) in hints[key].scalars:
                 continue
@@ -142,14 +169,48 @@ class Shape:
                     known[key] = record(value, hints[key], what, key)
                 named[key] = known[key]
             else:
-                named[key] = record(value, hints[key], what, key)
+                try:
+                    named[key] = record(value, hints[key], what, key)
+                except InvalidRequest:
+                    # The function gets its default again, unless `*args` has to follow it.
+                    is_default = value is self._binder.defaults.get(key, Parameter.empty)
+                    if not is_default or len(args) > len(self._binder.form(args, {}).positional):
+                        raise
+                    unrecorded += (key,)
+        for key in unrecorded:
+            del named[key]
+        if self._is_wrapped and not self._is_step:
+            self._binder.mark_passed(named, self._binder.form(args, kwargs), self._record)
         return named
 
     def arguments(
         self, recorded: dict[str, Any], *, stable_sets: bool = False
     ) -> tuple[list[Any], dict[str, Any]]:
-        """Rebuild recorded arguments. New parameters get their defaults."""
+        """Rebuild recorded arguments for a call. New parameters get their defaults."""
+        if not self._is_wrapped or REMOTE_ARGUMENTS[0] in recorded:
+            return self._rebuilt(recorded, stable_sets)
+        omitted, form = self._binder.defaulted(recorded, self._record), self._form
+        if form is not None:
+            omitted = {name for name in omitted if not form.has(name)}
+        passed = {name: it for name, it in recorded.items() if name not in omitted}
+        args, kwargs = self._rebuilt(passed, stable_sets)
+        if form is not None:
+            parameters = list(self._signature.parameters.values())
+            while len(form.positional) < len(args) <= len(parameters):
+                last = parameters[len(args) - 1]
+                if last.kind is not Parameter.POSITIONAL_OR_KEYWORD:
+                    break
+                kwargs[last.name] = args.pop()
+        if accepts_call(self._function, [None] * self._skipped + args, kwargs):
+            return args, kwargs
+        return self._rebuilt(recorded, stable_sets)
+
+    def _rebuilt(
+        self, recorded: dict[str, Any], stable_sets: bool = False
+    ) -> tuple[list[Any], dict[str, Any]]:
         hints = self._hints
+        if self._is_wrapped:
+            recorded = unmarked(recorded)
 
         def read(record: Any, name: str) -> Any:
             return WORKFLOWS.read(record, hints[name], name, stable_sets=stable_sets)
@@ -164,6 +225,8 @@ class Shape:
         kwargs: dict[str, Any] = {}
         for place, (name, parameter) in enumerate(self._signature.parameters.items()):
             if name not in recorded:
+                if parameter.kind is Parameter.POSITIONAL_ONLY and name in self._binder.defaults:
+                    args.append(parameter.default)
                 continue
             value = recorded[name]
             if parameter.kind is Parameter.VAR_POSITIONAL:
@@ -198,26 +261,42 @@ class Shape:
 
     def by_name(self, recorded: dict[str, Any]) -> dict[str, Any]:
         """Rebuild recorded arguments, each under the name of its parameter."""
-        args, kwargs = self.arguments(recorded)
-        return dict(self._signature.bind(*args, **kwargs).arguments)
+        args, kwargs = self._rebuilt(recorded)
+        return dict(self._binder.bind(*args, **kwargs).arguments)
+
+    def for_compensation(self, recorded: dict[str, Any], compensation: Shape) -> dict[str, Any]:
+        """Rebuild the arguments for which a compensation has parameters."""
+        defaults, wanted = self._binder.defaults, compensation.names
+        given = {name: defaults[name] for name in compensation.required if name in defaults}
+        given |= {name: it for name, it in self.by_name(recorded).items() if name in wanted}
+        if compensation._is_wrapped:
+            omitted = self._binder.defaulted(recorded, self._record)
+            for name in omitted & compensation._binder.defaulted(recorded, compensation._record):
+                del given[name]
+        return given
 
     def without_types(self, recorded: dict[str, Any]) -> Any:
         """Return what earlier releases recorded for the same call, or NotImplemented."""
-        args, kwargs = self.arguments(recorded)
+        args, kwargs = self._rebuilt(recorded)
         return as_earlier_releases(self._named(tuple(args), kwargs))
 
     def accepts(self, recorded: Any, called: Any) -> bool:
         """Whether a recorded call is the same as a call by the current code.
 
-        A field or a parameter that is newer than the record has its default in both.
+        A field or a parameter that is newer than the record has its default in both. A computed
+        default that the call has not passed keeps its recorded value.
         """
         try:
+            called = unmarked(called)
+            if self._form is not None:
+                kept = self._computed.intersection(recorded, called)
+                called |= {name: recorded[name] for name in kept if not self._form.has(name)}
             # A record without tags may come from an earlier release.
             untyped = self.without_types(called) if untagged(recorded) is recorded else None
             if isinstance(untyped, dict) and is_same(recorded, untyped):
                 return True
-            args, kwargs = self.arguments(recorded)
-            again = self.bind(tuple(args), kwargs, "")
+            args, kwargs = self._rebuilt(recorded)
+            again = unmarked(self.bind(tuple(args), kwargs, ""))
             if isinstance(untyped, dict):
                 return is_same(self.without_types(again), untyped)
             return is_same(again, called)

@@ -98,7 +98,7 @@ def test_a_saga_of_an_earlier_release_can_be_run_again(monkeypatch: pytest.Monke
     async def scenario() -> None:
         async with memory_service({"desk": desk}) as service:
             with monkeypatch.context() as patch:
-                patch.setattr(step_functions, "record_arguments", lambda _, given: dict(given))
+                patch.setattr(step_functions, "record_argument", lambda _, name, value: value)
                 assert await outcome(service, "p") is Outcome.COMMITTED
             assert await outcome(service, "p") is Outcome.COMMITTED
             assert await outcome(service, "q") is Outcome.REFUSED
