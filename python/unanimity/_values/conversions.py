@@ -17,7 +17,7 @@ from uuid import UUID
 
 from .checks import check_fields, check_value
 from .hints import ANY, Choice, Hint
-from .objects import constructed, fields_of, is_model
+from .objects import constructed, fields_of, has_aliases, is_model, validated
 from .problems import MissingClass, Problem
 from .pydantic_types import is_pydantic_type, loaded
 from .reader import Reader, WrongClass
@@ -46,6 +46,8 @@ class Conversions(NamedTuple):
     """An object to a dict, if the annotation asks for a dict."""
     is_checked: bool = False
     """Strings to dates, decimals, UUIDs and URLs. The fields of a converted dict are checked."""
+    pydantic_input: bool = True
+    """Aliases in a pydantic dataclass. With `is_checked`, also JSON for a strict class."""
 
 
 class ConvertingReader(Reader):
@@ -65,6 +67,8 @@ class ConvertingReader(Reader):
         """Whether a dict became an object, or a value became an enum member."""
         self.has_coerced = False
         """Whether any other value changed its type."""
+        self.has_pydantic_input = False
+        """Whether the result may be different without `Conversions.pydantic_input`."""
 
     def exactly(self) -> Reader:
         """Return a reader that converts nothing."""
@@ -131,6 +135,26 @@ class ConvertingReader(Reader):
         return value
 
     def _constructed(self, record: Any, choice: Choice) -> Any:
+        kind, allowed = choice.kind, self._conversions
+        if not (allowed.pydantic_input and hasattr(kind, "__pydantic_validator__")):
+            return self._from_fields(record, choice)
+        try:
+            if not has_aliases(kind):
+                return self._from_fields(record, choice)
+            self.has_pydantic_input = True
+            return validated(kind, self.exactly().read(record, ANY))
+        except ValueError as error:
+            if not allowed.is_checked:
+                raise
+            try:
+                # A strict class accepts a string for a date, or a list for a tuple, only in JSON.
+                value = validated(kind, self.exactly().read(record, ANY), as_json=True)
+            except (TypeError, ValueError):
+                raise error from None
+            self.has_pydantic_input = True
+            return value
+
+    def _from_fields(self, record: Any, choice: Choice) -> Any:
         if is_model(choice.kind):
             return constructed(choice.kind, self.exactly().read(record, ANY))
         given = {name: record[name] for name in fields_of(choice.kind) or () if name in record}

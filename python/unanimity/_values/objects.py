@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import json
+import sys
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from types import MemberDescriptorType
@@ -22,19 +24,23 @@ __all__ = [
     "attributes_of",
     "constructed",
     "fields_of",
+    "has_aliases",
     "is_model",
+    "left_missing",
     "model_state",
     "restored",
     "set_attributes",
     "slots_of",
     "state_of",
+    "validated",
 ]
 
-# Internal attributes of `typing`, attrs and pydantic.
+# Internal attributes of `typing`, attrs, pydantic and `StableSet`.
 _INTERNAL = frozenset(
     (
         *("__dict__", "__weakref__", "__orig_class__", "_attrs_cached_hash", "__fields_set__"),
         *("__pydantic_extra__", "__pydantic_fields_set__", "__pydantic_private__"),
+        "_stable_order",
     )
 )
 
@@ -169,6 +175,21 @@ def model_state(model: Any) -> tuple[set[str], dict[str, Any], dict[str, Any]]:
     return model.model_fields_set, model.model_extra or {}, model.__pydantic_private__ or {}
 
 
+def left_missing(value: Any, attributes: Mapping[str, Any]) -> list[str]:
+    """Return the fields that were not set, and whose default is pydantic's `MISSING`."""
+    missing = getattr(sys.modules.get("pydantic_core"), "MISSING", None)
+    if missing is None:
+        return []
+    return [
+        name
+        for name, field in (fields_of(type(value)) or {}).items()
+        if attributes.get(name) is missing
+        and name not in getattr(value, "__pydantic_fields_set__", ())
+        and field.default is not None
+        and field.default(value) is missing
+    ]
+
+
 def restored(kind: Any, fields: dict[str, Any], state: Mapping[str, Any]) -> Any:
     """Restore an object. A field that is newer than the record gets its default."""
     declared = fields_of(kind) or {}
@@ -250,7 +271,7 @@ def _private_default(model: Any, attribute: Any) -> Any:
 def constructed(kind: Any, values: Any) -> Any:
     """Call the constructor of a class with field values; pydantic validates them."""
     if is_model(kind):
-        return _validated(kind, values)
+        return _built_model(kind, values)
     given, later = {}, {}
     for name, field in (fields_of(kind) or {}).items():
         if name not in values:
@@ -266,7 +287,22 @@ def constructed(kind: Any, values: Any) -> Any:
     return value
 
 
-def _validated(kind: Any, values: Any) -> Any:
+def has_aliases(kind: Any) -> bool:
+    """Whether this is a pydantic dataclass whose input names a field differently."""
+    fields = {} if is_model(kind) else getattr(kind, "__pydantic_fields__", {})
+    return any(it.validation_alias or it.alias for it in fields.values())
+
+
+def validated(kind: Any, values: Any, *, as_json: bool = False) -> Any:
+    """Build a model or a dataclass of pydantic 2 from the aliases or the names of its fields."""
+    validator = kind.__pydantic_validator__
+    options = {"by_name": True} if _takes_names(sys.modules["pydantic"].BaseModel) else {}
+    if as_json:
+        return validator.validate_json(json.dumps(values), **options)
+    return validator.validate_python(values, **options)
+
+
+def _built_model(kind: Any, values: Any) -> Any:
     if not hasattr(kind, "model_validate"):
         return kind.parse_obj(values)
     # Earlier releases recorded fields by name, while a JSON message uses their aliases.

@@ -6,7 +6,7 @@ this before anything is stored, and otherwise raises an error with the path and 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +37,7 @@ __all__ = [
 
 _SMALL_TEXT = 1 << 20
 _MESSAGES = Conversions(collections=True, numbers=True, objects=True, is_checked=True)
+_PYDANTIC_PATCH = "unanimity.pydantic input"
 
 
 class UnknownClass(InvalidRequest):
@@ -144,10 +145,31 @@ SAGAS = Codec(Conversions(collections=True), is_public=True, is_replayed=False)
 EVENTS = Codec(Conversions(), is_public=True)
 
 
-def read_message(record: Any, hint: Hint) -> Any:
-    """Rebuild a message as the requested type. Raises `WrongMessage` or `UnknownClass`."""
+def read_message(record: Any, hint: Hint, patched: Callable[[str], bool] | None = None) -> Any:
+    """Rebuild a message as the requested type. Raises `WrongMessage` or `UnknownClass`.
+
+    A run passes `patched`, so that its replay reads a message as an earlier release has read it.
+    """
+    reader = ConvertingReader(_MESSAGES, stable_sets=True)
+
+    def is_earlier() -> bool:
+        return reader.has_pydantic_input and patched is not None and not patched(_PYDANTIC_PATCH)
+
     try:
-        value = ConvertingReader(_MESSAGES, stable_sets=True).read(record, hint)
+        value = _checked_message(reader, record, hint)
+    except WrongMessage:
+        if not is_earlier():
+            raise
+    else:
+        if not is_earlier():
+            return value
+    earlier = ConvertingReader(_MESSAGES._replace(pydantic_input=False), stable_sets=True)
+    return _checked_message(earlier, record, hint)
+
+
+def _checked_message(reader: ConvertingReader, record: Any, hint: Hint) -> Any:
+    try:
+        value = reader.read(record, hint)
         check_value(value, hint)
     except Problem as problem:
         error = UnknownClass if isinstance(problem, MissingClass) else WrongMessage

@@ -23,10 +23,11 @@ from .lazy import PASS_THE_KEY, mapped_names
 from .limits import check_limits
 from .mappings import is_row
 from .names import name_of, names_of, shown
-from .objects import attributes_of, fields_of, is_model, model_state, state_of
+from .objects import attributes_of, fields_of, is_model, left_missing, model_state, state_of
 from .operation_id import OperationId
 from .problems import ADVICE, Problem
 from .reader import Reader
+from .recreated import check_recreated
 from .sets import StableFrozenSet, StableSet, in_stable_order
 from .standard import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, tagged, untagged
@@ -242,6 +243,10 @@ class Writer:
     def _object(self, value: Any) -> Any:
         kind = type(value)
         declared, attributes = fields_of(kind) or {}, state_of(value)
+        # A reader sets a field that is neither recorded nor listed as absent to its default.
+        for name in left_missing(value, attributes):
+            declared = {other: it for other, it in declared.items() if other != name}
+            del attributes[name]
         fields = {}
         for name in declared:
             if name in attributes:
@@ -272,6 +277,8 @@ class Writer:
         record = tagged(Tag("object", self._names(kind)), plain, state)
         if "absent" in state or "omitted" in state:
             _check_complete(value, record, state)
+        if any(state.get("omitted", {}).values()):
+            check_recreated(value, record, fields, state["omitted"])
         return record
 
     def _fields(self, values: Mapping[str, Any]) -> dict[str, Any]:

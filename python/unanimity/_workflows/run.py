@@ -581,7 +581,7 @@ class Run:
                     f"no message '{topic}' arrived within {timeout_seconds:g} s"
                 ) from None
             try:
-                return read_message(value, hint_of(kind))
+                return read_message(value, hint_of(kind), self.patched)
             except UnknownClass as problem:
                 # Skipping the message would make the run depend on what each process has imported.
                 self.trouble = f"the message '{topic}' cannot be read: {problem}"

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import date
 from pathlib import Path
 from typing import Any, Literal
 
@@ -181,7 +182,7 @@ def as_an_earlier_release(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
     with monkeypatch.context() as patch:
         patch.setattr(type(WORKFLOWS), "record", record)
-        patch.setattr(run_module, "read_message", lambda value, _: unchecked_message(value, Any))
+        patch.setattr(run_module, "read_message", lambda value, *_: unchecked_message(value, Any))
         yield
 
 
@@ -206,6 +207,69 @@ def test_a_run_of_an_earlier_release_continues_with_what_it_has_seen(
     asyncio.run(process(["perhaps", "yes"], 3))
     asyncio.run(process([], 3, ends=True))
     assert notes == ["Approved(payment='5000000') 2.0", "maybe", "yes"]
+
+
+class Strict(pydantic.BaseModel, strict=True):
+    day: date
+    pair: tuple[int, int] = (0, 0)
+
+
+@pydantic.dataclasses.dataclass
+class Aliased:
+    count: int = pydantic.Field(alias="Count")
+
+
+@pydantic.dataclasses.dataclass
+class Optional:
+    count: int = pydantic.Field(0, alias="Count")
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ({"day": "2030-01-02", "pair": [1, 2]}, Strict(day=date(2030, 1, 2), pair=(1, 2))),
+        ({"Count": 1}, Aliased(Count=1)),
+        ({"Count": 1}, Optional(Count=1)),
+    ],
+)
+async def test_a_json_message_is_read_as_pydantic_reads_it(message: Any, expected: Any) -> None:
+    @durable.workflow
+    async def wait() -> Any:
+        return await durable.receive("it", type(expected) | Literal["end"])
+
+    async with memory_service(workflows=[wait]) as service:
+        run = await service.start_workflow(wait)
+        for sent in ({"day": 1, "Count": "many"}, message, "end"):
+            await run.send("it", sent)
+        assert await run.result(60) == expected
+
+
+async def test_a_replay_skips_the_json_that_an_earlier_release_skipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @durable.workflow
+    async def wait() -> Any:
+        await note((await durable.receive("it", Strict)).day.day)
+        return await durable.receive("end")
+
+    def service() -> CoordinationService:
+        return CoordinationService({}, journal=tmp_path / "journal.db", workflows=[wait])
+
+    async def is_waiting(run: Any) -> bool:
+        return "'end'" in ((await run.describe()).message or "")
+
+    notes.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(run_module.Run, "patched", lambda *_: False)
+        async with service() as earlier:
+            run = await earlier.start_workflow(wait, id="run")
+            await run.send("it", {"day": "2030-01-02"})
+            await run.send("it", {"day": date(2030, 1, 3)})
+            await until(lambda: notes)
+            await until(lambda: is_waiting(run))
+    async with service() as current:
+        await current.send("run", "end", 1)
+        assert (await current.get_workflow("run").result(60), notes) == (1, [3])
 
 
 def test_the_same_id_with_another_class_is_a_conflict() -> None:

@@ -215,6 +215,67 @@ def test_the_constructor_provides_attributes_that_cannot_be_recorded() -> None:
         stored(session)
 
 
+@pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS], ids=["workflows", "sagas"])
+def test_an_attribute_that_is_derived_from_a_field_converted_twice_is_rejected(
+    codec: Codec,
+) -> None:
+    @dataclasses.dataclass
+    class Price:
+        amount: int
+
+        def __post_init__(self) -> None:
+            cents = self.amount = 100 * self.amount
+            self.times = lambda count: cents * count
+
+    @attrs.define(slots=False)
+    class Weight:
+        grams: int = attrs.field(converter=lambda kilos: 1000 * kilos)
+
+        def __attrs_post_init__(self) -> None:
+            self.times = self.grams.__mul__
+
+    class Fee(pydantic.BaseModel):
+        amount: int
+        _times: Any = None
+
+        def model_post_init(self, context: Any) -> None:
+            self.amount *= 100
+            self._times = functools.partial(max, self.amount)
+
+    for value in (Price(2), Weight(2), Fee(amount=2)):
+        with pytest.raises(InvalidRequest, match=r"value\[0\]\._?times .* a second time"):
+            stored([value], codec=codec)
+
+
+def test_an_attribute_that_the_constructor_derives_correctly_is_provided() -> None:
+    @dataclasses.dataclass
+    class Price:
+        amount: int
+
+        def __post_init__(self) -> None:
+            self.amount *= 100
+            self.times = lambda count: self.amount * count
+            self.paid = threading.Event()
+
+    assert round_trip(Price(2)).times(1) == 200
+
+
+@pytest.mark.parametrize("codec", [WORKFLOWS, SAGAS], ids=["workflows", "sagas"])
+def test_a_field_can_be_left_missing(codec: Codec) -> None:
+    from pydantic_core import MISSING
+
+    class Patch(pydantic.BaseModel):
+        count: Any = MISSING
+
+    for value in (Patch(), Patch(count=1)):
+        got = round_trip(value, codec=codec)
+        assert (got, got.count, got.model_fields_set) == (
+            value,
+            value.count,
+            value.model_fields_set,
+        )
+
+
 def test_a_reference_to_the_parent_is_set_again() -> None:
     @dataclasses.dataclass
     class Cart:

@@ -1,0 +1,89 @@
+"""Checks the attributes that are not recorded, and that a class's own code creates again.
+
+That code receives the recorded fields, which it has already processed once. If it converts them a
+second time, the fields are reset afterwards, but what it has derived from them is not.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from types import FunctionType
+from typing import Any
+
+from .hints import hint_of
+from .objects import attributes_of, constructed, is_model, model_state
+from .problems import Problem
+from .reader import Reader
+from .tags import SCALARS, Tagged
+
+__all__ = ["check_recreated"]
+
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+
+
+def check_recreated(
+    value: Any, record: Tagged, fields: dict[str, Any], omitted: Mapping[str, Mapping[str, str]]
+) -> None:
+    """Reject an object if an omitted attribute may be derived from a field converted twice."""
+    hint, kind = hint_of(type(value)), type(value)
+    try:
+        given = Reader().read_fields(fields, hint.fields(kind))
+        if "attributes" in omitted:
+            again = constructed(kind, given)
+        else:
+            again = Reader().read(record, hint)
+            vars(again).update(given)
+            again.model_post_init(None)
+        if all(_is_alike(it, getattr(again, name), {}) for name, it in given.items()):
+            return
+        copy = Reader().read(record, hint)
+    except Exception:
+        # The caller reads the record too, and then reports the error.
+        return
+    own, recreated = _with_private(value), _with_private(copy)
+    for name in [name for names in omitted.values() for name in names]:
+        if not _is_alike(own[name], recreated.get(name), {(id(value), id(copy)): None}):
+            raise Problem(
+                f"cannot be recorded, and to create it again {kind.__name__} would convert its "
+                "fields a second time; make the attribute a property, or call "
+                "unanimity.register_type() for the class"
+            ).inside(f".{name}")
+
+
+def _with_private(value: Any) -> dict[str, Any]:
+    return attributes_of(value) | (model_state(value)[2] if is_model(type(value)) else {})
+
+
+def _is_alike(one: Any, other: Any, compared: dict[tuple[int, int], Any]) -> bool:
+    """Whether two objects are known to have the same state."""
+    kind = type(one)
+    if one is other or (id(one), id(other)) in compared:
+        return True
+    if kind is not type(other):
+        return False
+    if kind in SCALARS or kind in (set, frozenset):
+        return bool(one == other)
+    # Holding the pair keeps its ids from being reused.
+    compared[id(one), id(other)] = one, other
+    try:
+        pairs = zip(_parts_of(one), _parts_of(other), strict=True)
+        return all(_is_alike(*pair, compared) for pair in pairs)
+    except Exception:
+        # It has a different size, or state that cannot be inspected, as a connection does.
+        return False
+
+
+def _parts_of(value: Any) -> Any:
+    if type(value) in (list, tuple):
+        return value
+    if type(value) is dict:
+        return value.items()
+    if isinstance(value, _LOCKS):
+        return ()
+    if isinstance(value, FunctionType):
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        return value.__code__, value.__defaults__, value.__kwdefaults__, cells
+    # The last two parts are iterators over the items of a list or a dict.
+    reduced = value.__reduce_ex__(4)
+    return *reduced[:3], [list(items or ()) for items in reduced[3:5]]
