@@ -7,12 +7,17 @@ operators return.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Callable, Iterable, Iterator
+from datetime import date, time, timedelta
+from decimal import Decimal
 from enum import Enum
+from pathlib import PurePath
 from typing import Any
+from uuid import UUID
 
 from . import encode
-from .tags import Tagged
+from .tags import SCALARS, Tagged
 
 __all__ = ["StableFrozenSet", "StableSet", "in_stable_order", "stable"]
 
@@ -45,6 +50,19 @@ def _key(value: Any) -> tuple[Any, ...]:
     return "other", type(value).__qualname__, _key(parts)
 
 
+def _is_immutable(value: Any) -> bool:
+    """Whether the value's position in the order can never change."""
+    if isinstance(value, (tuple, frozenset)):
+        return all(map(_is_immutable, value))
+    if isinstance(value, Enum):
+        return _is_immutable(value.value)
+    if getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False):
+        return all(_is_immutable(getattr(value, name, None)) for name in value.__dataclass_fields__)
+    return type(value) in SCALARS or isinstance(
+        value, (date, time, timedelta, Decimal, PurePath, UUID)
+    )
+
+
 class _Stable:
     __slots__ = ()
     builtin: Any
@@ -60,14 +78,48 @@ class _Stable:
 class StableSet(_Stable, set[Any]):
     """A `set` that iterates in sorted order."""
 
-    __slots__ = ()
+    __slots__ = ("_stable_order",)
     builtin = set
+    _stable_order: list[Any] | None
+    """The items as they were last sorted. Some may have been removed, but none is missing."""
+
+    def __init__(self, items: Iterable[Any] = ()) -> None:
+        """Replace the items, like `set.__init__`."""
+        super().__init__(items)
+        self._stable_order = None
+
+    def _ordered(self) -> list[Any]:
+        # The attribute is missing in a copy that was made without the constructor.
+        order = getattr(self, "_stable_order", None)
+        if order is None or len(order) < len(self):
+            order = in_stable_order(set.__iter__(self))
+            self._stable_order = order if all(map(_is_immutable, order)) else None
+        elif len(order) == len(self) + 1 and order[0] not in self:
+            del order[0]
+        elif len(order) > len(self):
+            order[:] = filter(self.__contains__, order)
+        return order
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._ordered().copy())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (list(self),)
+
+    def add(self, item: Any) -> None:
+        """Add an item."""
+        if getattr(self, "_stable_order", None) is not None:
+            if not _is_immutable(item):
+                self._stable_order = None
+            elif item not in self:
+                insort(self._ordered(), item, key=_key)
+        super().add(item)
 
     def pop(self) -> Any:
         """Remove and return the first item."""
         if not self:
             raise KeyError("pop from an empty set")
-        first = min(set.__iter__(self), key=_key)
+        first = self._ordered()[0]
         self.remove(first)
         return first
 
@@ -93,6 +145,23 @@ def _keeping_order(operator: Callable[..., Any]) -> Callable[..., Any]:
 
     return method
 
+
+def _sorting_again(operator: Callable[..., Any]) -> Callable[..., Any]:
+    def method(self: StableSet, *operands: Any) -> Any:
+        try:
+            return operator(self, *operands)
+        finally:
+            self._stable_order = None
+
+    return method
+
+
+# An intersection can replace an item with an equal one, such as 1 with 1.0.
+for _name in (
+    *("update", "intersection_update", "symmetric_difference_update"),
+    *("__ior__", "__iand__", "__ixor__"),
+):
+    setattr(StableSet, _name, _sorting_again(getattr(set, _name)))
 
 for _kind in (StableSet, StableFrozenSet):
     for _name in (
