@@ -8,21 +8,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from itertools import product
 from time import monotonic
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from .._base.arguments import checked_text
 from .._base.formatting import count_of
 from .._base.times import utc_time
+from .._base.workflow_names import store_name
 from .._engine import RETRY_TOPIC
 from .._exceptions import InvalidRequest
 from .._runtime.cleanup import run_to_completion
 from .cancellations import has_cancellation, was_ended_on_purpose
-from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter
+from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summary_of
 from .reruns import find_link, finished_run, plan_of, rerun
 
 if TYPE_CHECKING:
@@ -63,7 +66,8 @@ class BulkResult:
     `matched` is the number of runs that the filter has found. Of these, `changed` were cancelled,
     retried or rerun, `skipped` needed no action, and `failed` could not be changed. `errors` has
     the reasons for the first 20 of those, by run id. `note` explains a result that might
-    mislead, such as that of a misspelled workflow name.
+    mislead, such as that of a misspelled workflow name. A run counts as cancelled once it has the
+    request, even if it completes because it is past its pivot.
 
     Examples:
         >>> service = memory_service(workflows=[])
@@ -89,8 +93,8 @@ class BulkResult:
 
 
 Progress = Callable[[BulkResult], object]
-# Returns whether it has changed the run, or would.
-_Action = Callable[[WorkflowSummary], Awaitable[bool]]
+# Returns the number of runs that it has changed, or would.
+_Action = Callable[[WorkflowSummary], Awaitable[int]]
 
 
 @dataclass(frozen=True)
@@ -200,10 +204,14 @@ async def _apply(
     result = replace(result, matched=matched, note=note)
     if progress is not None:
         progress(result)
-    # Reruns keep their order. Cancelling the newest first lets no queued run take a freed slot.
-    step = 1 if result.action == "cancel" else -1
-    for newest, oldest in pages[::step]:
-        page, runs = {**chosen, "before_time": newest[0] + 1, "before_id": newest[1]}, []
+    # Reruns keep their order. Cancellations begin with the runs that would leave a queue last.
+    is_cancel, passes = result.action == "cancel", [chosen]
+    step = 1 if is_cancel else -1
+    if is_cancel and not result.is_dry_run and {"queued"} < set(chosen["wanted"]):
+        # Otherwise queued runs would take the slots of the runs that were cancelled before them.
+        passes.insert(0, {**chosen, "states": ["queued"], "wanted": ["queued"]})
+    for part, (newest, oldest) in product(passes, pages[::step]):
+        page, runs = {**part, "before_time": newest[0] + 1, "before_id": newest[1]}, []
         async with aclosing(list_runs(workflows.service, page)) as found:
             async for run in found:
                 if _position(run) < oldest:
@@ -211,7 +219,12 @@ async def _apply(
                 is_counted = _position(run) <= newest
                 if is_counted and await _matches(workflows, selection, result.action, run):
                     runs.append(run)
+        if part is not chosen and not runs:
+            continue
         result = await _apply_to(runs[::step], act, result)
+        if is_cancel and not result.is_dry_run:
+            # A run that this call has cancelled may be visited again, so the total must tell.
+            result = replace(result, skipped=0)
         if progress is not None:
             progress(result)
     # Some runs may have left the filter since the count, or have entered it.
@@ -220,7 +233,7 @@ async def _apply(
 
 
 async def _apply_to(runs: list[WorkflowSummary], act: _Action, before: BulkResult) -> BulkResult:
-    remaining, changed, errors = deque(runs), list[bool](), dict[str, str]()
+    remaining, changed, errors = deque(runs), list[int](), dict[str, str]()
 
     async def work() -> None:
         while remaining:
@@ -249,9 +262,31 @@ async def _apply_to(runs: list[WorkflowSummary], act: _Action, before: BulkResul
     return replace(
         before,
         changed=before.changed + sum(changed),
-        skipped=before.skipped + changed.count(False),
+        skipped=before.skipped + changed.count(0),
         failed=before.failed + len(errors),
         errors=dict([*before.errors.items(), *errors.items()][:_ERRORS_MAX]),
+    )
+
+
+async def _ancestors(
+    workflows: Workflows, run: WorkflowSummary, alive: Collection[str] | None
+) -> list[WorkflowSummary]:
+    """Return the open runs above a run, outermost first."""
+    found: list[WorkflowSummary] = []
+    while run.parent is not None:
+        record = await workflows.internals.describe(run.parent)
+        if record is None or record._run is None or record.completed_at is not None:
+            break
+        run = summary_of(record._run, alive)
+        found.append(run)
+    return found[::-1]
+
+
+def _is_chosen(chosen: dict[str, Any], run: WorkflowSummary) -> bool:
+    return (
+        chosen["store"] in (None, store_name(run.workflow))
+        and run.state in chosen["wanted"]
+        and chosen["labels"].items() <= run.labels.items()
     )
 
 
@@ -265,10 +300,23 @@ async def cancel_all(
     """Cancel the open runs of a selection that have no cancellation yet."""
     chosen, reason = selection.filter_for("cancel"), checked_text(reason, "reason")
 
-    async def cancel(run: WorkflowSummary) -> bool:
-        if await has_cancellation(workflows.internals, run.id):
-            return False
-        return dry_run or await workflows.cancel(run.id, reason)
+    alive = None
+    if selection.state is not None and "orphaned" in chosen["wanted"]:
+        alive = (await workflows.internals.journal_status())["instances_alive"]
+    # Siblings get to their parent concurrently.
+    locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def cancel_one(id: str) -> bool:
+        async with locks.setdefault(id, asyncio.Lock()):
+            if await has_cancellation(workflows.internals, id):
+                return False
+            return dry_run or await workflows.cancel(id, reason)
+
+    async def cancel(run: WorkflowSummary) -> int:
+        # A parent that got the error of its child first could handle it, and continue.
+        ancestors = [] if dry_run else await _ancestors(workflows, run, alive)
+        ids = [it.id for it in ancestors if _is_chosen(chosen, it) and selection.includes(it)]
+        return sum([await cancel_one(id) for id in (*ids, run.id)])
 
     return await _apply(
         workflows, selection, chosen, BulkResult("cancel", dry_run, 0), cancel, progress
@@ -340,11 +388,10 @@ async def rerun_all(
             # The rerun of its parent includes it.
             return False
         at = latest = max(latest + 1, workflows.runs.time())
+        if not has_cancelled and await _is_cancelled(workflows, summary):
+            return False
         run = await finished_run(workflows, summary.id)
         if await find_link(workflows.internals.describe, run) is not None:
-            return False
-        is_unwanted = summary.state == "failed" and not has_cancelled
-        if is_unwanted and await was_ended_on_purpose(workflows.internals, run):
             return False
         if dry_run:
             await plan_of(workflows, run, None, from_step)

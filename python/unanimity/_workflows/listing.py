@@ -142,9 +142,28 @@ def run_filter(
         "store": None if name is None else store_name(name),
         "states": sorted(states),
         "wanted": wanted,
-        "labels": checked_labels({} if labels is None else labels),
+        "labels": _labels_with(workflow, checked_labels({} if labels is None else labels)),
         "limit": _PAGE,
     }
+
+
+def _labels_with(workflow: Any, labels: dict[str, str]) -> dict[str, str]:
+    """Add the labels from a workflow's `options()`, and reject its other options."""
+    if not getattr(workflow, "has_options", False):
+        return labels
+    options = workflow.run_options
+    if workflow.run_id is not None or options.priority or options.start_at is not None:
+        raise InvalidRequest(
+            f"the id, priority and start_at of {workflow.name}.options() cannot select runs; pass "
+            "the workflow without them"
+        )
+    for name, value in workflow.labels.items():
+        if labels.get(name, value) != value:
+            raise InvalidRequest(
+                f"the label {name!r} is {value!r} in {workflow.name}.options() and "
+                f"{labels[name]!r} in labels=, so no run can match"
+            )
+    return {**workflow.labels, **labels}
 
 
 def _next_page(chosen: dict[str, Any], rows: list[dict[str, Any]]) -> dict[str, Any] | None:

@@ -281,6 +281,118 @@ async def test_a_repeated_bulk_cancellation_skips_the_runs_that_are_cleaning_up(
         assert str(await service.retry_workflows(order)) == "0 runs matched: 0 retried"
 
 
+@pytest.mark.parametrize("queued", [False, True])
+async def test_a_bulk_cancellation_reaches_parents_before_their_children(monkeypatch, queued):
+    monkeypatch.setattr(bulk, "_PAGE", 1)
+    queue, fallbacks = durable.Queue("q", max_running=1), []
+
+    @durable.workflow(queue=queue if queued else None)
+    async def child() -> None:
+        await durable.receive("go")
+
+    @durable.workflow
+    async def parent() -> None:
+        try:
+            await child()
+        except Exception:
+            fallbacks.append(durable.run_id())
+
+    async def have_started():
+        runs = [it.state async for it in service.list_workflows(child)]
+        return len(runs) == 5 and "running" not in runs
+
+    async with memory_service(workflows=[parent, child]) as service:
+        runs = [await service.start_workflow(parent) for _ in range(5)]
+        await until(have_started)
+        result = await service.cancel_workflows(since=datetime(2020, 1, 1, tzinfo=timezone.utc))
+        for run in runs:
+            with pytest.raises(durable.WorkflowCancelled):
+                await run.result(30)
+    assert not fallbacks
+    assert result.matched == result.changed + result.skipped == 10
+
+
+async def test_a_bulk_cancellation_counts_a_parent_once_and_keeps_to_its_filter():
+    @durable.workflow
+    async def child() -> None:
+        await durable.receive("go")
+
+    @durable.workflow
+    async def parent() -> int:
+        labelled = child.options(labels={"tenant": "acme"})
+        try:
+            return len(await asyncio.gather(labelled(), labelled(), return_exceptions=True))
+        finally:
+            await durable.receive("end")
+
+    async def have_started():
+        return len([it async for it in service.list_workflows(child, state="waiting")]) == 4
+
+    async with memory_service(workflows=[parent, child]) as service:
+        other = await service.start_workflow(parent)
+        await service.start_workflow(parent.options(labels={"tenant": "acme"}))
+        await until(have_started)
+        result = await service.cancel_workflows(labels={"tenant": "acme"})
+        await other.send("end")
+        assert await other.result(30) == 2
+        assert result.matched == 5 and result.changed >= 3
+
+
+async def test_no_queued_run_starts_during_a_bulk_cancellation(monkeypatch):
+    monkeypatch.setattr(bulk, "_PAGE", 1)
+    provider = Provider(max_running=1)
+    async with memory_service(workflows=[provider.job]) as service:
+        await service.get_queue("model").pause()
+        runs = [await service.start_workflow(provider.job.options(priority=n), n) for n in range(9)]
+        await service.get_queue("model").resume()
+        await until(lambda: provider.begun)
+        cancel = service._workflows.cancel
+
+        async def cancel_and_wait(run_id, reason):
+            # The queue gets the time that it would have during a large cancellation.
+            is_cancelled = await cancel(run_id, reason)
+            await shows(service.get_workflow(run_id), "failed")
+            return is_cancelled
+
+        monkeypatch.setattr(service._workflows, "cancel", cancel_and_wait)
+        assert str(await service.cancel_workflows(provider.job)) == "9 runs matched: 9 cancelled"
+        assert {(await run.describe()).state for run in runs} == {"failed"}
+    assert provider.begun == [8]
+
+
+async def test_a_filter_applies_the_labels_of_a_workflow_and_rejects_its_other_options():
+    @durable.workflow
+    async def job(number: int) -> None:
+        await durable.receive("go")
+
+    acme = job.options(labels={"tenant": "acme"})
+    async with memory_service(workflows=[job]) as service:
+        await service.start_workflow(acme, 1, id="acme")
+        await service.start_workflow(job.options(labels={"tenant": "bolt"}), 2)
+        assert [it.id async for it in service.list_workflows(acme)] == ["acme"]
+        assert str(await service.cancel_workflows(acme)) == "1 run matched: 1 cancelled"
+        with pytest.raises(InvalidRequest, match="'tenant'"):
+            await service.cancel_workflows(acme, labels={"tenant": "bolt"})
+        for options in ({"id": "acme"}, {"priority": 1}, {"start_at": datetime.now(timezone.utc)}):
+            with pytest.raises(InvalidRequest, match="cannot select runs"):
+                await service.cancel_workflows(job.options(**options))
+
+
+async def test_a_bulk_rerun_skips_cancelled_children():
+    job = Provider().job
+
+    @durable.workflow
+    async def parent() -> None:
+        await job(1)
+
+    async with memory_service(workflows=[parent, job]) as service:
+        run = await service.start_workflow(parent)
+        await until(lambda: anext(service.list_workflows(job), None))
+        await run.cancel()
+        await shows(run, "failed")
+        assert str(await service.rerun_workflows(job)) == "1 run matched: 0 rerun, 1 skipped"
+
+
 async def test_a_bulk_retry_resumes_parked_runs():
     is_broken = True
 
