@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import datetime, timezone
+from datetime import datetime, timezone, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import NAME_MAX, brief, checked_text
@@ -114,6 +114,11 @@ def times_of(cron: Any, every_seconds: Any, zone: Any) -> dict[str, Any]:
             raise InvalidRequest("zone applies only to cron=; an interval follows real time")
         return {"every": micros_of(every_seconds, "every_seconds", InvalidRequest)}
     name = "UTC" if zone is None or zone is timezone.utc else getattr(zone, "key", zone)
+    if isinstance(name, tzinfo):
+        raise InvalidRequest(
+            f"zone must be an IANA name or a ZoneInfo, got {brief(zone)}; use a name such as "
+            "'Europe/Berlin', or 'Etc/GMT-2' for the fixed offset UTC+2"
+        )
     _warn_about_days(checked_text(cron, "cron", NAME_MAX))
     return {"cron": {"pattern": cron, "zone": checked_text(name, "zone", NAME_MAX)}}
 

@@ -1,6 +1,6 @@
 """Schedules start one run for each of their times."""
 
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from itertools import pairwise
 from zoneinfo import ZoneInfo
 
@@ -123,6 +123,7 @@ def test_two_schedules_with_one_pattern_fire_in_real_time(tmp_path):
         ({"cron": "every day"}, "invalid cron expression"),
         ({"cron": "0 0 30 2 *"}, "matches no date"),
         ({"cron": "@daily", "zone": "Berlin"}, "unknown time zone 'Berlin'"),
+        ({"cron": "@daily", "zone": timezone(timedelta(hours=2))}, "an IANA name"),
         ({"every_seconds": 0}, "every_seconds must be"),
         ({"every_seconds": 5, "missed": "some"}, "missed must be"),
         ({"every_seconds": 5, "colour": "red"}, "colour"),
