@@ -48,6 +48,7 @@ from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
 from .run import Run, run_here
 from .run_options import NO_OPTIONS, RunOptions, check_step_queue
+from .threads import check_thread, watch_threads
 from .values import Shape
 
 if TYPE_CHECKING:
@@ -305,6 +306,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         return run.later(self.name, arguments, self.options, for_call(self, run, arguments, form))
 
     def _check_unrecorded(self) -> None:
+        check_thread(self.name)
         options = self.options
         if (options.compensation or options.is_pivot or options.queue) and IS_DYNAMIC_TOOL.get():
             raise InvalidUse(
@@ -375,6 +377,7 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         self.run_options = NO_OPTIONS if run_options == NO_OPTIONS else run_options
         look_like(self, function)
         self._set_name(name)
+        watch_threads()
 
     def _set_name(self, name: str) -> None:
         self.name, self.store_name = name, store_name(name)

@@ -16,11 +16,14 @@ from contextvars import Context
 from functools import partial
 from threading import get_ident
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, cast
+from weakref import WeakSet
 
 from .._base.log import logger
 from .._exceptions import InvalidUse
 from .as_completed import given_to_as_completed
+from .futures import RunFuture, number_gathers
+from .task_groups import calling_group, prefer_cancellation
 from .wait_for import CREATES_TASK, VirtualTask, calling_wait_for
 
 if TYPE_CHECKING:
@@ -39,6 +42,8 @@ _REPORTED: set[str] = set()
 
 _STEP_HINT = "move it into a function with @durable.step, and await that function"
 
+number_gathers()
+
 
 class NeverIdle(BaseException):
     """The function loops without waiting for a step, a timer or a message."""
@@ -51,7 +56,7 @@ class RunTask(asyncio.Task[Any]):
     derived from the run id and the task's sequence number.
     """
 
-    __slots__ = ("_hash", "branch", "calls", "children", "is_eager", "path", "scopes")
+    __slots__ = ("_hash", "branch", "calls", "children", "groups", "is_eager", "path", "scopes")
 
     _hash: int
     branch: str
@@ -59,6 +64,8 @@ class RunTask(asyncio.Task[Any]):
     path: str
     children: int
     calls: int
+    groups: WeakSet[Any] | None
+    """The instances of `asyncio.TaskGroup` that this task has entered."""
     is_eager: bool
     """Whether the task started synchronously, inside the task that created it."""
     scopes: tuple[RunTask | VirtualTask, ...]
@@ -70,7 +77,7 @@ class RunTask(asyncio.Task[Any]):
         """Take the next path below the task that creates this one."""
         parent = loop.current_task()
         run = loop.run_of_workflow
-        self.scopes = ()
+        self.scopes, self.groups = (), None
         is_inline = by_wait_for and loop.has_other_numbering
         if not is_inline:
             run.last_hash += 1
@@ -90,6 +97,14 @@ class RunTask(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._hash
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancel the task. Once the run is cancelled, no `TaskGroup` can suppress that."""
+        if self.groups and not self.done():
+            run = cast("RunLoop", self.get_loop()).run_of_workflow
+            if run.cancelled_because is not None:
+                prefer_cancellation(run, list(self.groups))
+        return super().cancel(msg)
 
     def scope(self) -> RunTask | VirtualTask:
         """Return the task whose path and counters apply to the code that this task is running."""
@@ -117,6 +132,7 @@ else:
 class RunLoop(_Base):  # type: ignore[misc]
     """The event loop that `asyncio` uses inside a workflow."""
 
+    hashed_futures = 0
     has_used_wait_for = False
     has_other_numbering = False
     """Whether calls get the paths that they would have with the other kind of `wait_for`."""
@@ -192,7 +208,7 @@ class RunLoop(_Base):  # type: ignore[misc]
 
     def create_future(self) -> asyncio.Future[Any]:
         """Create a future of this loop."""
-        return asyncio.Future(loop=self)
+        return RunFuture(loop=self)
 
     def create_task(
         self, coro: Generator[Any, None, Any] | Coroutine[Any, Any, Any], **options: Any
@@ -200,6 +216,11 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Create a task with its own path."""
         if sys.version_info < (3, 11):
             options.pop("context", None)
+        if (group := calling_group()) is not None and isinstance(
+            owner := group._parent_task, RunTask
+        ):
+            owner.groups = owner.groups or WeakSet()
+            owner.groups.add(group)
         if CREATES_TASK and calling_wait_for():
             self.has_used_wait_for = True
             return RunTask(coro, loop=self, by_wait_for=True, **options)
@@ -240,6 +261,10 @@ class RunLoop(_Base):  # type: ignore[misc]
         """Whether the loop is currently running callbacks."""
         return self._thread is not None
 
+    def is_running_here(self) -> bool:
+        """Whether the caller is one of the loop's callbacks."""
+        return self._thread == get_ident()
+
     def is_closed(self) -> bool:
         """Return False, because the loop holds no resources."""
         return False
@@ -261,7 +286,7 @@ class RunLoop(_Base):  # type: ignore[misc]
         self.run_of_workflow.report(context)
 
     async def shutdown_asyncgens(self) -> None:
-        """Do nothing: the surrounding loop finalizes abandoned generators."""
+        """Do nothing: `Run.finalize` closes abandoned generators."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
         """Do nothing: there are no threads."""

@@ -218,4 +218,7 @@ def _describe_mismatch(started: RecordedCall, run: Run) -> str:
             # For example, the recorded arguments lack a new parameter.
             return f"recorded: {started.name}(); the code raises {type(error).__name__}: {error}"
     calls = ", ".join(f"{name}()" for name in waiting) or "nothing"
+    due = None if waiting or run.used_timers is None else run.used_timers.next_due()
+    if due is not None:
+        calls += f", because a sleep or a timeout has {due - run.now:g} s left"
     return f"recorded: {started.name}(); the code calls: {calls}"

@@ -19,7 +19,7 @@ from inspect import CORO_CREATED, getcoroutinestate
 from math import inf
 from queue import SimpleQueue
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from zlib import crc32
 
 from .._base.forks import cached_property
@@ -30,6 +30,7 @@ from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
 from .errors import StepFailed, WorkflowCancelled
 from .eviction import unwind
+from .generators import IS_CLOSING, close_abandoned
 from .identity import RunRandom, id_of_rerun
 from .loop import RunLoop, RunTask
 from .mailbox import Mailbox, Message
@@ -452,8 +453,14 @@ class Run:
         return [task for task in self._tasks if not task.done()]
 
     def finalize(self, finalizer: Callable[[Any], object] | None, generator: Any) -> None:
-        """Pass an abandoned async generator to `finalizer`, in a context where no step can run."""
-        if finalizer is not None:
+        """Close an abandoned async generator, in a context where no step can run.
+
+        `finalizer` is that of the surrounding loop, which earlier releases always used.
+        """
+        is_working = not self.is_leaving and self.loop.is_running_here()
+        if is_working and self.patched("unanimity.closes generators"):
+            self._context().run(close_abandoned, self, generator)
+        elif finalizer is not None:
             self._context().run(finalizer, generator)
 
     def _context(self) -> Context:
@@ -523,7 +530,12 @@ class Run:
             await (current.create_future() if isinstance(current, RunLoop) else asyncio.sleep(0))
             raise asyncio.CancelledError("the run is being removed from memory")
         blocks, loop = BLOCKS.get(), self.loop
-        if not loop.is_running():
+        if IS_CLOSING.get():
+            self.reject(
+                f"{name}() was called by an async generator that the function has abandoned, for "
+                "example with `break`; close the generator with contextlib.aclosing()"
+            )
+        if not loop.is_running_here():
             raise InvalidUse(
                 f"{name}() was called outside the tasks of the run '{self.id}', for example by an "
                 "abandoned async generator; close the generator with contextlib.aclosing()"
@@ -681,6 +693,13 @@ class Run:
         )
         if self.on_thread is not None:
             self.on_thread()
+
+    def reject(self, problem: str) -> NoReturn:
+        """Raise `InvalidUse` in any thread, and park the run even if the function never gets it."""
+        self.trouble = self.trouble or problem
+        if (on_thread := self.on_thread) is not None:
+            on_thread()
+        raise InvalidUse(problem)
 
     def woken_from_outside(self) -> None:
         """Handle a task that was woken by code outside the run, which no replay can reproduce."""

@@ -14,14 +14,16 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from queue import SimpleQueue
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any
 
 from .._base.log import logger
+from .._exceptions import InvalidUse
 
 if TYPE_CHECKING:
     from .run import Run
@@ -34,6 +36,10 @@ _logger = logger("unanimity.workflows")
 BLOCKS: ContextVar[tuple[int, ...]] = ContextVar("unanimity_saga_blocks", default=())
 # A thread that suppresses `Leaving` this often is blocked forever, instead of spinning.
 _LEAVING_MAX = 100
+_CONCURRENT = (
+    "the workflow function runs in several threads while it waits for a step, a timer or a "
+    "message; run steps concurrently with durable.map(), or move the threads into a step"
+)
 
 
 class Leaving(BaseException):
@@ -65,6 +71,8 @@ class _Turns:
         self._handed = run.handed
         self._answers: SimpleQueue[_Over] = SimpleQueue()
         self._interruptions = 0
+        # A thread with a copy of the context can take the function's turn, but only one at a time.
+        self._waiting = Lock()
 
     def work(self, function: Callable[[], Any]) -> None:
         """Call the function. This runs in the thread."""
@@ -75,6 +83,11 @@ class _Turns:
             # Finalize the function's generators here, where their steps still belong to the run.
             if self._run.is_leaving:
                 clear_frames(error.__traceback__)
+        # The lock is never released, because no call can follow.
+        if not self._waiting.acquire(blocking=False):
+            with suppress(InvalidUse):
+                self._run.reject(_CONCURRENT)
+            self._waiting.acquire()
         self._hand_over(over)
 
     def wait(self, begin: Callable[[], Any]) -> Any:
@@ -90,8 +103,13 @@ class _Turns:
                 Event().wait()
             # A generator that is being closed may raise nothing else.
             raise GeneratorExit if sys.exc_info()[0] is GeneratorExit else Leaving
-        self._hand_over(_Wanted(begin, copy_context()))
-        answer = self._answers.get()
+        if not self._waiting.acquire(blocking=False):
+            self._run.reject(_CONCURRENT)
+        try:
+            self._hand_over(_Wanted(begin, copy_context()))
+            answer = self._answers.get()
+        finally:
+            self._waiting.release()
         if answer.error is not None:
             raise answer.error
         return answer.result
@@ -112,7 +130,8 @@ class _Turns:
         """Take turns with the thread until its function has finished. This runs on the loop."""
         try:
             self._begin_turn()
-            thread.start()
+            # In the run's context, it would count as a thread that the function has started.
+            Context().run(thread.start)
             while not isinstance(wanted := await self._future, _Over):
                 answer = await self._answer_to(wanted)
                 self._begin_turn()

@@ -1,0 +1,80 @@
+"""Rejects a step in a thread that works for a workflow function, where it would not be recorded.
+
+A thread does not inherit context variables, and Python has no hook for handing work to one. So
+`Thread.start` and `ThreadPoolExecutor.submit` are wrapped, to note the run that has called them.
+Invariant: the wrappers change nothing else, so a workflow can use libraries that start threads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from functools import cache, partial, wraps
+from threading import Thread, local
+from typing import Any
+
+from .run import Run, run_here
+from .variables import keep_from_steps
+
+__all__ = ["check_thread", "watch_threads"]
+
+_PATCH = "unanimity.no steps in threads"
+# The run for which this thread is working.
+_ORIGIN: ContextVar[Run | None] = ContextVar("unanimity_thread_origin", default=None)
+keep_from_steps(_ORIGIN)
+_this_thread = local()
+
+
+def check_thread(step: str) -> None:
+    """Park the run and raise `InvalidUse` if this thread is working for a workflow function."""
+    if (run := _ORIGIN.get()) is not None:
+        run.reject(
+            f"{step}() was called in a thread that the workflow {run.workflow.name}() uses, where "
+            "it cannot be recorded; run steps concurrently with durable.map(), or move the "
+            "threads into a step"
+        )
+
+
+@cache
+def watch_threads() -> None:
+    """Install the wrappers, once."""
+    start: Callable[..., None] = Thread.start
+    submit: Callable[..., Any] = ThreadPoolExecutor.submit
+
+    @wraps(start)
+    def start_for_run(thread: Thread, /, *args: Any, **kwargs: Any) -> None:
+        # A pool's threads also work for other callers.
+        if not getattr(_this_thread, "is_submitting", False) and (run := _origin()) is not None:
+            thread.run = partial(_call_for, run, thread.run)  # type: ignore[method-assign]
+        return start(thread, *args, **kwargs)
+
+    @wraps(submit)
+    def submit_for_run(pool: ThreadPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
+        if not args or (run := _origin()) is None:
+            return submit(pool, *args, **kwargs)
+        _this_thread.is_submitting = True
+        try:
+            return submit(pool, partial(_call_for, run, args[0]), *args[1:], **kwargs)
+        finally:
+            _this_thread.is_submitting = False
+
+    Thread.start = start_for_run  # type: ignore[assignment, method-assign]
+    ThreadPoolExecutor.submit = submit_for_run  # type: ignore[assignment, method-assign]
+
+
+def _origin() -> Run | None:
+    if (run := run_here()) is None:
+        return _ORIGIN.get()
+    # Earlier releases allowed such steps. A library may start its thread during a replay only, so
+    # that must not decide the patch.
+    is_checked = _PATCH in run.patches if run.is_replaying else run.patched(_PATCH)
+    return run if is_checked else None
+
+
+def _call_for(run: Run, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = _ORIGIN.set(run)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _ORIGIN.reset(token)
