@@ -58,4 +58,6 @@ def test_the_program_of_the_page_prints_what_it_shows(tmp_path: Path) -> None:
     page = ROOT / "docs/how-to/pydantic-ai.md"
     [(program, shown)] = programs_of(page.read_text(encoding="utf-8"))
     ended = run_program(program, tmp_path)
-    assert (ended.stdout, ended.stderr) == (shown, "")
+    # That warning measures elapsed time, so it depends on the load of the machine.
+    logged = [it for it in ended.stderr.splitlines() if "blocked the event loop" not in it]
+    assert (ended.stdout, logged) == (shown, [])
