@@ -139,7 +139,8 @@ async def finished_run(workflows: Workflows, run_id: str) -> CoordinationRecord:
     if run.completed_at is None:
         problem = "it has not finished; retry it if it is parked, or cancel it first"
     elif run._run["parent"] is not None:
-        problem = f"it is a child; rerun its parent '{run._run['parent']}', which reruns it too"
+        parent = run._run["parent"]
+        problem = f"it is a child; rerun its parent '{parent}', or the outermost run above that"
     elif run._run["joined"] is not None:
         problem = f"it has joined the run '{run._run['joined']}'; rerun that one"
     else:

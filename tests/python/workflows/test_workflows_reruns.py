@@ -963,36 +963,74 @@ async def test_a_child_in_a_loop_with_other_arguments_neither_repeats_nor_takes_
     assert not world.since_fix
 
 
+@pytest.mark.parametrize("items", [["free", "b"], ["b"], ["b", "free"], ["free", "c"]])
 @pytest.mark.parametrize("is_parallel", [False, True])
-async def test_a_call_in_doubt_gets_no_new_key_in_one_of_several_changed_children(is_parallel):
+async def test_one_of_several_changed_children_neither_repeats_nor_takes_a_key(is_parallel, items):
     world = World("pay")
     pay = world.step("pay")
 
     @durable.workflow
     async def payment(item: str, parent: str) -> None:
         if item != "free":
-            await pay(item, parent)
+            await pay(item, parent if items == ["free", "b"] else None)
 
     @durable.workflow
     async def order() -> None:
+        chosen = ["free", "b"] if world.broken else items
         if is_parallel:
-            await asyncio.gather(*(payment(item, durable.run_id()) for item in ("free", "b")))
+            await asyncio.gather(*(payment(item, durable.run_id()) for item in chosen))
         else:
-            for item in ("free", "b"):
+            for item in chosen:
                 await payment(item, durable.run_id())
 
     async with memory_service(workflows=[order, payment]) as service:
         run = await failed(service, order)
         world.fix()
         run = await run.rerun()
-        if is_parallel:
+        with pytest.raises(durable.StepFailed, match=r"pay\(\) was not called") as stopped:
             await run.result(30)
-            assert len(set(world.keys["pay"])) == 1
-        else:
-            with pytest.raises(durable.StepFailed, match="from_step naming the child"):
-                await run.result(30)
+        assert not world.since_fix
+        if "from_step naming the child" in str(stopped.value):
             await (await run.rerun(from_step="payment")).result(30)
-    assert world.since_fix == ["pay"]
+            assert world.since_fix == ["pay"]
+
+
+async def test_a_failed_child_can_get_other_arguments_in_each_rerun():
+    world = World("pay")
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def payment(parent: str) -> None:
+        await pay()
+
+    @durable.workflow
+    async def order() -> None:
+        await payment(durable.run_id())
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await (await failed(service, order)).rerun()
+        with pytest.raises(ValueError, match="broken"):
+            await run.result(30)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert len(set(world.keys["pay"])) == 1
+
+
+@pytest.mark.parametrize("fixed", ["ab", "b"])
+async def test_a_failed_step_that_is_chosen_keeps_its_key_only_for_the_same_arguments(fixed):
+    world = World("pay")
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def order() -> None:
+        for item in "ab" if world.broken else fixed:
+            await pay(item)
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun(from_step="pay")).result(30)
+    assert len(set(world.keys["pay"])) == 2
 
 
 @pytest.mark.parametrize("id", [None, "chosen", "{}-child"])

@@ -3,7 +3,7 @@
 //! Invariant: a child that has completed with an effect, or that has received a message, does not
 //! run with other arguments, unless it depends on a call that no longer holds.
 
-use super::branches::task_of;
+use super::plan::is_resumption;
 use crate::model::history::Origin;
 use crate::model::rerun::{Cue, EarlierCall, Fate, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -26,7 +26,7 @@ impl EarlierCall {
     pub(super) fn drop_messages(&mut self, since: Timestamp) {
         let has_handle = self.target.id.is_some() && !self.is_lasting;
         let Some(child) = self.child.as_mut().filter(|_| has_handle) else { return };
-        if child.messages.iter().all(|it| it.sent_at < since) {
+        if !child.has_message(since) {
             return;
         }
         self.fate = Fate::Repeated;
@@ -73,28 +73,26 @@ impl Inheritance {
     pub(super) fn of_child(&self, origin: &Origin) -> Option<Self> {
         let earlier = self.calls.get(origin.index?)?;
         let mut child = *earlier.child.clone()?;
-        if origin.is_changed {
-            let siblings = self.calls.iter().filter(|it| it.target.name == earlier.target.name);
-            let tasks: Vec<_> = siblings.map(|it| task_of(&it.path)).collect();
-            if tasks.len() > 1 {
-                child.guard(tasks.iter().filter(|it| **it == task_of(&earlier.path)).count() > 1);
-            }
+        let mut siblings = self.calls.iter().filter(|it| it.target.name == earlier.target.name);
+        if origin.is_changed && siblings.nth(1).is_some() {
+            child.guard();
         }
         Some(child)
     }
 
-    /// Withholds the keys of one of several children, which may now be for another item. Outside a
-    /// loop, a call in doubt keeps its key, like a step in a branch of its own.
-    fn guard(&mut self, is_in_loop: bool) {
+    /// Withholds the keys of one of several children, which may now be for another item.
+    fn guard(&mut self) {
         for call in &mut self.calls {
-            let is_unclear = call.may_change() && (is_in_loop || call.has_returned());
-            match &mut call.child {
-                Some(child) => child.guard(is_in_loop),
-                None if is_unclear && call.if_changed == IfChanged::Replace => {
-                    call.if_changed = IfChanged::Fail;
-                }
-                None => {}
+            if let Some(child) = &mut call.child {
+                child.guard();
+            } else if call.if_changed == IfChanged::Replace && call.may_change() {
+                call.if_changed = IfChanged::Fail;
             }
         }
+    }
+
+    /// Whether it has been sent a message since that time.
+    pub(super) fn has_message(&self, since: Timestamp) -> bool {
+        self.messages.iter().any(|it| it.sent_at >= since && !is_resumption(it))
     }
 }

@@ -123,8 +123,8 @@ fn displacement(earlier: &EarlierCall) -> String {
 fn relocation(ForeignCall { name, run, .. }: &ForeignCall) -> String {
     format!(
         "{name}() was not called, because the run '{run}' has made the same call, which may be \
-         in effect; a rerun cannot reuse a call that has moved to another workflow, so move it \
-         back, or finish the work without this call"
+         in effect; a rerun cannot reuse a call that has moved to another workflow or child, so \
+         move it back, or finish the work without this call"
     )
 }
 
@@ -252,10 +252,15 @@ impl Workflow {
         let heir = self.heir().filter(|_| call.target.kind == CallKind::Child)?;
         let (all, origin) = (&heir.inheritance, call.origin.as_deref());
         let position = origin.and_then(|it| it.index).unwrap_or(usize::MAX);
-        // Other children of the same workflow are for other items.
-        let skipped = heir.effects.iter().take_while(|it| it.0 < position).filter(|(it, _)| {
-            all.calls[*it].target.name != call.target.name
-                && !self.history.by_origin.contains_key(it)
+        // Other children of the same workflow are for other items. If the arguments of this one have
+        // changed, it may be for one of those.
+        let is_changed = origin.is_some_and(|it| it.is_changed);
+        let searched = heir.effects.iter().take_while(|it| is_changed || it.0 < position);
+        let skipped = searched.filter(|(it, _)| {
+            if all.calls[*it].target.name == call.target.name {
+                return is_changed && *it != position;
+            }
+            *it < position && !self.history.by_origin.contains_key(it)
         });
         let elsewhere: Vec<_> = skipped.map(|it| &it.1).chain(&all.elsewhere).cloned().collect();
         let new = || (!elsewhere.is_empty()).then(|| Inheritance::empty(all.of.clone()));

@@ -295,7 +295,7 @@ fn earlier_call(
         && child.as_ref().map_or(fate == Fate::Reused, |it| it.arguments.is_some());
     let is_once = target.kind == CallKind::Transaction || target.is_pivot || is_opaque;
     let is_lasting = is_opaque || (fate == Fate::Reused && (is_once || target.is_compensable));
-    let has_messages = child.as_ref().is_some_and(|it| !it.messages.is_empty());
+    let has_messages = child.as_ref().is_some_and(|it| it.has_message(Timestamp::default()));
     let has_changes = child.iter().flat_map(|it| &it.calls).any(EarlierCall::may_change);
     let if_changed = match fate {
         // The messages of a child may be responses to what it did with its arguments.
@@ -403,7 +403,7 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
         } else if call.fate == Fate::Reused {
             (call.fate, call.is_lasting) = (Fate::Repeated, false);
             call.if_changed = call.if_changed.min(IfChanged::Replace);
-        } else if call.is_internal() || call.child.is_some() {
+        } else {
             call.invalidate();
         }
     }
