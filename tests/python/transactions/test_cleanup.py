@@ -40,6 +40,8 @@ _ELSEWHERE = {
 # Awaits that may be interrupted: the coordination continues without its caller, and writes in a
 # user's transaction are rolled back with it.
 _MAY_END = {
+    # Any error leaves the outcome unknown, and the engine then looks up the row itself.
+    "_coordination/enlist.py": {"self._has_committed(row)"},
     "_stores/outbox_block.py": {"self._write(self._request)"},
     "_coordination/transaction.py": {
         "self._check_before_end()",
