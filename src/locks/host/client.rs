@@ -631,9 +631,30 @@ impl SharedClient {
         }
     }
 
+    /// Gives up the locks whose release was sent. The server may have passed them on, so the next
+    /// one must not restore them.
     fn disconnected(&self) {
-        if let Role::Client(connection) = &mut self.lock().role {
-            *connection = None;
+        let mut state = self.lock();
+        let Role::Client(connection) = &mut state.role else { return };
+        if connection.take().is_none() {
+            return;
+        }
+        let mut released = Vec::new();
+        for (number, pending) in std::mem::take(&mut state.pending) {
+            let (operation, count) = (&pending.operation, state.held.len());
+            if matches!(operation, Operation::Release { .. } | Operation::ReleaseAll { .. }) {
+                state.record(operation, &mut Ok(Output::Boolean(true)), true);
+            }
+            // A release of all locks is repeated, because it includes the orphaned ones.
+            if matches!(operation, Operation::Release { .. }) && state.held.len() < count {
+                released.push(pending.answer);
+            } else {
+                state.pending.insert(number, pending);
+            }
+        }
+        drop(state);
+        for answer in released {
+            answer(Ok(Output::Boolean(true)));
         }
     }
 }

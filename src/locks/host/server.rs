@@ -391,12 +391,14 @@ impl LockServer {
         *self.closing.borrow()
     }
 
-    /// Called when a client connects or disconnects.
-    fn update_record(&self) {
+    /// Called when a client connects or disconnects. Returns false if the server has begun to
+    /// close, so that its last record may lack that client.
+    fn update_record(&self) -> bool {
         let lock_file = lock(&self.lock);
         if lock_file.is_some() {
             self.write_record(false);
         }
+        lock_file.is_some()
     }
 
     fn has_no_own_locks(&self) -> bool {
@@ -681,10 +683,9 @@ async fn serve(server: Weak<LockServer>, mut stream: LocalStream, key: u64) {
     let (pending, locks) = (Arc::default(), Mutex::default());
     let client = Arc::new(Client { process, out, pending, locks, disconnects });
     lock(&owner.clients).insert(key, Arc::clone(&client));
-    if owner.is_closing() {
+    if !owner.update_record() {
         return;
     }
-    owner.update_record();
     let held = owner.restore_client(&client, &held);
     let _ = client.out.send(ServerMessage::Welcome { process: std::process::id(), held });
     owner.member_joined(&client.process);

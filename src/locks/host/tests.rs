@@ -3,10 +3,15 @@
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
 
+use tokio::io::BufReader;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::unbounded_channel;
 
+use super::directory::LockDirectory;
+use super::messages::{ClientMessage, ServerMessage};
 use super::*;
 use crate::base::reply::Reply;
+use crate::locks::local::LocalLockManager;
 use crate::locks::orphan_contract;
 use crate::model::ids::CoordinationId;
 
@@ -151,6 +156,39 @@ fn a_client_that_a_server_has_not_waited_for_loses_its_locks() {
         resume.send(()).unwrap();
         assert_eq!(losses.recv_timeout(LONG).unwrap(), lock_id);
     }
+}
+
+#[test]
+fn a_lock_whose_release_got_no_response_is_not_reported_to_the_next_server() {
+    let world = World::new();
+    let directory = LockDirectory::of(&world.folder.path().join("j.db")).unwrap();
+    let _lock = directory.try_lock().unwrap().unwrap();
+    let listener = world.runtime.block_on(async { directory.listen() }).unwrap();
+    let server = world.runtime.spawn(async move {
+        let (table, mut text) = (LocalLockManager::new(), Vec::new());
+        let mut stream = listener.accept().await.unwrap().0;
+        let (read, write) = stream.split();
+        let (mut from, (out, mut sent)) = (BufReader::new(read), unbounded_channel());
+        let grant = table.try_acquire(&lock_request("a", "x", LONG)).unwrap();
+        let answer = Ok(Output::Granted(vec![grant]));
+        out.send(ServerMessage::Welcome { process: 1, held: Vec::new() }).unwrap();
+        out.send(ServerMessage::Answer { number: 1, answer }).unwrap();
+        drop(out);
+        messages::write_messages(write, &mut sent).await;
+        for _ in ["hello", "acquire", "release"] {
+            messages::read_message::<ClientMessage>(&mut from, &mut text).await.unwrap();
+        }
+        drop(stream);
+        let mut stream = listener.accept().await.unwrap().0;
+        messages::read_message(&mut BufReader::new(stream.split().0), &mut text).await.unwrap()
+    });
+    let client = world.manager();
+    let (lock_id, (sender, answer)) = (held(&client, "a", "x"), channel());
+    let reply = Reply::new(move |answer| drop(sender.send(answer)));
+    client.release(&lock_id, &RequesterId::new("x").unwrap(), reply);
+    let hello = world.runtime.block_on(server).unwrap();
+    assert!(matches!(&hello, ClientMessage::Hello { held, .. } if held.is_empty()), "{hello:?}");
+    assert!(answer.recv_timeout(LONG).unwrap().unwrap());
 }
 
 #[test]
