@@ -8,7 +8,7 @@ default that cannot be recorded is left out.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -19,7 +19,7 @@ from .._exceptions import ConfigError, InvalidRequest, InvalidUse
 from .._values.annotations import signature_of
 from .._values.binder import Binder, accepts_call, unmarked
 from .._values.calls import read_arguments, record_argument, record_step_result
-from .._values.declarations import may_alter_arguments
+from .._values.declarations import computed_defaults, may_alter_arguments
 from . import AbortResult, CommitResult, OperationRequest, OperationResult, PrepareResult, is_async
 from .operations import COMMON_FIELDS
 
@@ -182,12 +182,16 @@ def _handler(
     required = [name for name in names if name not in binder.defaults]
     inherited = {name: step_defaults[name] for name in required if name in step_defaults}
     required = [] if is_wrapped else [name for name in required if name not in inherited]
+    computed = computed_defaults(step.function).intersection(names, step_defaults)
 
     def arguments(request: OperationRequest) -> dict[str, Any]:
         given = {name: request.operation[name] for name in names if name in request.operation}
         if "result" in names and "result" not in given:
             given["result"] = request.context.get(request.operation_id)
         values = inherited | read_arguments(function, unmarked(given))
+        for name in computed.intersection(given):
+            if step._binder.is_copy_of_default(name, values[name]):
+                values[name] = step_defaults[name]
         if not is_wrapped:
             return values
         omitted = binder.defaulted(given, partial(record_argument, function))
@@ -200,21 +204,26 @@ def _handler(
             return result
         return record_step_result(function, result)
 
+    async def awaited(request: OperationRequest, begin: Callable[[], Awaitable[Any]]) -> Any:
+        token = _CURRENT_REQUEST.set(request)
+        try:
+            return recorded(await begin())
+        finally:
+            _CURRENT_REQUEST.reset(token)
+
     if is_async(function):
 
         async def run_async(request: OperationRequest) -> Any:
-            token = _CURRENT_REQUEST.set(request)
-            try:
-                return recorded(await function(**arguments(request)))
-            finally:
-                _CURRENT_REQUEST.reset(token)
+            return await awaited(request, lambda: function(**arguments(request)))
 
         return _with_signature(update_wrapper(run_async, function), signature, required)
 
     def run(request: OperationRequest) -> Any:
         # No reset is needed: this runs in a copy of the caller's context.
         _CURRENT_REQUEST.set(request)
-        return recorded(function(**arguments(request)))
+        result = function(**arguments(request))
+        # A synchronous wrapper of an async function returns a coroutine, which the caller awaits.
+        return awaited(request, lambda: result) if inspect.isawaitable(result) else recorded(result)
 
     return _with_signature(update_wrapper(run, function), signature, required)
 

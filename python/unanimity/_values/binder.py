@@ -10,10 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, Signature
 from typing import Any, NamedTuple
 
+from .._engine import values_to_json
 from .._exceptions import InvalidRequest
 from .annotations import outer_signature_of
 from .compare import is_same
+from .problems import Problem
 from .tags import Tag, Tagged, tagged
+from .writer import Writer
 
 __all__ = ["Binder", "CallForm", "Recorder", "accepts_call", "unmarked"]
 
@@ -29,6 +32,8 @@ class CallForm(NamedTuple):
 
     positional: tuple[str, ...]
     keywords: frozenset[str]
+    overridden: frozenset[str]
+    """Those of them whose argument is not the default object itself."""
 
     def has(self, name: str) -> bool:
         """Whether the call has passed this parameter."""
@@ -66,7 +71,23 @@ class Binder:
 
     def form(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallForm:
         """Return how a call passes its arguments."""
-        return CallForm(self._positional[: len(args)], frozenset(kwargs))
+        passed = dict(zip(self._positional, args, strict=False), **kwargs)
+        others = [n for n, it in passed.items() if it is not self.defaults.get(n, Parameter.empty)]
+        return CallForm(self._positional[: len(args)], frozenset(kwargs), frozenset(others))
+
+    def is_copy_of_default(self, name: str, value: Any) -> bool:
+        """Whether a rebuilt argument differs from its default only in its identity."""
+        default = self.defaults[name]
+        if value is default or type(value) is not type(default):
+            return False
+        try:
+            # Unlike `==`, the stored form distinguishes 1 from True, and the order of keys.
+            one, other = (
+                values_to_json(Writer(is_public=False).write(it), name) for it in (value, default)
+            )
+        except (Problem, InvalidRequest, RecursionError):
+            return False
+        return one == other
 
     def defaulted(self, records: Mapping[str, Any], record: Recorder) -> set[str]:
         """Return the parameters whose record is that of their default, and has no mark."""

@@ -20,6 +20,7 @@ from .limits import BYTES_MAX, check_limits
 from .names import shown
 from .plain_data import plain_record, plain_value
 from .problems import ADVICE, MissingClass, NotRebuilt, Problem
+from .sets import stabilized
 from .tags import Tag, tagged
 from .writer import Writer
 
@@ -33,11 +34,13 @@ __all__ = [
     "exact",
     "read_message",
     "recording",
+    "with_stable_sets",
 ]
 
 _SMALL_TEXT = 1 << 20
 _MESSAGES = Conversions(collections=True, numbers=True, objects=True, is_checked=True)
 _PYDANTIC_PATCH = "unanimity.pydantic input"
+_SETS_PATCH = "unanimity.built sets"
 
 
 class UnknownClass(InvalidRequest):
@@ -162,9 +165,14 @@ def read_message(record: Any, hint: Hint, patched: Callable[[str], bool] | None 
             raise
     else:
         if not is_earlier():
-            return value
+            return with_stable_sets(value, patched) if reader.has_built else value
     earlier = ConvertingReader(_MESSAGES._replace(pydantic_input=False), stable_sets=True)
     return _checked_message(earlier, record, hint)
+
+
+def with_stable_sets(value: Any, patched: Callable[[str], bool] | None) -> Any:
+    """Sort the sets in objects that were built from plain data. Earlier releases did not."""
+    return stabilized(value, lambda: patched is None or patched(_SETS_PATCH))
 
 
 def _checked_message(reader: ConvertingReader, record: Any, hint: Hint) -> Any:

@@ -8,18 +8,28 @@ operators return.
 from __future__ import annotations
 
 from bisect import insort
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from operator import is_not
 from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-from . import encode
+from . import encode, is_registered
+from .objects import attributes_of, fields_of, set_attributes
 from .tags import SCALARS, Tagged
 
-__all__ = ["StableFrozenSet", "StableSet", "in_stable_order", "stable"]
+__all__ = [
+    "StableFrozenSet",
+    "StableSet",
+    "has_unstable_sets",
+    "in_stable_order",
+    "stabilized",
+    "stable",
+]
 
 
 def in_stable_order(items: Iterable[Any]) -> list[Any]:
@@ -134,6 +144,52 @@ class StableFrozenSet(_Stable, frozenset[Any]):
 def stable(kind: type, items: Iterable[Any]) -> Any:
     """Return the stable variant of a `set` or `frozenset`."""
     return StableFrozenSet(items) if kind is frozenset else StableSet(items)
+
+
+def stabilized(value: Any, is_allowed: Callable[[], bool]) -> Any:
+    """Replace the built-in sets that a constructor or a validator has put into a new value.
+
+    `is_allowed` is called only if there is such a set. Mutable containers are changed in place.
+    """
+    seen: set[int] = set()
+
+    def changes(parts: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+        return {key: new for key, old in parts if (new := visit(old)) is not old}
+
+    def visit(part: Any) -> Any:
+        kind = type(part)
+        if kind in SCALARS or id(part) in seen or isinstance(part, Enum) or is_registered(kind):
+            return part
+        if isinstance(part, (set, frozenset, tuple)):
+            items = list(map(visit, part))
+            if kind in (set, frozenset) and set(map(type, items)) != {int} and is_allowed():
+                return stable(kind, items)
+            is_changed = isinstance(part, tuple) and any(map(is_not, items, part))
+            return tuple.__new__(kind, items) if is_changed else part
+        seen.add(id(part))
+        if isinstance(part, (list, deque, dict)):
+            parts = part.items() if isinstance(part, dict) else enumerate(part)
+            for key, new in changes(parts).items():
+                part[key] = new
+        elif fields_of(kind) is not None:
+            set_attributes(part, changes(attributes_of(part).items()))
+            visit(getattr(part, "__pydantic_private__", None))
+        return part
+
+    return visit(value)
+
+
+def has_unstable_sets(value: Any) -> bool:
+    """Whether a value contains a set whose order may differ in another process."""
+    found = False
+
+    def note() -> bool:
+        nonlocal found
+        found = True
+        return False
+
+    stabilized(value, note)
+    return found
 
 
 def _keeping_order(operator: Callable[..., Any]) -> Callable[..., Any]:

@@ -22,7 +22,7 @@ class _ClosureShape(Shape):
     """The fingerprint is for reruns. The function does not receive it, and a replay ignores it."""
 
     def arguments(
-        self, recorded: dict[str, Any], *, stable_sets: bool = False
+        self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
     ) -> tuple[list[Any], dict[str, Any]]:
         return [], {}
 

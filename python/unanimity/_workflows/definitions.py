@@ -43,7 +43,7 @@ from .fingerprint import fingerprint
 from .inbox import checked_id
 from .keys import IS_DYNAMIC_TOOL, unrecorded
 from .labels import checked_labels
-from .methods import bind, bind_step, class_of, location_of
+from .methods import bind, bind_step, class_of, is_called_on_object, location_of
 from .queues import Queue, check_queue_use, digest_of_key
 from .retries import Backoff
 from .run import Run, run_here
@@ -294,6 +294,8 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             advice = "" if self.is_async else f" (await it, or call {self.__name__}.function())"
             call.__qualname__ = f"{self.__name__}{advice}"
             return call  # type: ignore[no-any-return]
+        if self.class_name is not None and is_called_on_object(self, args, run):
+            return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
         arguments = self.shape.bind(args, kwargs, self.name)
         return self.call_with(run, arguments, self.shape.form(args, kwargs))
 
@@ -513,7 +515,7 @@ def compensation_arguments(
     """Return the step's recorded arguments and result, as far as the compensation accepts them."""
     try:
         given = step.for_compensation(arguments, compensation)
-        if "result" in compensation.names:
+        if "result" in compensation.open_names:
             given["result"] = None if result is None else step.result(result)
     except InvalidRequest as problem:
         # Retrying does not help; a process with other code may be able to read the record.

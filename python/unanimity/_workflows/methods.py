@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import replace
-from inspect import isfunction, unwrap
+from inspect import getattr_static, isfunction, unwrap
 from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -19,8 +19,9 @@ from .fingerprint import free_variables
 
 if TYPE_CHECKING:
     from .definitions import WorkflowFunction
+    from .run import Run
 
-__all__ = ["bind", "bind_step", "class_of", "location_of", "object_at"]
+__all__ = ["bind", "bind_step", "class_of", "is_called_on_object", "location_of", "object_at"]
 
 _Wrapper = TypeVar("_Wrapper")
 
@@ -50,6 +51,14 @@ def bind_step(step: Any, instance: object) -> Any:
     if compensation is not None and "self" in signature_of(compensation).parameters:
         bound.options = replace(step.options, compensation=MethodType(compensation, instance))
     return bound
+
+
+def is_called_on_object(step: Any, args: tuple[Any, ...], run: Run) -> bool:
+    """Whether a decorator or an overriding method passes `self` to a step that is not bound."""
+    if not args or args[0] is None or getattr_static(args[0], step.__name__, None) is step:
+        return False
+    # Earlier releases recorded the object as an argument.
+    return run.patched("unanimity.binds methods")
 
 
 def _locations(workflow: WorkflowFunction[..., Any]) -> Iterator[tuple[str, object]]:

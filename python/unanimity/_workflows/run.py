@@ -269,7 +269,7 @@ class Run:
         """Schedule the call of the function with the recorded arguments."""
         if self.origin is not None and not self.generation:
             arguments = self._inherit(self.origin, arguments)
-        args, kwargs = self.workflow.shape.arguments(arguments, stable_sets=True)
+        args, kwargs = self.workflow.shape.arguments(arguments, self.patched)
         # A replay lacks the caller's context variables, so the first execution gets none either.
         context = Context() if self.traced is None else self.traced.copy()
         context.run(self._start, args, kwargs)

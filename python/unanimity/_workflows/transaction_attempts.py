@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from inspect import iscoroutine
 from itertools import count
 from threading import Event
 from typing import TYPE_CHECKING, Any
@@ -216,7 +217,13 @@ async def _attempt_in_thread(
 
     def in_thread() -> None:
         with suppress(_GivenUp), TransactionInternals(tx).blocking() as blocking:
-            record(tx, function(blocking))
+            if iscoroutine(result := function(blocking)):
+                result.close()
+                raise InvalidUse(
+                    f"{result.__name__}() is async, but a synchronous function passes the "
+                    "transaction to it; define its wrapper with async def"
+                )
+            record(tx, result)
             if is_given_up.is_set():
                 raise _GivenUp
 

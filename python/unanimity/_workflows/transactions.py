@@ -45,7 +45,7 @@ from .definitions import (
     scope_of,
 )
 from .inbox import operation_to_send, operation_to_start
-from .methods import bind_step, class_of
+from .methods import bind_step, class_of, is_called_on_object
 from .run import Run, current_run, run_here
 from .turns import awaited, is_plain
 from .values import Shape, is_same
@@ -269,6 +269,8 @@ class TransactionFunction(Decorated, Generic[_Parameters, _Result]):
                 f"{self.name}() can be called only inside a workflow; elsewhere, use "
                 f"service.retry(id, lambda tx: {self.name}.function(tx, ...))"
             )
+        if self.class_name is not None and is_called_on_object(self, args, run):
+            return bind_step(self, args[0])(*args[1:], **kwargs)  # type: ignore[no-any-return]
         arguments = self.shape.bind(args, kwargs, self.name)
         return self.call_with(run, arguments, self.shape.form(args, kwargs))
 

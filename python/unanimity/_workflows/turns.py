@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
+from inspect import iscoroutine
 from queue import SimpleQueue
 from threading import Event, Lock, Thread
 from traceback import clear_frames
@@ -184,4 +185,12 @@ async def run_in_turns(run: Run, function: Callable[[], Any]) -> Any:
     thread = run.thread = Thread(
         target=context.run, args=(turns.work, function), name=f"workflow {run.id}", daemon=True
     )
-    return await turns.serve(thread)
+    result = await turns.serve(thread)
+    if not iscoroutine(result):
+        return result
+    # The function is a synchronous wrapper of an async one, which continues on the loop.
+    run.thread = None
+    for variable, value in context.items():
+        if variable is not TURNS:
+            variable.set(value)
+    return await result

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
+from functools import partial
 from inspect import Parameter
-from types import UnionType
+from types import MethodType, UnionType
 from typing import Annotated, Any, get_origin
 
 from .._base.forks import cached_property
@@ -22,8 +23,9 @@ from .._values.compare import is_same
 from .._values.declarations import computed_defaults, may_alter_arguments
 from .._values.hints import ANY, Hint, hint_of, hints_of
 from .._values.limits import check_limits
-from .._values.recording import WORKFLOWS, recording
-from .._values.tags import untagged
+from .._values.recording import WORKFLOWS, recording, with_stable_sets
+from .._values.sets import has_unstable_sets
+from .._values.tags import SCALARS, untagged
 from .._values.untyped import as_earlier_releases
 from .errors import StepFailed
 
@@ -43,6 +45,7 @@ record_of_error = errors.record_of_error
 _RESULT_BYTES_MAX = 100 << 20
 # The scalars whose size and encoding need no check.
 _UNLIMITED = frozenset((type(None), bool, int, float))
+_DEFAULTS_PATCH = "unanimity.default objects"
 REMOTE_TIME = "*time"
 """The key of the scheduled time among the arguments of a remote start."""
 
@@ -93,7 +96,8 @@ class Shape:
 
     @cached_property
     def _computed(self) -> frozenset[str]:
-        return computed_defaults(self._function) if self._binder.defaults else frozenset()
+        defaults = self._binder.defaults
+        return computed_defaults(self._function).intersection(defaults) if defaults else frozenset()
 
     def form(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallForm | None:
         """Return how a call passes its arguments, or None if that makes no difference."""
@@ -122,6 +126,17 @@ class Shape:
     def names(self) -> frozenset[str]:
         """The names of its parameters."""
         return frozenset(self._signature.parameters)
+
+    @property
+    def open_names(self) -> frozenset[str]:
+        """The names of the parameters that no `partial` has bound by keyword."""
+        names, function = self.names, self._function
+        while isinstance(function, (partial, MethodType)):
+            if isinstance(function, partial):
+                names, function = names.difference(function.keywords), function.func
+            else:
+                function = function.__func__
+        return names
 
     def lacks(self, name: str, positional: int) -> bool:
         """Whether the function has this parameter, and the positional arguments do not reach it."""
@@ -184,16 +199,21 @@ class Shape:
         return named
 
     def arguments(
-        self, recorded: dict[str, Any], *, stable_sets: bool = False
+        self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
     ) -> tuple[list[Any], dict[str, Any]]:
-        """Rebuild recorded arguments for a call. New parameters get their defaults."""
+        """Rebuild recorded arguments for a call. New parameters get their defaults.
+
+        A run passes `patched` for the arguments of its own function, whose sets are sorted.
+        """
         if not self._is_wrapped or REMOTE_ARGUMENTS[0] in recorded:
-            return self._rebuilt(recorded, stable_sets)
+            return self._rebuilt(recorded, patched)
         omitted, form = self._binder.defaulted(recorded, self._record), self._form
         if form is not None:
             omitted = {name for name in omitted if not form.has(name)}
+        if patched is not None:
+            omitted = {n for n in omitted if not has_unstable_sets(self._binder.defaults[n])}
         passed = {name: it for name, it in recorded.items() if name not in omitted}
-        args, kwargs = self._rebuilt(passed, stable_sets)
+        args, kwargs = self._rebuilt(passed, patched)
         if form is not None:
             parameters = list(self._signature.parameters.values())
             while len(form.positional) < len(args) <= len(parameters):
@@ -203,24 +223,41 @@ class Shape:
                 kwargs[last.name] = args.pop()
         if accepts_call(self._function, [None] * self._skipped + args, kwargs):
             return args, kwargs
-        return self._rebuilt(recorded, stable_sets)
+        return self._rebuilt(recorded, patched)
+
+    def _gets_default(self, name: str, value: Any, patched: Callable[[str], bool] | None) -> bool:
+        """Whether the function receives its default, such as a sentinel, instead of this copy."""
+        if self._form is not None and name in self._form.overridden:
+            return False
+        if not self._binder.is_copy_of_default(name, value):
+            return False
+        if patched is None or type(value) in SCALARS:
+            return True
+        # A run of an earlier release has received the copy.
+        return not has_unstable_sets(self._binder.defaults[name]) and patched(_DEFAULTS_PATCH)
 
     def _rebuilt(
-        self, recorded: dict[str, Any], stable_sets: bool = False
+        self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
     ) -> tuple[list[Any], dict[str, Any]]:
-        hints = self._hints
+        hints, is_remote = self._hints, REMOTE_ARGUMENTS[0] in recorded
         if self._is_wrapped:
             recorded = unmarked(recorded)
 
         def read(record: Any, name: str) -> Any:
-            return WORKFLOWS.read(record, hints[name], name, stable_sets=stable_sets)
+            value = WORKFLOWS.read(record, hints[name], name, stable_sets=patched is not None)
+            if is_remote:
+                return value if patched is None else with_stable_sets(value, patched)
+            # A literal stays a copy: if the function changed it, the next record would differ.
+            if name in self._computed and self._gets_default(name, value, patched):
+                return self._binder.defaults[name]
+            return value
 
         args: list[Any] = []
-        if tuple(recorded) == self._simple:
+        if tuple(recorded) == self._simple and not self._computed:
             for name, record in recorded.items():
                 args.append(record if type(record) in hints[name].scalars else read(record, name))
             return args, {}
-        if REMOTE_ARGUMENTS[0] in recorded:
+        if is_remote:
             recorded = self._named_remotely(recorded)
         kwargs: dict[str, Any] = {}
         for place, (name, parameter) in enumerate(self._signature.parameters.items()):
@@ -266,13 +303,13 @@ class Shape:
 
     def for_compensation(self, recorded: dict[str, Any], compensation: Shape) -> dict[str, Any]:
         """Rebuild the arguments for which a compensation has parameters."""
-        defaults, wanted = self._binder.defaults, compensation.names
+        defaults, wanted = self._binder.defaults, compensation.open_names
         given = {name: defaults[name] for name in compensation.required if name in defaults}
         given |= {name: it for name, it in self.by_name(recorded).items() if name in wanted}
         if compensation._is_wrapped:
             omitted = self._binder.defaulted(recorded, self._record)
             for name in omitted & compensation._binder.defaulted(recorded, compensation._record):
-                del given[name]
+                given.pop(name, None)
         return given
 
     def without_types(self, recorded: dict[str, Any]) -> Any:

@@ -163,7 +163,7 @@ class UnanimityDurability(BaseDurabilityCapability[Any]):
         run = run_here()
         if run is None:
             return await handler()
-        if not run.workflow.is_async:
+        if run.thread is not None:
             raise InvalidUse(
                 f"the agent '{self.name}' cannot run in a synchronous workflow; define "
                 f"{run.workflow.name}() with async def, and use await agent.run(...)"

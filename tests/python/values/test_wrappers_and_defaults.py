@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
 
 from unanimity import CoordinationService, InvalidRequest, Participant, Permanent, Saga, durable
+from unanimity._workflows.run import Run
 from unanimity.testing import memory_service
 from waiting import until
 
@@ -25,6 +27,21 @@ class Database: ...
 @dataclass
 class Order:
     number: int
+
+
+@dataclass(frozen=True)
+class Missing: ...
+
+
+MISSING, ALL, ONES, TAGS = Missing(), ["*"], [1], frozenset("abcdefgh")
+
+
+def forwarding(function: Any) -> Any:
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
+
+    return wrapper
 
 
 def with_session(function: Any) -> Any:
@@ -86,6 +103,15 @@ async def pick(absent: Any = UNSET, limit: int = 3, /) -> Any:
     return absent is UNSET, limit
 
 
+async def update(email: Any = MISSING, ids: Any = ALL, ones: Any = ONES) -> Any:
+    return email is MISSING, ids is ALL, repr(ones)
+
+
+@forwarding
+async def double(number: int) -> int:
+    return 2 * number
+
+
 def call(function: Any, *args: Any, **kwargs: Any) -> Any:
     return pytest.param(function, args, kwargs, id=f"{function.__name__}{args}{kwargs}")
 
@@ -99,6 +125,9 @@ CALLS = [
     call(page, 5),
     call(page, 5, 10),
     call(dump, 1),
+    call(update),
+    call(update, MISSING, ["a"], [True]),
+    call(double, 2),
 ]
 STEP_CALLS = [*CALLS, call(count, 1), call(find, 1, session=None), call(find, 1, session="own")]
 
@@ -269,3 +298,188 @@ async def test_a_default_that_is_computed_at_import_does_not_stop_a_replay(tmp_p
 @pytest.mark.parametrize(("first", "second"), [({"limit": 5}, {}), ({"at": ...}, {"at": ...})])
 async def test_a_replay_detects_other_changed_arguments(tmp_path: Path, first, second) -> None:
     assert "the code calls it with" in await replayed(tmp_path / "journal.db", first, second)
+
+
+async def test_a_step_does_not_share_a_passed_value_or_a_literal_with_its_default() -> None:
+    @durable.step
+    async def add(ids: list[str] = ALL, seen: list[int] = []) -> Any:  # noqa: B006
+        seen.append(1)
+        return ids is ALL, seen
+
+    async def flow() -> Any:
+        return await add(["*"]), await add()
+
+    assert await result_of(flow) == ((False, [1]), (True, [1]))
+
+
+async def test_a_default_is_still_converted_to_its_annotation() -> None:
+    orders: Any = [{"number": 1}]
+
+    async def first(orders: list[Order] = orders) -> int:
+        return orders[0].number
+
+    assert await result_of(first) == 1
+
+
+@pytest.mark.parametrize("decorate", [lambda it: it, with_session])
+async def test_a_set_in_the_default_of_a_workflow_is_sorted(decorate) -> None:
+    async def flow(tags: Any = TAGS, session: Any = None) -> Any:
+        return list(tags)
+
+    assert await result_of(decorate(flow)) == sorted(TAGS)
+
+
+async def compensate(step: Any) -> None:
+    async def flow() -> None:
+        await step()
+        raise LookupError
+
+    with pytest.raises(LookupError):
+        await result_of(flow)
+
+
+async def test_a_compensation_receives_the_default_object_of_its_step() -> None:
+    def undo(email: Any) -> None:
+        seen.append(email is MISSING)
+
+    desk, seen = Participant("desk"), []
+    step = desk.step(update)
+    step.compensation(undo)
+    await abort_after(desk, step.bind())
+    await compensate(durable.step(compensation=undo)(update))
+    assert seen == [True, True]
+
+
+async def test_a_compensation_keeps_the_keywords_of_its_partial() -> None:
+    def undo(ones: Any, ids: Any, result: Any) -> None:
+        seen.append((ones, ids, result))
+
+    seen: list[Any] = []
+    await compensate(durable.step(compensation=partial(undo, ids=7, result=8))(update))
+    assert seen == [(ONES, 7, 8)]
+
+
+async def test_a_synchronous_wrapper_keeps_a_workflow_and_a_saga_step_async() -> None:
+    step, desk, seen = durable.step(double), Participant("desk"), []
+
+    @forwarding
+    async def flow() -> int:
+        return await step(await step(1))
+
+    @desk.step
+    @forwarding
+    async def book() -> str:
+        return desk.request.operation_id
+
+    @book.compensation
+    @forwarding
+    async def cancel(result: str) -> None:
+        seen.append(result)
+
+    await abort_after(desk, book.bind())
+    assert (await result_of(flow), seen) == (4, ["trip:0"])
+
+
+async def test_a_synchronous_wrapper_of_an_async_transaction_function_is_reported() -> None:
+    @durable.transaction()
+    @forwarding
+    async def book(tx: Any) -> None: ...
+
+    @durable.workflow
+    async def flow() -> None:
+        await book()
+
+    async def message() -> str | None:
+        description = await run.describe()
+        return description.message if description.state == "parked" else None
+
+    async with memory_service(workflows=[flow]) as service:
+        run = await service.start_workflow(flow)
+        await until(message)
+        assert "define its wrapper with async def" in str(await message())
+
+
+@dataclass
+class Account:
+    address: str = "only in self"
+    calls: list[str] = field(default_factory=list)
+
+    def give_back(self) -> None:
+        self.calls.append("give_back")
+
+    @forwarding
+    @durable.step(compensation=give_back)
+    async def take(self) -> None:
+        self.calls.append("take")
+
+    @forwarding
+    @durable.transaction()
+    async def book(self, tx: Any) -> None:
+        self.calls.append("book")
+
+
+async def test_a_decorator_above_a_step_does_not_record_self() -> None:
+    account = Account()
+
+    @durable.workflow
+    async def flow() -> None:
+        await account.take()
+        await account.book()
+        raise LookupError
+
+    async with memory_service(workflows=[flow]) as service:
+        run = await service.start_workflow(flow)
+        with pytest.raises(LookupError):
+            await run.result(30)
+        assert [it.arguments for it in (await run.describe()).steps if it.arguments] == []
+    assert account.calls == ["take", "book", "give_back"]
+
+
+class Group(pydantic.BaseModel):
+    tags: frozenset[str]
+
+
+class Filter(pydantic.BaseModel):
+    tags: set[str]
+    groups: dict[str, list[tuple[Group]]]
+
+
+FILTER = {"tags": list(TAGS), "groups": {"a": [[{"tags": list(TAGS)}]]}}
+
+
+async def test_the_sets_of_a_model_that_is_built_from_a_dict_are_sorted() -> None:
+    @durable.workflow(name="search")
+    async def search(first: Filter) -> Any:
+        both = first, await durable.receive("next", Filter)
+        return [list(it.tags) for one in both for it in (one, one.groups["a"][0][0])]
+
+    async with memory_service(workflows=[search]) as service:
+        run = await service.start_workflow(durable.remote("search"), FILTER)
+        await run.send("next", FILTER)
+        assert await run.result(30) == [sorted(TAGS)] * 4
+
+
+async def test_a_run_of_an_earlier_release_replays_with_what_it_has_seen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @durable.workflow
+    async def flow(email: Any = MISSING) -> None:
+        await Account().take()
+        tags = (await durable.receive("next", Filter)).tags
+        await durable.call("pause", lambda: None)
+        seen.append((email is MISSING, type(tags)))
+        await durable.receive("end")
+
+    seen: list[Any] = []
+    new_service = partial(CoordinationService, {}, journal=tmp_path / "j.db", workflows=[flow])
+    with monkeypatch.context() as patch:
+        patch.setattr(Run, "patched", lambda run, name: False)
+        async with new_service() as service:
+            run = await service.start_workflow(flow, id="run")
+            await run.send("next", FILTER)
+            await until(lambda: seen)
+    async with new_service() as service:
+        run = service.get_workflow("run")
+        await run.send("end")
+        await run.result(30)
+    assert set(seen) == {(False, set)}
