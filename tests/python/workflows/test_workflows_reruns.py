@@ -1016,21 +1016,54 @@ async def test_a_failed_child_can_get_other_arguments_in_each_rerun():
     assert len(set(world.keys["pay"])) == 1
 
 
-@pytest.mark.parametrize("fixed", ["ab", "b"])
-async def test_a_failed_step_that_is_chosen_keeps_its_key_only_for_the_same_arguments(fixed):
-    world = World("pay")
-    pay = world.step("pay")
+@pytest.mark.parametrize("fixed", "ab")
+@pytest.mark.parametrize("is_caught", [False, True])
+@pytest.mark.parametrize("name", ["pay", "payment"])
+async def test_a_chosen_failure_keeps_its_key_only_for_the_same_arguments(name, is_caught, fixed):
+    world = World("pay", "close")
+    pay, log, close = world.step("pay"), world.step("log"), world.step("close")
+
+    @durable.workflow
+    async def payment(item: str) -> None:
+        await pay(item)
 
     @durable.workflow
     async def order() -> None:
-        for item in "ab" if world.broken else fixed:
-            await pay(item)
+        with suppress(ValueError) if is_caught else nullcontext():
+            await (pay if name == "pay" else payment)("a" if world.broken else fixed)
+        await log()
+        await close()
 
-    async with memory_service(workflows=[order]) as service:
+    async with memory_service(workflows=[order, payment]) as service:
         run = await failed(service, order)
         world.fix()
-        await (await run.rerun(from_step="pay")).result(30)
-    assert len(set(world.keys["pay"])) == 2
+        await (await run.rerun(from_step=name)).result(30)
+    assert len(set(world.keys["pay"])) == len({"a", fixed})
+
+
+@pytest.mark.parametrize("is_in_child", [False, True])
+async def test_a_changed_item_of_a_gather_neither_takes_nor_loses_a_key(is_in_child):
+    world = World(("pay", "b", "old"))
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def payment(item: str, memo: str) -> None:
+        await pay("deposit", item)
+        await pay(item, memo)
+
+    @durable.workflow
+    async def order() -> None:
+        memo = "old" if world.broken else "new"
+        call, items = (payment, "bb") if is_in_child else (pay, "ab")
+        results = await asyncio.gather(*(call(it, memo) for it in items), return_exceptions=True)
+        raise next(it for it in results if isinstance(it, Exception))
+
+    async with memory_service(workflows=[order, payment]) as service:
+        run = await failed(service, order)
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="was not called"):
+            await (await run.rerun()).result(30)
+    assert world.since_fix == ([] if is_in_child else ["pay"])
 
 
 @pytest.mark.parametrize("id", [None, "chosen", "{}-child"])

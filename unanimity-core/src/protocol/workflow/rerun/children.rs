@@ -82,10 +82,14 @@ impl Inheritance {
 
     /// Withholds the keys of one of several children, which may now be for another item.
     fn guard(&mut self) {
+        if self.seed.is_none() {
+            // It has been invalidated, so its changed calls get new keys.
+            return;
+        }
         for call in &mut self.calls {
             if let Some(child) = &mut call.child {
                 child.guard();
-            } else if call.if_changed == IfChanged::Replace && call.may_change() {
+            } else if call.fate.keeps_key() && call.may_change() {
                 call.if_changed = IfChanged::Fail;
             }
         }

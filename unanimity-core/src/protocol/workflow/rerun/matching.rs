@@ -94,8 +94,8 @@ fn conflict(earlier: &EarlierCall, is_in_child: bool) -> String {
             format!("with from_step='{name}'")
         };
         format!(
-            "pass it the same arguments, or rerun {choice}, which repeats the effects of its \
-             completed calls with new idempotency keys"
+            "pass it the same arguments, or rerun {choice}, which repeats its completed and its \
+             changed calls with new idempotency keys, so that their effects can happen twice"
         )
     } else {
         "if this is another call, give it another name; otherwise pass it the same arguments, for \

@@ -351,7 +351,9 @@ fn guard_repeated_steps(items: &mut [Item<'_>]) {
         let is_unclear =
             item.earlier.needs_script || (is_repeated && !item.earlier.is_positional());
         let has_key = item.is_in_effect() || item.is_in_doubt();
-        if is_unclear && has_key && item.earlier.target.kind == CallKind::Step {
+        // A call in doubt in a task of its own keeps its key, since a fix usually corrects it.
+        let is_parallel = tasks.len() > 1 && item.is_in_effect() && !item.earlier.is_positional();
+        if (is_unclear || is_parallel) && has_key && item.earlier.target.kind == CallKind::Step {
             item.earlier.if_changed = IfChanged::Fail;
         }
     }
@@ -396,16 +398,11 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
                  step, or start a new run"
             ));
         }
-        if call.fate == Fate::Reused && has_succeeded {
+        if call.fate == Fate::Reused {
             call.is_lasting = false;
-            call.invalidate();
-            call.fate = Fate::Chosen;
-        } else if call.fate == Fate::Reused {
-            (call.fate, call.is_lasting) = (Fate::Repeated, false);
-            call.if_changed = call.if_changed.min(IfChanged::Replace);
-        } else {
-            call.invalidate();
+            call.fate = if has_succeeded { Fate::Chosen } else { Fate::Repeated };
         }
+        call.invalidate();
     }
     Ok(())
 }
