@@ -180,13 +180,14 @@ def list_verb(arguments: Namespace) -> int:
 
 
 def whole_records(
-    reader: Reader, outlines: Iterable[dict[str, Any]]
+    reader: Reader, outlines: Iterable[dict[str, Any]], *, is_short: bool = False
 ) -> Iterator[CoordinationRecord]:
     """Load the full record of one coordination at a time, because values may be large."""
     for outline in outlines:
         # None if it has been removed in the meantime.
         if (row := _stored_row(reader, outline)) is not None:
-            yield CoordinationRecord.from_engine(row)
+            record = CoordinationRecord.from_engine(row)
+            yield short_record(record) if is_short else record
 
 
 def _stored_row(reader: Reader, outline: dict[str, Any]) -> dict[str, Any] | None:
