@@ -352,7 +352,8 @@ fn guard_repeated_steps(items: &mut [Item<'_>]) {
             item.earlier.needs_script || (is_repeated && !item.earlier.is_positional());
         let has_key = item.is_in_effect() || item.is_in_doubt();
         // A call in doubt in a task of its own keeps its key, since a fix usually corrects it.
-        let is_parallel = tasks.len() > 1 && item.is_in_effect() && !item.earlier.is_positional();
+        // So does a closure: an agent makes each of its successive requests in a new task.
+        let is_parallel = tasks.len() > 1 && item.is_in_effect() && !item.earlier.is_closure();
         if (is_unclear || is_parallel) && has_key && item.earlier.target.kind == CallKind::Step {
             item.earlier.if_changed = IfChanged::Fail;
         }
