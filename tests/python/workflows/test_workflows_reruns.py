@@ -1719,3 +1719,68 @@ async def test_a_rerun_enters_the_queue_that_a_fix_has_added_but_replaces_no_run
         assert not world.since_fix
         await queue.resume()
         await asyncio.gather(later.result(30), again.result(30))
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+async def test_a_branch_that_overtakes_another_is_not_mistaken_for_it(is_transaction):
+    world, gates = World(("reserve", "b"), "ship"), {it: asyncio.Event() for it in "ab"}
+    reserve, ship = world.step("reserve", undone=True), world.step("ship")
+
+    @durable.step(read_only=True)
+    async def turn(item: str) -> None:
+        await gates[item].wait()
+
+    @durable.step(read_only=True)
+    async def let_go(item: str) -> None:
+        gates[item].set()
+
+    async def branch(item: str, other: str) -> None:
+        await reserve(f"first {item}")
+        await turn(item)
+        try:
+            await reserve(item)
+            await (count("rows", ord(item)) if is_transaction else ship(item))
+        finally:
+            await let_go(other)
+
+    @durable.workflow
+    async def order() -> None:
+        results = await asyncio.gather(branch("a", "b"), branch("b", "a"), return_exceptions=True)
+        for error in filter(None, results):
+            raise error
+
+    async with with_counter(order) as service:
+        gates["a"].set()
+        run = await failed(service, order)
+        world.fix()
+        gates["a"].clear()
+        await (await run.rerun()).result(10)
+        if is_transaction:
+            assert await STORES["rows"].get("count") == ord("a") + ord("b")
+        else:
+            first, of_b, of_a = world.keys["ship"]
+            assert first == of_a != of_b
+
+
+async def test_restored_arguments_do_not_repeat_a_call_that_replaced_a_rejected_one():
+    amounts, keys = [10], set()
+
+    @durable.step
+    async def pay(amount: int) -> None:
+        if len(amounts) == 1:
+            raise Permanent("broken")
+        keys.add(durable.idempotency_key())
+
+    @durable.workflow
+    async def order() -> None:
+        await pay(amounts[-1])
+        raise ValueError("broken")
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        for amount in (20, 10):
+            amounts.append(amount)
+            run = await run.rerun()
+            with pytest.raises(ValueError, match="broken"):
+                await run.result(30)
+    assert len(keys) == 1

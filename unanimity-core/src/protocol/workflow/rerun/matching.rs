@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::super::Workflow;
 use super::super::boundary::NewCall;
 use super::arguments::{digest_of, wording};
-use super::branches::task_of;
+use super::branches::{lineage, task_of};
 use crate::model::history::{CallKind, CallNumber, Completion, Origin, Scheduled};
 use crate::model::rerun::{EarlierCall, Fate, ForeignCall, IfChanged, Inheritance};
 use crate::model::time::Timestamp;
@@ -210,7 +210,24 @@ impl Workflow {
         };
         let (path, task) = (new.path.as_str(), task_of(&new.path));
         let places = [(&heir.by_path, path), (&heir.by_task, task), (&heir.by_task, "")];
-        places.into_iter().flat_map(|it| self.unused(heir, it, (new, digest))).find(is_related)
+        // A branch can overtake the one that has made the call in the original.
+        let is_of_sibling = |(_, it): &Found<'_>| {
+            let other = task_of(&it.path);
+            !lineage(other).any(|it| it == task)
+                && !lineage(task).any(|it| it == other)
+                && self.is_same_branch(heir, task)
+        };
+        let mut found = places.into_iter().flat_map(|it| self.unused(heir, it, (new, digest)));
+        found.find(|it| is_related(it) && !is_of_sibling(it))
+    }
+
+    /// Whether a task has repeated a call of the original's task in the same position.
+    fn is_same_branch(&self, heir: &Heir, task: &str) -> bool {
+        let calls = self.history.calls.values().map(|it| &it.scheduled);
+        calls.filter(|it| task_of(&it.path) == task).any(|call| {
+            let index = call.origin.as_ref().filter(|it| !it.is_changed).and_then(|it| it.index);
+            index.is_some_and(|it| heir.inheritance.calls[it].path == call.path)
+        })
     }
 
     /// The same call in a child of this run, or in its parent.

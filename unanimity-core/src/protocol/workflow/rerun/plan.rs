@@ -197,8 +197,16 @@ fn own_seed(request: &CoordinationRequest, history: &History) -> Seed {
 /// The calls that a rerun has inherited, but has not reached. They may still be in effect.
 fn unused_calls(history: &History, inherited: Option<&Inheritance>) -> Vec<EarlierCall> {
     let calls = inherited.iter().flat_map(|it| it.calls.iter().enumerate());
+    let made = history.calls.values().map(|it| &it.scheduled);
+    let made: BTreeSet<_> = made.map(|it| (&it.path, &it.target.name)).collect();
+    // A call without an effect must not hide the one that has been made in its place.
+    let is_replaced = |it: &EarlierCall| {
+        matches!(it.fate, Fate::Rejected | Fate::Compensated)
+            && it.child.is_none()
+            && made.contains(&(&it.path, &it.target.name))
+    };
     calls
-        .filter(|(index, _)| !history.by_origin.contains_key(index))
+        .filter(|(index, it)| !history.by_origin.contains_key(index) && !is_replaced(it))
         .map(|it| it.1.clone())
         .collect()
 }
