@@ -269,8 +269,8 @@ impl Workflow {
         let heir = self.heir().filter(|_| call.target.kind == CallKind::Child)?;
         let (all, origin) = (&heir.inheritance, call.origin.as_deref());
         let position = origin.and_then(|it| it.index).unwrap_or(usize::MAX);
-        // Other children of the same workflow are for other items. If the arguments of this one have
-        // changed, it may be for one of those.
+        // Other children of the same workflow are for other items. If the arguments of this one
+        // have changed, it may be for one of those.
         let is_changed = origin.is_some_and(|it| it.is_changed);
         let searched = heir.effects.iter().take_while(|it| is_changed || it.0 < position);
         let skipped = searched.filter(|(it, _)| {
