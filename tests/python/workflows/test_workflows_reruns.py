@@ -436,7 +436,9 @@ async def test_a_further_call_of_a_step_in_effect_does_not_repeat_it(is_moved):
     async with memory_service(workflows=[order]) as service:
         run = await failed(service, order)
         world.fix()
-        with pytest.raises(durable.StepFailed, match="from_step" if is_moved else "added call"):
+        with pytest.raises(
+            durable.StepFailed, match="from_step" if is_moved else "taken the position"
+        ):
             await (await run.rerun()).result(30)
 
 
@@ -881,6 +883,66 @@ async def test_a_rerun_in_which_an_added_call_has_taken_a_key_cannot_be_rerun():
             await run.result(30)
         with pytest.raises(InvalidRequest, match="unknown which of them is in effect"):
             await run.rerun()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "key"),
+    [("x", "y", "the same"), ("ax", "ay", "a new"), ("ax", "axy", None)],
+)
+async def test_a_rerun_warns_of_a_call_that_may_be_for_another_item(caplog, before, after, key):
+    world = World(("pay", "x"))
+    pay = world.step("pay")
+
+    @durable.workflow
+    async def batch() -> None:
+        for item in before if world.broken else after:
+            await pay(item)
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        await (await run.rerun(id="second")).result(30)
+    warning = "the run second calls pay() with other arguments than the run first, and gives it "
+    if key:
+        await until(lambda: f"{warning}{key} idempotency key" in caplog.text)
+    assert caplog.text.count(warning) == bool(key)
+    assert (len(set(world.keys["pay"])) == 1) == (key == "the same")
+
+
+@pytest.mark.parametrize("from_step", [False, True])
+@pytest.mark.parametrize("unit", ["pay", "payment"])
+async def test_no_item_is_paid_twice_however_often_fixes_change_the_order(unit, from_step):
+    keys, items = {}, []
+
+    @durable.step(name="pay", max_retries=0)
+    async def pay(item: str) -> None:
+        keys.setdefault(item, set()).add(durable.idempotency_key())
+        if len(items) > 1:
+            raise ValueError("the response is broken")
+
+    @durable.workflow
+    async def payment(item: str) -> None:
+        await pay(item)
+
+    @durable.workflow
+    async def batch() -> None:
+        for item in items[0]:
+            await (pay if unit == "pay" else payment)(item)
+
+    async with memory_service(workflows=[batch, payment]) as service:
+        for fixes in product(["ba", "b"], ["ab", "ba", "c"], ["ab", "ba"]):
+            keys.clear()
+            items[:] = "ab", *fixes
+            run = await service.start_workflow(batch)
+            with suppress(durable.StepFailed):
+                while len(items) > 1:
+                    with pytest.raises(ValueError, match="broken"):
+                        await run.result(30)
+                    del items[0]
+                    run = await run.rerun(from_step=unit if from_step else None)
+                await run.result(30)
+                assert not keys["a"] & keys["b"], fixes
+            assert all(len(it) == 1 for it in keys.values()), fixes
 
 
 @pytest.mark.parametrize("is_moved", [False, True])

@@ -70,6 +70,10 @@ pub struct EarlierCall {
     pub target: Arc<Target>,
     /// The digest of the arguments.
     pub digest: Text,
+    /// The digests of the other arguments with which earlier runs may have had an effect with its
+    /// key. They may have been those of other items.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_digests: Vec<Text>,
     /// For a cleanup: the digest of the words in its arguments. Until something fails in the rerun,
     /// a call with other words is unrelated.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -233,6 +233,7 @@ impl<'a> Footprint<'a> {
             child,
             path: _,
             digest: _,
+            former_digests: _,
             wording: _,
             is_cleanup: _,
             may_differ: _,

@@ -123,7 +123,7 @@ impl Workflow {
         }
         if !self.is_settling() {
             for call in std::mem::take(&mut self.execution.new_calls) {
-                self.schedule(now, call);
+                self.schedule(now, call, effects);
             }
         }
         self.advance_changed(now, effects);
@@ -136,8 +136,10 @@ impl Workflow {
         }
     }
 
-    fn schedule(&mut self, now: Timestamp, new: NewCall) {
+    fn schedule(&mut self, now: Timestamp, new: NewCall, effects: &mut Effects) {
         let (origin, outcome) = self.inherit(&new).unzip();
+        let warning = self.assumption(&new, origin.as_ref());
+        effects.late.extend(warning.map(|it| Effect::Run(RunEffect::Warn(it))));
         let NewCall { path, policy, arguments, undoing } = new;
         let call = self.history.next_call;
         let scheduled = Scheduled {

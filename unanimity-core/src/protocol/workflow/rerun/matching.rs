@@ -23,6 +23,7 @@ pub(in super::super) struct Heir {
     pub(super) inheritance: Inheritance,
     by_path: Index,
     by_digest: Index,
+    by_former_digest: Index,
     /// Only the calls that must be recognized even if their position and arguments change.
     by_task: Index,
     /// The calls that may be in effect, each with its position or with that of its child.
@@ -36,8 +37,8 @@ type Found<'a> = (usize, &'a EarlierCall);
 
 impl Heir {
     pub(super) fn new(inheritance: Inheritance) -> Self {
-        let [mut by_path, mut by_digest, mut by_task, mut effects_by_digest] =
-            [(); 4].map(|()| Index::new());
+        let [mut by_path, mut by_digest, mut by_former_digest, mut by_task, mut effects_by_digest] =
+            [(); 5].map(|()| Index::new());
         let (mut counts, mut effects) = (BTreeMap::<&Text, usize>::new(), Vec::new());
         for call in &inheritance.calls {
             *counts.entry(&call.target.name).or_default() += 1;
@@ -50,6 +51,9 @@ impl Heir {
             if !call.is_positional() {
                 add(&mut by_digest, &call.digest);
             }
+            for digest in call.former_digests.iter().filter(|_| call.fate.keeps_key()) {
+                add(&mut by_former_digest, digest);
+            }
             let is_only = counts[&call.target.name] == 1 || call.wording.is_some();
             let is_guarded = call.is_lasting || call.if_changed == IfChanged::Fail;
             if call.if_changed != IfChanged::Ignore && (is_only || is_guarded) {
@@ -61,13 +65,21 @@ impl Heir {
                 effects.push((position, effect));
             }
         }
-        Self { inheritance, by_path, by_digest, by_task, effects, effects_by_digest }
+        Self {
+            inheritance,
+            by_path,
+            by_digest,
+            by_former_digest,
+            by_task,
+            effects,
+            effects_by_digest,
+        }
     }
 }
 
 /// What may be in effect of a call, or of the calls that it has made as a child. `holds` says
 /// whether it is a call of a child whose result is reused.
-fn effects_of(call: &EarlierCall, holds: bool) -> Vec<ForeignCall> {
+pub(super) fn effects_of(call: &EarlierCall, holds: bool) -> Vec<ForeignCall> {
     if let Some(child) = &call.child {
         let holds = holds || call.fate == Fate::Reused;
         return child.calls.iter().flat_map(|it| effects_of(it, holds)).collect();
@@ -112,10 +124,10 @@ fn conflict(earlier: &EarlierCall, is_in_child: bool) -> String {
 fn displacement(earlier: &EarlierCall) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
     format!(
-        "{name}() was not called, because an added call of {name}() has taken the position that \
-         this call had in the run '{run}', and has got its idempotency key; check whether the \
-         added call has had its effect, and finish the work in a new run; before you rerun other \
-         runs, move the added call after the existing ones"
+        "{name}() was not called, because a call with other arguments has taken the position that \
+         this call had in the run '{run}' or a rerun of it, and may have got its idempotency key; \
+         check which of them has had its effect, and finish the work in a new run; before you \
+         rerun other runs, restore the order of the calls, and put added ones last"
     )
 }
 
@@ -142,7 +154,8 @@ impl Workflow {
         if is_changed && let Some(moved) = self.moved_call(heir, new, &digest) {
             return stop(relocation(moved), false);
         }
-        let (index, earlier) = same.or_else(|| self.changed_call(heir, new, &digest))?;
+        let found = same.or_else(|| self.former_call(heir, new, &digest));
+        let (index, earlier) = found.or_else(|| self.changed_call(heir, new, &digest))?;
         if self.history.by_origin.contains_key(&index) {
             return stop(displacement(earlier), true);
         }
@@ -156,6 +169,36 @@ impl Workflow {
         let origin =
             Origin { index: Some(index), key, is_reused: completion.is_some(), is_changed };
         Some((origin, completion))
+    }
+
+    /// The warning for a step that has other arguments than one that may be in effect. The history
+    /// cannot show whether they are corrected ones, or those of another item.
+    pub(in super::super) fn assumption(
+        &self,
+        new: &NewCall,
+        origin: Option<&Origin>,
+    ) -> Option<String> {
+        let (heir, target) = (self.heir()?, &new.policy.target);
+        if target.kind != CallKind::Step || origin.is_some_and(|it| it.is_reused || !it.is_changed)
+        {
+            return None;
+        }
+        let digest = digest_of(&new.arguments);
+        let (key, advice) = if let Some(key) = origin.and_then(|it| it.key.as_ref()) {
+            (key, "the same idempotency key; if it is for another item, check that it takes effect")
+        } else {
+            let mut here = self.unused(heir, (&heir.by_path, &new.path), (new, &digest));
+            let (_, earlier) = here.find(|(_, it)| it.fate == Fate::Repeated && it.may_change())?;
+            (
+                &earlier.key,
+                "a new idempotency key; if it is for the same item, check for a duplicate",
+            )
+        };
+        let (id, name, run) = (&self.assignment.request.id, &target.name, &key.run);
+        Some(format!(
+            "the run {id} calls {name}() with other arguments than the run {run}, and gives it \
+             {advice}"
+        ))
     }
 
     /// The calls under a key of an index that the new call could be, and that no other call is.
@@ -191,6 +234,13 @@ impl Workflow {
         };
         let here = self.unused(heir, (&heir.by_path, &new.path), (new, digest)).find(is_same);
         here.or_else(|| self.unused(heir, (&heir.by_digest, digest), (new, digest)).next())
+    }
+
+    /// The call that has got the key of this one in an earlier rerun, preferably an unused one.
+    fn former_call<'a>(&self, heir: &'a Heir, new: &NewCall, digest: &Text) -> Option<Found<'a>> {
+        let found = heir.by_former_digest.get(&(new.policy.target.name.clone(), digest.clone()))?;
+        let position = *found.iter().min_by_key(|it| self.history.by_origin.contains_key(it))?;
+        Some((position, &heir.inheritance.calls[position]))
     }
 
     /// The call that a new one may be, although its arguments are different.

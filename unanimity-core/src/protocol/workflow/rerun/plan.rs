@@ -13,6 +13,7 @@ use super::branches::{Earliest, task_of};
 use super::children::await_again;
 use super::consequences::spread;
 use super::failures;
+use super::matching::effects_of;
 use crate::model::history::{CallKind, CallNumber, Completion, Entry, Event, Key};
 use crate::model::ids::CoordinationId;
 use crate::model::request::CoordinationRequest;
@@ -246,8 +247,8 @@ fn items_of<'a>(
         let origin = call.scheduled.origin.as_deref();
         if origin.is_some_and(|it| it.index.is_none() && it.is_changed) {
             return Err(format!(
-                "an added call of {}() has got the idempotency key of another, so it is unknown \
-                 which of them is in effect; check that, and finish the work in a new run",
+                "two calls of {}() may share an idempotency key, so it is unknown which of them \
+                 is in effect; check that, and finish the work in a new run",
                 call.scheduled.target.name
             ));
         }
@@ -258,6 +259,10 @@ fn items_of<'a>(
         let child = own_plan.or_else(|| inherited?.of_child(origin?));
         let mut earlier = earlier_call(&original.request.id, history, call, child)?;
         earlier.published = published.remove(number).unwrap_or_default();
+        if let Some(replaced) = origin.and_then(|it| inherited?.calls.get(it.index?)) {
+            earlier.former_digests = replaced.digests_in_effect();
+            earlier.former_digests.retain(|it| *it != earlier.digest);
+        }
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
@@ -321,6 +326,7 @@ fn earlier_call(
     let generation = history.generation_number();
     Ok(EarlierCall {
         digest: digest_of(&arguments),
+        former_digests: Vec::new(),
         wording: None,
         key: inherited_key.unwrap_or_else(|| Key {
             run: run.clone(),
@@ -531,6 +537,15 @@ impl EarlierCall {
     /// Whether it can change the application's data.
     pub(super) fn may_change(&self) -> bool {
         !self.target.is_read_only && !self.is_internal()
+    }
+
+    /// The digests of all arguments with which it may have had an effect.
+    fn digests_in_effect(&self) -> Vec<Text> {
+        if !self.fate.keeps_key() {
+            return Vec::new();
+        }
+        let own = (!effects_of(self, false).is_empty()).then_some(&self.digest);
+        self.former_digests.iter().chain(own).cloned().collect()
     }
 
     /// Whether it has completed with a change that was not undone, but would run again.
