@@ -134,9 +134,9 @@ impl Schedule {
             let unit = if is_fine { 1_000 } else { 1_000_000 };
             (self.state.anchor, self.state.is_paused) = (Timestamp(at.0 - at.0 % unit), false);
         }
-        // The new times do not apply to the past.
+        // The new times do not apply to the past, and a pause drops the old ones.
         let old = self.state.definition.as_ref().map(|it| &it.plan.times);
-        if self.next.is_none_or(|next| next > at) {
+        if self.next_time().is_none_or(|next| next > at) {
             self.advance_to(at);
         } else if let Some(old) = old.filter(|it| **it != definition.plan.times) {
             self.state.backlog.push((old.clone(), at));
