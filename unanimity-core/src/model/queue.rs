@@ -283,12 +283,28 @@ pub struct Member {
     /// Whether it was granted under a rate limit, and has not started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rated: bool,
-    /// The time of the first claim that it has superseded.
+    /// The time from which its delay counts, if the claim has arrived late.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delayed_from: Option<Timestamp>,
+    /// The time from which the delay of the first claim that it has superseded has counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_at: Option<Timestamp>,
     /// The run that has superseded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<CoordinationId>,
+}
+
+impl Member {
+    /// A ticket that has just reached a stage.
+    pub fn new(claim: Claim, stage: Stage, arrival: u64) -> Self {
+        let (delayed_from, first_at, successor) = (None, None, None);
+        Self { claim, stage, arrival, is_rated: false, delayed_from, first_at, successor }
+    }
+
+    /// The time from which the delay of a debounced ticket counts.
+    pub fn delay_start(&self) -> Timestamp {
+        self.delayed_from.unwrap_or(self.claim.at)
+    }
 }
 
 /// An entry of a queue's history. A snapshot consists of entries that change nothing.

@@ -73,7 +73,7 @@ impl Lane {
 }
 
 fn delay_end(member: &Member) -> Option<Timestamp> {
-    let (succession, at) = (member.claim.succession?, member.claim.at);
+    let (succession, at) = (member.claim.succession?, member.delay_start());
     let longest = succession.debounce_max.unwrap_or(i64::MAX);
     let latest = member.first_at.unwrap_or(at).0.saturating_add(longest);
     Some(Timestamp(at.0.saturating_add(succession.debounce?).min(latest)))

@@ -27,10 +27,7 @@ impl LatestRuns {
     /// The entry that records a run of this key, which was started at this time.
     pub(super) fn entry(run: CoordinationId, key: Text, at: Timestamp) -> QueueEntry {
         let claim = Claim { key, at, is_resumption: true, ..Claim::default() };
-        let stage = Stage::Released;
-        let member =
-            Member { claim, stage, arrival: 0, is_rated: false, first_at: None, successor: None };
-        QueueEntry::Member((run, NUMBER), Some(member))
+        QueueEntry::Member((run, NUMBER), Some(Member::new(claim, Stage::Released, 0)))
     }
 
     /// Applies an entry if it is from [`Self::entry`], and returns whether it is.

@@ -32,6 +32,9 @@ const ENTRIES_MIN: usize = 1_000;
 /// From this number on, even declarations that agree are checked for instances that have exited.
 const DECLARATIONS_UNCHECKED: usize = 16;
 const NOTICES_PER_SEND: usize = 1_000;
+/// How long a debounced claim waits at least after its arrival, in microseconds, unless its delay
+/// is shorter.
+const SETTLING_TIME: i64 = 10_000_000;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
@@ -62,6 +65,14 @@ fn state_of(member: Option<&Member>) -> State {
         Some(Stage::Paused) => State::Paused,
         Some(Stage::Released) | None => State::Absent,
     }
+}
+
+/// The start of the delay for a claim that arrives with too little of it left. After an outage or a
+/// slow commit, newer claims of its key are likely to arrive next.
+fn late_delay_start(claim: &Claim, time: Timestamp) -> Option<Timestamp> {
+    let delay = claim.succession?.debounce.filter(|it| *it > 0)?;
+    let start = Timestamp(time.0.saturating_sub(delay.saturating_sub(SETTLING_TIME).max(0)));
+    (start > claim.at).then_some(start)
 }
 
 /// The entry with all declarations. Earlier releases take that of the controls for an empty one.
@@ -230,10 +241,9 @@ impl Queue {
     }
 
     fn admit(&mut self, id: &TicketId, claim: Claim, time: Timestamp) {
-        let (stage, arrival, succession) = (Stage::Requested, self.arrivals, claim.succession);
-        let mut new =
-            Member { claim, stage, arrival, is_rated: false, first_at: None, successor: None };
-        if let Some(succession) = succession {
+        let mut new = Member::new(claim, Stage::Requested, self.arrivals);
+        if let Some(succession) = new.claim.succession {
+            new.delayed_from = late_delay_start(&new.claim, time);
             new.successor = self.latest.successor_of(&new.claim, time);
             for other in self.lanes.rivals(&new.claim.key) {
                 let mut rival = self.lanes.members()[&other].clone();
@@ -242,7 +252,7 @@ impl Queue {
                     new.successor = Some(other.0);
                 } else if is_waiting || succession.replaces {
                     if is_waiting {
-                        new.first_at = rival.first_at.or(Some(rival.claim.at));
+                        new.first_at = rival.first_at.or(Some(rival.delay_start()));
                     }
                     rival.successor = Some(id.0.clone());
                     self.set(Rule::Supersede, other.clone(), Some(rival));

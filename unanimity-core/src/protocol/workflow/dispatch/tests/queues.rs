@@ -257,6 +257,28 @@ fn endless_debounced_starts_fire_at_the_maximum_and_a_later_one_waits_for_that_r
 }
 
 #[test]
+fn starts_that_arrive_after_their_delay_are_merged_in_any_order() {
+    const SECOND: i64 = 1_000_000;
+    for (delay, wait) in [(2, 2), (30, 10)] {
+        for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
+            let mut queue = Driver::queue(Limits { max_per_key: Some(1), ..Limits::default() });
+            let debounce = Some(delay * SECOND);
+            let succession = Some(Succession { debounce, debounce_max: debounce, replaces: false });
+            queue.wait_until(Timestamp(100 * SECOND));
+            for number in order {
+                let at = Timestamp(number);
+                queue.request(number.unsigned_abs(), Claim { at, succession, ..claim("ann") });
+                queue.restart();
+            }
+            queue.wait_until(Timestamp((100 + wait) * SECOND - 1));
+            assert_eq!(queue.grants(), [0; 0]);
+            queue.wait_until(Timestamp((100 + wait) * SECOND));
+            assert_eq!(queue.grants(), [2]);
+        }
+    }
+}
+
+#[test]
 fn a_late_start_joins_a_newer_run_that_has_already_finished() {
     let mut queue = Driver::queue(Limits { max_per_key: Some(1), ..Limits::default() });
     let succession = Some(Succession { debounce: Some(0), ..Succession::default() });
