@@ -111,12 +111,14 @@ def problem_in_history(
 ) -> str | None:
     """Replay a run outside of any task. Returns why and where the code does not match, or None."""
     arguments, options, first = recorded.arguments, recorded.options, None
+    has_begun = bool(history.generation or history.events() or history.calls())
     if options is not None and is_remote(options):
         try:
-            options = completed_options(workflow, options, arguments, is_child=recorded.is_child)
+            options = completed_options(
+                workflow, options, arguments, is_child=recorded.is_child, has_begun=has_begun
+            )
         except InvalidRequest as error:
             return str(error)
-    has_begun = history.generation or history.events() or history.calls()
     if not has_begun and (problem := _problem_of_arguments(workflow, arguments)) is not None:
         return problem
     while True:

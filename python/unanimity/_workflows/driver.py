@@ -200,10 +200,14 @@ class Driver:
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
         if (origin := activation.origin()) is not None:
             run.origin = origin
+        self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
         if (options := activation.options) is not None:
             if is_remote(options):
                 is_child = self.parent_id is not None
-                options = completed_options(self.workflow, options, arguments, is_child=is_child)
+                has_begun = job[0] != "start" and bool(job[1].generation or not self._is_new)
+                options = completed_options(
+                    self.workflow, options, arguments, is_child=is_child, has_begun=has_begun
+                )
             run.options = options
         if (tracing := self._workflows.internals.tracing) is not None:
             run.traced = tracing.context_of_run(self.run_id, activation.context)
@@ -212,7 +216,6 @@ class Driver:
         else:
             self.targets.clear()
             self._replaying = replay(run, arguments, *job[1:])
-        self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())
         return run
 
     def _work(self, activation: Activation, run: Run) -> None:

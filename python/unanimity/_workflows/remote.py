@@ -97,6 +97,7 @@ def completed_options(
     *,
     is_child: bool,
     is_final: bool = False,
+    has_begun: bool = False,
 ) -> str:
     """Return the options that a remote start would have had with the definition, as JSON.
 
@@ -110,8 +111,14 @@ def completed_options(
             *(name, queue, own.queue.name),
         )
     own = replace(own, priority=given.get("priority", 0), held=tuple(given.get("held", ())))
-    if is_child or "start_at" in given:
-        # Neither can be combined with a delay.
+    if own.debounce_seconds is not None and (is_child or "start_at" in given):
+        if not (is_final or has_begun or "succession" in given):
+            # It would overlap with the other runs of its key.
+            what = "be a child workflow" if is_child else "be started with start_at"
+            raise InvalidRequest(
+                f"{name}() is debounced, so it cannot {what}; cancel this run, or remove "
+                "debounce_seconds"
+            )
         own = replace(own, debounce_seconds=None, debounce_max_seconds=None)
     if "succession" in given:
         # It is a rerun whose original had neither.

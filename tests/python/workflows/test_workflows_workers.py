@@ -5,7 +5,7 @@ import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timezone
 from functools import partial
 
 import pytest
@@ -122,6 +122,29 @@ async def test_a_remote_start_with_wrong_arguments_is_parked_without_a_slot(proc
     await until(is_parked)
     assert "do not fit the workflow" in (await wrong.describe()).message
     assert await (await web.start_workflow(ingest, "b", Pages(1))).result() == Pages(2)
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_a_remote_start_that_cannot_be_debounced_is_parked(process, is_child):
+    remote = durable.remote("digest")
+
+    @durable.workflow(debounce_seconds=60)
+    async def digest():
+        log.append("begun")
+
+    @durable.workflow
+    async def outer():
+        await remote.options(id="inner")()
+
+    web, _ = await process(outer), await process(digest)
+    delayed = remote.options(id="inner", start_at=datetime.now(timezone.utc))
+    await web.start_workflow(outer if is_child else delayed)
+
+    async def is_parked():
+        return log or [it.id async for it in web.list_workflows(state="parked")] == ["inner"]
+
+    await until(is_parked)
+    assert not log and "is debounced" in (await web.get_workflow("inner").describe()).message
 
 
 async def test_a_remote_start_keeps_its_key_if_older_code_sees_it_first(tmp_path):
