@@ -1,14 +1,17 @@
 """Checks the attributes that are not recorded, and that a class's own code creates again.
 
 That code receives the recorded fields, which it has already processed once. If it converts them a
-second time, the fields are reset afterwards, but what it has derived from them is not.
+second time, the fields are reset afterwards, but what it has derived from them is not. An iterator
+that it creates starts at the beginning.
 """
 
 from __future__ import annotations
 
+import inspect
 import threading
-from collections.abc import Mapping
-from types import FunctionType
+from collections.abc import Iterator, Mapping
+from random import Random
+from types import FunctionType, GeneratorType
 from typing import Any
 
 from .hints import hint_of
@@ -17,7 +20,7 @@ from .problems import Problem
 from .reader import Reader
 from .tags import SCALARS, Tagged
 
-__all__ = ["check_recreated"]
+__all__ = ["check_not_advanced", "check_recreated"]
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 
@@ -48,6 +51,27 @@ def check_recreated(
                 f"cannot be recorded, and to create it again {kind.__name__} would convert its "
                 "fields a second time; make the attribute a property, or call "
                 "unanimity.register_type() for the class"
+            ).inside(f".{name}")
+
+
+def check_not_advanced(
+    value: Any, record: Tagged, omitted: Mapping[str, Mapping[str, str]]
+) -> None:
+    """Reject an object if an omitted iterator or seeded random generator would repeat itself."""
+    own, hint = _with_private(value), hint_of(type(value))
+    for name in [name for names in omitted.values() for name in names]:
+        if isinstance(item := own[name], GeneratorType):
+            has_advanced = inspect.getgeneratorstate(item) != inspect.GEN_CREATED
+        elif isinstance(item, (Iterator, Random)):
+            one, other = (_with_private(Reader().read(record, hint)).get(name) for _ in range(2))
+            # A file or an unseeded generator never has a state that could be repeated.
+            has_advanced = _is_alike(one, other, {}) and not _is_alike(item, one, {})
+        else:
+            continue
+        if has_advanced:
+            raise Problem(
+                "has been advanced, but cannot be recorded and would start again; keep its "
+                "position in a field, or call unanimity.register_type() for the class"
             ).inside(f".{name}")
 
 

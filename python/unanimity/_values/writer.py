@@ -27,7 +27,7 @@ from .objects import attributes_of, fields_of, is_model, left_missing, model_sta
 from .operation_id import OperationId
 from .problems import ADVICE, Problem
 from .reader import Reader
-from .recreated import check_recreated
+from .recreated import check_not_advanced, check_recreated
 from .sets import StableFrozenSet, StableSet, in_stable_order
 from .standard import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, tagged, untagged
@@ -279,6 +279,7 @@ class Writer:
             _check_complete(value, record, state)
         if any(state.get("omitted", {}).values()):
             check_recreated(value, record, fields, state["omitted"])
+            check_not_advanced(value, record, state["omitted"])
         return record
 
     def _fields(self, values: Mapping[str, Any]) -> dict[str, Any]:

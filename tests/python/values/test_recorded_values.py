@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import functools
 import os
+import random
 import re
 import sys
 import threading
@@ -245,6 +246,26 @@ def test_an_attribute_that_is_derived_from_a_field_converted_twice_is_rejected(
     for value in (Price(2), Weight(2), Fee(amount=2)):
         with pytest.raises(InvalidRequest, match=r"value\[0\]\._?times .* a second time"):
             stored([value], codec=codec)
+
+
+@pytest.mark.parametrize(
+    ("make", "advance"),
+    [
+        (lambda: iter(range(9)), next),
+        (lambda: (it for it in range(9)), next),
+        (lambda: random.Random(1), random.Random.random),
+    ],
+)
+def test_an_attribute_that_would_repeat_its_values_is_rejected(make: Any, advance: Any) -> None:
+    @dataclasses.dataclass
+    class Source:
+        def __post_init__(self) -> None:
+            self.values, self.log, self.chance = make(), sys.stderr, random.Random()
+
+    source = Source()
+    assert advance(round_trip(source).values) == advance(source.values)
+    with pytest.raises(InvalidRequest, match=r"\.values .*has been advanced"):
+        stored(source)
 
 
 def test_an_attribute_that_the_constructor_derives_correctly_is_provided() -> None:
