@@ -105,6 +105,9 @@ pub(super) async fn rows(
     if answers.pop().is_some_and(|ended| ended.is_ok()) {
         lease.mark_clean();
     }
+    if let Some(Err(error)) = answers.first() {
+        return Err(format!("cannot set the style of dates: {}", describe(error)));
+    }
     let table = answers.pop().unwrap_or_else(|| Ok(Vec::new())).map_err(|error| {
         let column = description.columns.iter().find(|(_, ty)| !is_readable(ty));
         match column.filter(|_| casting.is_some()) {
