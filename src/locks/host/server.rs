@@ -152,15 +152,14 @@ impl LockServer {
         let mut missing = last.live_clients(own);
         let has_others = !missing.is_empty();
         missing.push(own.clone());
-        let opening =
-            |is_restored| Opening { missing, has_expired: false, is_restored, has_begun: false };
         // Nothing to restore if the previous server held no locks and had no other clients.
         let is_restored = last.is_clean && last.clients.iter().all(|client| client == own);
+        let opening = Opening { missing, has_expired: false, is_restored, has_begun: false };
         let server = Arc::new(Self {
             local,
             is_open: AtomicBool::new(false),
             deferred: Mutex::default(),
-            opening: Mutex::new(opening(is_restored)),
+            opening: Mutex::new(opening),
             left: Mutex::default(),
             has_orphaned: AtomicBool::new(false),
             own: listener,
