@@ -20,8 +20,9 @@ from weakref import WeakValueDictionary
 from .._base.arguments import checked_text
 from .._base.formatting import count_of
 from .._base.times import utc_time
-from .._base.workflow_names import store_name
-from .._engine import RETRY_TOPIC
+from .._base.workflow_names import WORKFLOW_KEY, store_name
+from .._coordination.attempts import ANSWER_KEY
+from .._engine import RERUN_KEY, RETRY_TOPIC
 from .._exceptions import InvalidRequest
 from .._runtime.cleanup import run_to_completion
 from .cancellations import has_cancellation, was_ended_on_purpose
@@ -29,6 +30,7 @@ from .listing import OPEN_STATES, WorkflowSummary, list_runs, run_filter, summar
 from .reruns import find_link, finished_run, plan_of, rerun
 
 if TYPE_CHECKING:
+    from .._history.records import CoordinationRecord
     from .runtime import Workflows
 
 __all__ = [
@@ -367,6 +369,28 @@ async def retry_all(
     )
 
 
+async def _descends_from_same_call(
+    workflows: Workflows, selection: Selection, run: CoordinationRecord, from_step: str | None
+) -> bool:
+    """Whether an equal bulk call would have started this rerun, or one of its originals."""
+    describe = workflows.internals.describe
+    while (inherited := run.metadata.get(RERUN_KEY)) is not None:
+        original = await describe(inherited["of"])
+        link = await find_link(describe, original) if original and original._run else None
+        answer = {} if link is None else link.metadata[ANSWER_KEY]
+        if answer.get("incarnation") != run.metadata[WORKFLOW_KEY]:
+            # Retention has removed the original.
+            chosen = (it for it in inherited["calls"] if it["fate"] == "chosen")
+            return any(it["target"]["name"] == from_step for it in chosen)
+        assert original is not None and original._run is not None, "it has a link"
+        run, summary = original, summary_of(original._run)
+        if answer["from_step"] == from_step and await _matches(
+            workflows, selection, "rerun", summary
+        ):
+            return True
+    return False
+
+
 async def rerun_all(
     workflows: Workflows,
     selection: Selection,
@@ -392,6 +416,10 @@ async def rerun_all(
             return False
         run = await finished_run(workflows, summary.id)
         if await find_link(workflows.internals.describe, run) is not None:
+            return False
+        # Only the plain rerun of a failed run repeats nothing that has completed.
+        is_harmless = summary.state == "failed" and from_step is None
+        if not is_harmless and await _descends_from_same_call(workflows, selection, run, from_step):
             return False
         if dry_run:
             await plan_of(workflows, run, None, from_step)

@@ -4,6 +4,7 @@ import asyncio
 import getpass
 import tracemalloc
 from datetime import datetime, timezone
+from functools import partial
 
 import pytest
 
@@ -376,6 +377,38 @@ async def test_a_filter_applies_the_labels_of_a_workflow_and_rejects_its_other_o
         for options in ({"id": "acme"}, {"priority": 1}, {"start_at": datetime.now(timezone.utc)}):
             with pytest.raises(InvalidRequest, match="cannot select runs"):
                 await service.cancel_workflows(job.options(**options))
+
+
+@pytest.mark.parametrize("from_step", [None, "pay"])
+@pytest.mark.parametrize("ends", ["completed completed", "completed failed", "failed completed"])
+async def test_a_repeated_bulk_rerun_repeats_no_completed_step(ends, from_step):
+    payments, outcomes = [], ends.split()
+
+    @durable.step
+    async def pay() -> None:
+        payments.append(durable.idempotency_key())
+
+    @durable.workflow
+    async def order() -> None:
+        await pay()
+        if outcomes[0] == "failed":
+            raise ValueError
+
+    async def ended(run):
+        await asyncio.gather(run.result(30), return_exceptions=True)
+        return run
+
+    async with memory_service(workflows=[order]) as service:
+        run = await ended(await service.start_workflow(order))
+        del outcomes[0]
+        again = partial(service.rerun_workflows, state=["completed", "failed"], from_step=from_step)
+        assert (await again()).changed == 1
+        run = await ended(await run.rerun())
+        assert (await again(dry_run=True)).changed == (outcomes == ["failed"] and not from_step)
+        outcomes[0] = "completed"
+        await ended(await run.rerun())
+        assert (await again()).changed == 0
+    assert len(payments) == 1 + bool(from_step)
 
 
 async def test_a_bulk_rerun_skips_cancelled_children():
