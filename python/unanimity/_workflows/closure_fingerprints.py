@@ -16,6 +16,7 @@ from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
+from .._values.objects import fields_of
 from .fingerprint import free_variables, nested_code
 
 __all__ = ["arguments_with", "digest_of", "fingerprint_of", "scalars_in", "without_fingerprint"]
@@ -45,8 +46,15 @@ def digest_of(description: object) -> str:
 
 def fingerprint_of(function: Callable[..., Any]) -> str | None:
     """Hash the immutable scalars that are bound to a function. Returns None if there are none."""
-    scalars = scalars_in(_bound_values(function))
+    scalars = scalars_in({name: _identity(it) for name, it in _bound_values(function).items()})
     return digest_of(scalars) if scalars else None
+
+
+def _identity(value: Any) -> object:
+    """Return the id of a record, whose other fields may change, or else the value itself."""
+    if type(value) is dict:
+        return value.get("id")
+    return getattr(value, "id", None) if "id" in (fields_of(type(value)) or ()) else value
 
 
 def scalars_in(values: Mapping[str, object]) -> list[tuple[str, object]]:

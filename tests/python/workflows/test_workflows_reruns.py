@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import nullcontext, suppress
+from dataclasses import make_dataclass
 from datetime import datetime, timedelta, timezone
 from itertools import combinations, permutations, product
 
@@ -907,6 +908,128 @@ async def test_a_rerun_warns_of_a_call_that_may_be_for_another_item(caplog, befo
         await until(lambda: f"{warning}{key} idempotency key" in caplog.text)
     assert caplog.text.count(warning) == bool(key)
     assert (len(set(world.keys["pay"])) == 1) == (key == "the same")
+
+
+async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):
+    world = World("card", "voucher")
+    card, voucher = world.step("card"), world.step("voucher")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            await card()
+        except ValueError:
+            with suppress(ValueError):
+                await voucher()
+            raise
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    await until(lambda: "their effects must be undone: voucher()\n" in caplog.text)
+
+
+@pytest.mark.parametrize("option", ["pivot", "undone"])
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_step_keeps_its_key_if_the_fix_declares_that_it_lasts(option, is_changed):
+    world = World("ship")
+    hold, ship = world.step("hold", undone=True), world.step("ship")
+    steps = [world.step("pay")]
+
+    @durable.workflow
+    async def order() -> None:
+        reservation = await hold()
+        await steps[0](is_changed and reservation)
+        await ship()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        steps[0] = world.step("pay", **{option: True})
+        with pytest.raises(durable.StepFailed) if is_changed else nullcontext():
+            await (await run.rerun()).result(30)
+    assert len(set(world.keys["pay"])) == 1
+
+
+async def test_a_rejected_step_keeps_its_key_if_an_earlier_attempt_may_have_had_an_effect():
+    errors, keys = [Permanent("the account is broken"), ValueError("no response")], []
+
+    @durable.step(max_retries=1)
+    async def pay() -> None:
+        keys.append(durable.idempotency_key())
+        if errors:
+            raise errors.pop()
+
+    @durable.workflow
+    async def order() -> None:
+        await pay()
+
+    async with memory_service(workflows=[order]) as service:
+        await (await (await failed(service, order)).rerun()).result(30)
+    assert keys == keys[:1] * 3
+
+
+async def test_a_fix_may_add_a_step_before_a_map_that_has_failed():
+    world = World(("send", "a"))
+    think, send = world.step("think", read_only=True), world.step("send")
+    report, close = world.step("report"), world.step("close")
+
+    @durable.workflow
+    async def order() -> None:
+        if not world.broken:
+            await think()
+        try:
+            await durable.map(lambda it: send(it) if it == "a" else durable.sleep(3600), "ab")
+        except ValueError:
+            await report()
+        await close()
+
+    world.broken.add("close")
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["think", "close"]
+
+
+async def test_the_order_of_a_dict_does_not_change_a_call():
+    world = World("close")
+    pay, close = world.step("pay"), world.step("close")
+
+    @durable.workflow
+    async def order() -> None:
+        for id in "ab":
+            await pay([{"id": id, "sum": 1} if world.broken else {"sum": 1, "id": id}])
+        await close()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["close"]
+
+
+@pytest.mark.parametrize("record", [dict, make_dataclass("Invoice", ["id"])])
+async def test_a_closure_is_recognized_by_the_id_of_its_record(record):
+    paid, is_broken = [], True
+
+    @durable.workflow
+    async def batch() -> None:
+        for id in "abc" if is_broken else "bac":
+
+            def pay(invoice=record(id=id)):  # noqa: B008
+                paid.append((repr(invoice)[-3], durable.idempotency_key()))
+                if len(paid) == 2:
+                    raise ValueError("the response is broken")
+
+            await durable.call("pay", pay, max_retries=0)
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        is_broken = False
+        await (await run.rerun()).result(30)
+    assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
 
 
 @pytest.mark.parametrize("from_step", [False, True])

@@ -223,6 +223,9 @@ impl Workflow {
             let warning = format!("the run {id} finished with unread messages: {counts}");
             out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
         }
+        if let Some(warning) = self.omission().filter(|_| outcome.is_success()) {
+            out.push(Effect::Run(RunEffect::Warn(shortened(warning))));
+        }
         let duration_ms = u64::try_from(now.since(self.began_at).as_millis()).unwrap_or(u64::MAX);
         let (success, state) = (outcome.is_success(), outcome.state.as_str());
         let completed = CoordinationEvent::Completed {

@@ -24,10 +24,24 @@ fn parts(value: &Value) -> Vec<&Value> {
     parts
 }
 
+/// A value with its dicts in the order of their keys, which a fix may change without meaning to.
+fn sorted(value: &Value) -> Value {
+    match value {
+        Value::List(items) => Value::List(items.iter().map(sorted).collect()),
+        Value::Map(items) => {
+            let mut items: Vec<_> =
+                items.iter().map(|(key, it)| (key.clone(), sorted(it))).collect();
+            items.sort_by(|one, other| one.0.cmp(&other.0));
+            Value::Map(items)
+        }
+        other => other.clone(),
+    }
+}
+
 /// Identifies the arguments of a call.
 pub(super) fn digest_of(arguments: &Value) -> Text {
     let mut text = String::new();
-    for byte in &digest(arguments)[..16] {
+    for byte in &digest(&sorted(arguments))[..16] {
         let _ = write!(text, "{byte:02x}");
     }
     text.into()

@@ -4,7 +4,7 @@
 //! arguments identify it. The position decides between equal calls, identifies closures, and finds
 //! a call whose arguments have changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::Workflow;
 use super::super::boundary::NewCall;
@@ -94,6 +94,14 @@ pub(super) fn effects_of(call: &EarlierCall, holds: bool) -> Vec<ForeignCall> {
     effect.into_iter().collect()
 }
 
+/// Whether a completed step would get a new key, but the fix has declared that its effect lasts.
+fn has_become_lasting(earlier: &EarlierCall, new: &NewCall) -> bool {
+    let target = &new.policy.target;
+    earlier.is_dependent_change()
+        && target.kind == CallKind::Step
+        && (target.is_pivot || target.is_compensable)
+}
+
 /// Why a call that may repeat an effect of the original is not made.
 fn conflict(earlier: &EarlierCall, is_in_child: bool) -> String {
     let (name, run) = (&earlier.target.name, &earlier.key.run);
@@ -161,11 +169,12 @@ impl Workflow {
         }
         // In another position, it may be a further call, which must not get this key.
         let is_unclear = earlier.fate == Fate::Reused && earlier.path != new.path;
-        if is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear) {
+        let is_protected = has_become_lasting(earlier, new);
+        if is_changed && (earlier.if_changed == IfChanged::Fail || is_unclear || is_protected) {
             return stop(conflict(earlier, self.assignment.request.parent().is_some()), false);
         }
         let completion = earlier.completion.clone().filter(|_| !is_changed);
-        let key = earlier.fate.keeps_key().then(|| earlier.key.clone());
+        let key = (earlier.fate.keeps_key() || is_protected).then(|| earlier.key.clone());
         let origin =
             Origin { index: Some(index), key, is_reused: completion.is_some(), is_changed };
         Some((origin, completion))
@@ -199,6 +208,28 @@ impl Workflow {
             "the run {id} calls {name}() with other arguments than the run {run}, and gives it \
              {advice}"
         ))
+    }
+
+    /// The warning for a completed rerun that has not made calls that may be in effect.
+    pub(in super::super) fn omission(&self) -> Option<String> {
+        let inheritance = &self.heir()?.inheritance;
+        let may_be_in_effect = |it: &EarlierCall| match it.child {
+            Some(_) => !effects_of(it, false).is_empty(),
+            None => it.may_change() && !matches!(it.fate, Fate::Rejected | Fate::Compensated),
+        };
+        let omitted = inheritance.calls.iter().enumerate();
+        let omitted = omitted.filter(|(at, _)| !self.history.by_origin.contains_key(at));
+        let omitted = omitted.map(|it| it.1).filter(|it| may_be_in_effect(it));
+        let names: BTreeSet<_> = omitted.map(|it| format!("{}()", it.target.name)).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the run {} has completed without some calls of its original {}; check whether \
+                 their effects must be undone: {}",
+                self.assignment.request.id,
+                inheritance.of,
+                Vec::from_iter(names).join(", ")
+            )
+        })
     }
 
     /// The calls under a key of an index that the new call could be, and that no other call is.
@@ -257,6 +288,7 @@ impl Workflow {
         let is_related = |(_, it): &Found<'_>| {
             let is_like = |words: &Text| *words == wording(&new.arguments) || has_failure();
             it.if_changed != IfChanged::Ignore && it.wording.as_ref().is_none_or(is_like)
+                || has_become_lasting(it, new)
         };
         let (path, task) = (new.path.as_str(), task_of(&new.path));
         let places = [(&heir.by_path, path), (&heir.by_task, task), (&heir.by_task, "")];

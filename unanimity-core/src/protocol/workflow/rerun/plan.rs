@@ -24,6 +24,8 @@ use crate::model::value::{Text, Value};
 
 /// The prefix of the steps with which the package talks to a run's children.
 const INTERNAL: &str = "unanimity.";
+/// The step without an effect with which `durable.map` waits for its abandoned calls.
+const SETTLE: &str = "unanimity.settle";
 /// The steps of a draft. Once it is applied, the compensation of the first has no effect.
 const DRAFT_STEPS: (&str, &str) = ("draft_create", "draft_apply");
 
@@ -291,13 +293,15 @@ fn earlier_call(
     let is_undone =
         call.undone_by.and_then(|it| history.calls.get(&it)).is_some_and(Call::has_succeeded);
     let inherited_key = call.scheduled.origin.as_ref().and_then(|it| it.key.clone());
-    // A rejection says nothing about the attempts that earlier runs have made with the key.
+    // A rejection says nothing about the earlier attempts with the key, in any run.
     let fate = match &completion {
         _ if is_undone => Fate::Compensated,
         Completion::Returned(_) => Fate::Reused,
         _ if child.is_none() && call.has_child => return Err(missing()),
         Completion::Raised { had_no_effect: true, .. }
-            if !call.attempts.is_in_doubt && inherited_key.is_none() =>
+            if call.attempts.failures == 0
+                && !call.attempts.is_in_doubt
+                && inherited_key.is_none() =>
         {
             Fate::Rejected
         }
@@ -314,7 +318,7 @@ fn earlier_call(
         // The messages of a child may be responses to what it did with its arguments.
         _ if is_lasting || has_messages => IfChanged::Fail,
         Fate::Reused if has_changes || target.id.is_some() => IfChanged::Fail,
-        _ if target.is_read_only => IfChanged::Ignore,
+        _ if target.is_read_only || target.name == SETTLE => IfChanged::Ignore,
         Fate::Reused | Fate::Repeated => IfChanged::Replace,
         _ if child.is_some() => IfChanged::Replace,
         _ => IfChanged::Ignore,
