@@ -372,7 +372,7 @@ async def retry_all(
 async def _descends_from_same_call(
     workflows: Workflows, selection: Selection, run: CoordinationRecord, from_step: str | None
 ) -> bool:
-    """Whether an equal bulk call would have started this rerun, or one of its originals."""
+    """Whether an original of this rerun is selected, and was rerun from the same step."""
     describe = workflows.internals.describe
     while (inherited := run.metadata.get(RERUN_KEY)) is not None:
         original = await describe(inherited["of"])
@@ -404,10 +404,10 @@ async def rerun_all(
         checked_text(from_step, "from_step")
     if not dry_run:
         await workflows.require_current_release("run runs again")
-    latest, has_cancelled = 0, "cancelled" in selection.states_for("rerun")
+    latest, repeats, has_cancelled = 0, 0, "cancelled" in selection.states_for("rerun")
 
     async def rerun_one(summary: WorkflowSummary) -> bool:
-        nonlocal latest
+        nonlocal latest, repeats
         if summary.parent is not None and selection.workflow is None:
             # The rerun of its parent includes it.
             return False
@@ -420,11 +420,17 @@ async def rerun_all(
         # Only the plain rerun of a failed run repeats nothing that has completed.
         is_harmless = summary.state == "failed" and from_step is None
         if not is_harmless and await _descends_from_same_call(workflows, selection, run, from_step):
+            repeats += 1
             return False
         if dry_run:
             await plan_of(workflows, run, None, from_step)
         return dry_run or (await rerun(workflows, run, None, from_step, at))[1]
 
-    return await _apply(
+    result = await _apply(
         workflows, selection, chosen, BulkResult("rerun", dry_run, 0), rerun_one, progress
     )
+    note = (
+        f"{count_of(repeats, 'skipped run is a rerun', 'skipped runs are reruns')} of another "
+        "match; to include such runs, choose a `since` after their originals have finished"
+    )
+    return replace(result, note=note) if repeats else result

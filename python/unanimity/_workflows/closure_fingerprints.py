@@ -8,7 +8,7 @@ calls.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dis import get_instructions
 from functools import lru_cache, partial
 from hashlib import sha256
@@ -23,6 +23,9 @@ __all__ = ["arguments_with", "digest_of", "fingerprint_of", "scalars_in", "witho
 
 _KEY = "fingerprint"
 _DEPTH_MAX = 20
+_ID_FIELD = re.compile("(^id|_id|Id)$")
+# A larger dict is a collection, which would be searched for each call.
+_FIELDS_MAX = 200
 # No common hash has this length, so an argument of a declared step is not mistaken for one.
 _DIGITS = 22
 _DIGEST = re.compile(f"[0-9a-f]{{{_DIGITS}}}")
@@ -51,10 +54,16 @@ def fingerprint_of(function: Callable[..., Any]) -> str | None:
 
 
 def _identity(value: Any) -> object:
-    """Return the id of a record, whose other fields may change, or else the value itself."""
-    if type(value) is dict:
-        return value.get("id")
-    return getattr(value, "id", None) if "id" in (fields_of(type(value)) or ()) else value
+    """Return the ids in a record, whose other fields may change, or else the value itself."""
+    if type(value) is dict and len(value) <= _FIELDS_MAX:
+        return tuple(value[name] for name in _id_fields(value))
+    if (fields := fields_of(type(value))) is not None:
+        return tuple(getattr(value, name, None) for name in _id_fields(fields))
+    return value
+
+
+def _id_fields(names: Iterable[object]) -> list[str]:
+    return sorted(it for it in names if isinstance(it, str) and _ID_FIELD.search(it))
 
 
 def scalars_in(values: Mapping[str, object]) -> list[tuple[str, object]]:

@@ -407,7 +407,7 @@ async def test_a_repeated_bulk_rerun_repeats_no_completed_step(ends, from_step):
         assert (await again(dry_run=True)).changed == (outcomes == ["failed"] and not from_step)
         outcomes[0] = "completed"
         await ended(await run.rerun())
-        assert (await again()).changed == 0
+        assert "0 rerun, 3 skipped; 1 skipped run is a rerun" in str(await again())
     assert len(payments) == 1 + bool(from_step)
 
 

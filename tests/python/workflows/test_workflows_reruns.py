@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import nullcontext, suppress
 from dataclasses import make_dataclass
 from datetime import datetime, timedelta, timezone
-from itertools import combinations, permutations, product
+from itertools import combinations, permutations, product, starmap
 
 import pytest
 
@@ -1010,15 +1010,16 @@ async def test_the_order_of_a_dict_does_not_change_a_call():
     assert world.since_fix == ["close"]
 
 
-@pytest.mark.parametrize("record", [dict, make_dataclass("Invoice", ["id"])])
-async def test_a_closure_is_recognized_by_the_id_of_its_record(record):
-    paid, is_broken = [], True
+@pytest.mark.parametrize("field", ["id", "invoice_id", "number"])
+@pytest.mark.parametrize("is_dict", [False, True])
+async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, field, is_dict):
+    paid, is_broken, record = [], True, dict if is_dict else make_dataclass("Invoice", [field])
 
     @durable.workflow
     async def batch() -> None:
         for id in "abc" if is_broken else "bac":
 
-            def pay(invoice=record(id=id)):  # noqa: B008
+            def pay(invoice=record(**{field: id})):  # noqa: B008
                 paid.append((repr(invoice)[-3], durable.idempotency_key()))
                 if len(paid) == 2:
                     raise ValueError("the response is broken")
@@ -1029,7 +1030,43 @@ async def test_a_closure_is_recognized_by_the_id_of_its_record(record):
         run = await failed(service, batch)
         is_broken = False
         await (await run.rerun()).result(30)
-    assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
+    if field == "number":
+        await until(lambda: "key of the call in the same position" in caplog.text)
+    else:
+        assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
+
+
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+@pytest.mark.parametrize("rows", ["xa", "xab", "xyab", "abxcd", "axbyc"])
+async def test_a_branch_that_a_fix_has_moved_gets_no_new_key(rows, is_in_doubt):
+    world, keys = World(("read", "x"), ("read", "y")), {}
+    read = world.step("read", read_only=True)
+
+    @durable.step(max_retries=0)
+    async def pay(row: str, line: int) -> None:
+        keys.setdefault(row, set()).add(durable.idempotency_key())
+        if is_in_doubt and world.broken:
+            raise ValueError("the response is broken")
+
+    async def handle(line: int, row: str) -> None:
+        await read(row)
+        await pay(row, line)
+
+    @durable.workflow
+    async def batch() -> None:
+        kept = [it for it in rows if world.broken or it not in "xy"]
+        for error in await asyncio.gather(
+            *starmap(handle, enumerate(kept)), return_exceptions=True
+        ):
+            if error:
+                raise error
+
+    async with memory_service(workflows=[batch]) as service:
+        run = await failed(service, batch)
+        world.fix()
+        with nullcontext() if is_in_doubt else pytest.raises(durable.StepFailed):
+            await (await run.rerun()).result(30)
+    assert sum(map(len, keys.values())) == len(set().union(*keys.values())) == len(keys)
 
 
 @pytest.mark.parametrize("from_step", [False, True])

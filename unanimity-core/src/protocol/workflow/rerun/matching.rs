@@ -180,17 +180,30 @@ impl Workflow {
         Some((origin, completion))
     }
 
-    /// The warning for a step that has other arguments than one that may be in effect. The history
-    /// cannot show whether they are corrected ones, or those of another item.
+    /// The warning for a step whose arguments are unknown, or differ from those of a call that may
+    /// be in effect. The history cannot show whether it is for another item.
     pub(in super::super) fn assumption(
         &self,
         new: &NewCall,
         origin: Option<&Origin>,
     ) -> Option<String> {
         let (heir, target) = (self.heir()?, &new.policy.target);
-        if target.kind != CallKind::Step || origin.is_some_and(|it| it.is_reused || !it.is_changed)
-        {
+        if target.kind != CallKind::Step || origin.is_some_and(|it| it.is_reused) {
             return None;
+        }
+        let (id, name) = (&self.assignment.request.id, &target.name);
+        if let Some(origin) = origin.filter(|it| !it.is_changed) {
+            let calls = &heir.inheritance.calls;
+            let earlier = calls.get(origin.index?).filter(|it| it.is_positional())?;
+            let task = task_of(&earlier.path);
+            let alike = calls.iter().filter(|it| it.target.name == *name);
+            let is_in_loop = || alike.filter(|it| task_of(&it.path) == task).nth(1).is_some();
+            return (origin.key.is_some() && earlier.may_change() && is_in_loop()).then(|| {
+                format!(
+                    "the run {id} gives a call of {name}() the idempotency key of the call in the \
+                     same position; if the fix has changed the items, check each of them"
+                )
+            });
         }
         let digest = digest_of(&new.arguments);
         let (key, advice) = if let Some(key) = origin.and_then(|it| it.key.as_ref()) {
@@ -203,7 +216,7 @@ impl Workflow {
                 "a new idempotency key; if it is for the same item, check for a duplicate",
             )
         };
-        let (id, name, run) = (&self.assignment.request.id, &target.name, &key.run);
+        let run = &key.run;
         Some(format!(
             "the run {id} calls {name}() with other arguments than the run {run}, and gives it \
              {advice}"
@@ -291,16 +304,40 @@ impl Workflow {
                 || has_become_lasting(it, new)
         };
         let (path, task) = (new.path.as_str(), task_of(&new.path));
-        let places = [(&heir.by_path, path), (&heir.by_task, task), (&heir.by_task, "")];
+        let moved = self.original_path(heir, new);
+        let places = moved.as_deref().into_iter().chain([path]);
+        let places = places.flat_map(|it| [(&heir.by_path, it), (&heir.by_task, task_of(it))]);
         // A branch can overtake the one that has made the call in the original.
         let is_of_sibling = |(_, it): &Found<'_>| {
-            let other = task_of(&it.path);
-            !lineage(other).any(|it| it == task)
-                && !lineage(task).any(|it| it == other)
-                && self.is_same_branch(heir, task)
+            let (own, other) = (moved.as_deref().map_or(task, task_of), task_of(&it.path));
+            !lineage(other).any(|it| it == own)
+                && !lineage(own).any(|it| it == other)
+                && (moved.is_some() || self.is_same_branch(heir, task))
         };
-        let mut found = places.into_iter().flat_map(|it| self.unused(heir, it, (new, digest)));
+        let places = places.chain([(&heir.by_task, "")]);
+        let mut found = places.flat_map(|it| self.unused(heir, it, (new, digest)));
         found.find(|it| is_related(it) && !is_of_sibling(it))
+    }
+
+    /// The path that a call would have had in the original, if its task has moved, as it does when
+    /// a fix removes another branch. The task's latest call with unique arguments shows that.
+    fn original_path(&self, heir: &Heir, new: &NewCall) -> Option<String> {
+        let (name, task) = (&new.policy.target.name, task_of(&new.path));
+        let next = heir.by_path.range((name.clone(), Text::default())..).next();
+        next.filter(|it| it.0.0 == *name)?;
+        let known = self.history.by_origin.iter().filter_map(|(index, number)| {
+            let call = &self.history.calls.get(number)?.scheduled;
+            let earlier = &heir.inheritance.calls[*index];
+            (task_of(&call.path) == task && !call.origin.as_ref()?.is_changed).then_some(())?;
+            let equal =
+                heir.by_digest.get(&(earlier.target.name.clone(), earlier.digest.clone()))?;
+            (equal.len() == 1).then_some((call, earlier))
+        });
+        let (call, earlier) = known.max_by_key(|it| it.0.call)?;
+        let place = |path: &str| path.rsplit_once('/')?.1.parse::<usize>().ok();
+        let place = (place(&earlier.path)? + place(&new.path)?).checked_sub(place(&call.path)?)?;
+        let original = task_of(&earlier.path);
+        (original != task).then(|| format!("{original}/{place}"))
     }
 
     /// Whether a task has repeated a call of the original's task in the same position.
