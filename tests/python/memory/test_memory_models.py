@@ -245,4 +245,5 @@ async def test_a_fact_with_a_numpy_embedding_can_be_replaced(make):
     async with open_memory(make(0), lambda texts: numpy.array(Model(0)(texts), "f4")) as memory:
         for text in ("tea", "tea", "boat"):
             await memory.put("1", text)
-        assert [(it.text, round(it.score)) for it in await memory.recall("boat")] == [("boat", 1)]
+        (found,) = await memory.recall("boat")
+        assert (found.text, round(found.similarity)) == ("boat", 1)

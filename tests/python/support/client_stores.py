@@ -63,11 +63,13 @@ def chroma_at(folder: Path, port: int) -> Iterator[str]:
     with (folder / "log").open("a") as log:
         server = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder)
     try:
-        until = time.monotonic() + 60
-        while time.monotonic() < until and server.poll() is None:
+        until = time.monotonic() + 300
+        while True:
             with socket.socket() as probe:
                 if probe.connect_ex(("127.0.0.1", port)) == 0:
                     break
+            is_starting = server.poll() is None and time.monotonic() < until
+            assert is_starting, f"Chroma has not started; see {folder / 'log'}"
             time.sleep(0.1)
         yield f"http://127.0.0.1:{port}"
     finally:

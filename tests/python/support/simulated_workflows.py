@@ -184,9 +184,9 @@ class Simulation:
         if is_parked and not world.was_parked:
             assert world.deployed is not world.code, f"{id}: unchanged code: {run['message']}"
             self.misfits += 1
-        # A process that closes while it catches up records its events, but not yet a new state.
-        # The later replays check that this code has matched.
-        has_caught_up = world.was_parked and progress[1] > world.progress[1]
+        # A process that closes while it catches up records its events and the calls that it has
+        # stopped, but not yet a new state. The later replays check that this code has matched.
+        has_caught_up = world.was_parked and progress[1:] > world.progress[1:]
         if is_parked and has_caught_up:
             assert progress[0] == world.progress[0], f"{id}: a parked run has made a call"
             world.code = world.deployed
