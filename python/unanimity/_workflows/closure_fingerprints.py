@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dis import get_instructions
 from functools import lru_cache, partial
 from hashlib import sha256
+from pathlib import PurePath
 from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
@@ -59,7 +60,11 @@ def _identity(value: Any) -> object:
         return tuple(value[name] for name in _id_fields(value))
     if (fields := fields_of(type(value))) is not None:
         return tuple(getattr(value, name, None) for name in _id_fields(fields))
-    return value
+    if isinstance(value, PurePath):
+        return str(value)
+    # The id of a child's handle changes in a rerun.
+    is_own = type(value).__module__.startswith("unanimity.")
+    return value if is_own else getattr(value, "__dict__", {}).get("id", value)
 
 
 def _id_fields(names: Iterable[object]) -> list[str]:

@@ -6,6 +6,8 @@ from contextlib import nullcontext, suppress
 from dataclasses import make_dataclass
 from datetime import datetime, timedelta, timezone
 from itertools import combinations, permutations, product, starmap
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -910,6 +912,39 @@ async def test_a_rerun_warns_of_a_call_that_may_be_for_another_item(caplog, befo
     assert (len(set(world.keys["pay"])) == 1) == (key == "the same")
 
 
+@pytest.mark.parametrize("between", ["nothing", "a rerun", "an added step", "an early failure"])
+async def test_a_response_to_a_chosen_step_is_dropped_after_any_rerun(between):
+    world = World("pay")
+    ask, check, pay = world.step("ask"), world.step("check", read_only=True), world.step("pay")
+    is_checked = False
+
+    @durable.workflow
+    async def order() -> str:
+        await durable.receive("start")
+        if is_checked:
+            await check()
+        await ask()
+        approval = await durable.receive("approval")
+        await pay()
+        return approval
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await run.send("start")
+        await until(lambda: world.calls)
+        await run.send("approval", "old")
+        await shows(run, "failed")
+        if between != "nothing":
+            is_checked = between != "a rerun"
+            world.broken |= {"check"} if between == "an early failure" else set()
+            await shows(run := await run.rerun(), "failed")
+        world.fix()
+        assert (await run.rerun(from_step="ask", dry_run=True)).dropped_messages == ("approval",)
+        run = await run.rerun(from_step="ask")
+        await run.send("approval", "new")
+        assert await run.result(30) == "new"
+
+
 async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):
     world = World("card", "voucher")
     card, voucher = world.step("card"), world.step("voucher")
@@ -1010,16 +1045,26 @@ async def test_the_order_of_a_dict_does_not_change_a_call():
     assert world.since_fix == ["close"]
 
 
-@pytest.mark.parametrize("field", ["id", "invoice_id", "number"])
-@pytest.mark.parametrize("is_dict", [False, True])
-async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, field, is_dict):
-    paid, is_broken, record = [], True, dict if is_dict else make_dataclass("Invoice", [field])
+@pytest.mark.parametrize(
+    ("record", "is_known"),
+    [
+        (lambda id: {"id": id}, True),
+        (lambda id: {"invoice_id": id}, True),
+        (make_dataclass("Invoice", ["invoice_id"]), True),
+        (lambda id: SimpleNamespace(id=id), True),
+        (Path, True),
+        (lambda id: {"number": id}, False),
+        (lambda id: {"customer_id": 7, "number": id}, False),
+    ],
+)
+async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, record, is_known):
+    paid, is_broken = [], True
 
     @durable.workflow
     async def batch() -> None:
         for id in "abc" if is_broken else "bac":
 
-            def pay(invoice=record(**{field: id})):  # noqa: B008
+            def pay(invoice=record(id)):  # noqa: B008
                 paid.append((repr(invoice)[-3], durable.idempotency_key()))
                 if len(paid) == 2:
                     raise ValueError("the response is broken")
@@ -1030,7 +1075,7 @@ async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, field, i
         run = await failed(service, batch)
         is_broken = False
         await (await run.rerun()).result(30)
-    if field == "number":
+    if not is_known:
         await until(lambda: "key of the call in the same position" in caplog.text)
     else:
         assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3

@@ -80,6 +80,9 @@ pub struct EarlierCall {
     pub wording: Option<Text>,
     /// The idempotency key.
     pub key: Key,
+    /// When it was first made with that key. A later message may be a response to it.
+    #[serde(default)]
+    pub made_at: Timestamp,
     /// What happens if the function makes the same call.
     pub fate: Fate,
     /// What happens otherwise.

@@ -234,6 +234,7 @@ impl<'a> Footprint<'a> {
             path: _,
             digest: _,
             former_digests: _,
+            made_at: _,
             wording: _,
             is_cleanup: _,
             may_differ: _,

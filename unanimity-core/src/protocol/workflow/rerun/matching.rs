@@ -194,9 +194,10 @@ impl Workflow {
         let (id, name) = (&self.assignment.request.id, &target.name);
         if let Some(origin) = origin.filter(|it| !it.is_changed) {
             let calls = &heir.inheritance.calls;
-            let earlier = calls.get(origin.index?).filter(|it| it.is_positional())?;
+            let earlier = calls.get(origin.index?).filter(|it| it.is_closure())?;
             let task = task_of(&earlier.path);
-            let alike = calls.iter().filter(|it| it.target.name == *name);
+            let alike =
+                calls.iter().filter(|it| it.target.name == *name && it.digest == earlier.digest);
             let is_in_loop = || alike.filter(|it| task_of(&it.path) == task).nth(1).is_some();
             return (origin.key.is_some() && earlier.may_change() && is_in_loop()).then(|| {
                 format!(

@@ -156,13 +156,24 @@ pub fn plan(
         ..Inheritance::empty(id.clone())
     };
     let mut messages: Vec<_> = history.messages().map(|(message, _)| Arc::clone(message)).collect();
+    let mut early = received_early(&items, &history);
     if let Some(inherited) = inherited {
         (plan.arguments, plan.taken_ids) = (inherited.arguments, inherited.taken_ids);
         (plan.seed, plan.elsewhere) = (inherited.seed.or(plan.seed), inherited.elsewhere);
+        // A rerun can receive these before it makes the calls that they respond to.
+        for message in inherited.messages.iter().filter(|it| !is_resumption(it)) {
+            early.remove(&message.id);
+        }
         let missed = inherited.messages.into_iter().filter(|it| history.message(&it.id).is_none());
         messages.splice(..0, missed);
     }
-    write_script(&mut plan, &mut items, &history, messages, has_expired)?;
+    let chosen = unused.iter().filter(|it| Some(it.target.name.as_str()) == from_step);
+    let fresh = items.iter().map(|it| &it.earlier).chain(chosen);
+    let fresh_at = fresh.filter(|it| it.fate.is_fresh_start()).map(|it| it.made_at).min();
+    plan.choose_messages(messages, |it| {
+        early.contains(&it.id) || fresh_at.is_none_or(|at| it.sent_at < at)
+    });
+    write_script(&mut plan, &mut items, &history, has_expired)?;
     plan.calls = items.into_iter().map(|it| it.earlier).chain(unused).collect();
     plan.free_ids(|it| it.fate != Fate::Reused);
     Ok(plan)
@@ -264,6 +275,9 @@ fn items_of<'a>(
         if let Some(replaced) = origin.and_then(|it| inherited?.calls.get(it.index?)) {
             earlier.former_digests = replaced.digests_in_effect();
             earlier.former_digests.retain(|it| *it != earlier.digest);
+            if replaced.key == earlier.key {
+                earlier.made_at = replaced.made_at;
+            }
         }
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
@@ -337,6 +351,7 @@ fn earlier_call(
             generation,
             path: path.clone(),
         }),
+        made_at: call.scheduled.at,
         fate,
         if_changed,
         completion: Some(completion),
@@ -426,16 +441,23 @@ fn choose(name: &str, items: &mut [Item<'_>], unused: &mut [EarlierCall]) -> Res
     Ok(())
 }
 
-/// Chooses the messages, and the events that the rerun can repeat.
+/// The messages that the function had received before it made the first call that gets a new key.
+fn received_early(items: &[Item<'_>], history: &History) -> BTreeSet<Text> {
+    let fresh = items.iter().find(|it| it.earlier.fate.is_fresh_start());
+    let events = history.events.iter().take(fresh.map_or(0, |it| it.events));
+    let id_of =
+        |event: &Event| if let Event::Message(id) = event { Some(id.clone()) } else { None };
+    events.filter_map(|it| id_of(&it.0)).collect()
+}
+
+/// Chooses the events that the rerun can repeat.
 fn write_script(
     plan: &mut Inheritance,
     items: &mut [Item<'_>],
     history: &History,
-    messages: Vec<Arc<Message>>,
     has_expired: bool,
 ) -> Result<(), String> {
     let fresh = items.iter().find(|it| it.earlier.fate.is_fresh_start());
-    let fresh_at = fresh.map(|it| it.call.scheduled.at);
     // That call needs the present time and new random values for its arguments.
     let most = fresh.map_or(usize::MAX, |it| it.events.saturating_sub(1));
     let begins_fresh = fresh.is_some_and(|it| it.events == 0);
@@ -443,23 +465,6 @@ fn write_script(
         items.iter().find(|it| it.earlier.fate != Fate::Reused && it.call.delivered_as.is_none());
     let expiry = history.events.iter().rposition(|it| has_expired && it.0 == Event::Time);
     let timers_until = unfinished.map(|it| it.events).into_iter().chain(expiry).min();
-    let early: BTreeSet<_> = history
-        .events
-        .iter()
-        .take(fresh.map_or(0, |it| it.events))
-        .filter_map(|it| match &it.0 {
-            Event::Message(id) => Some(id),
-            _ => None,
-        })
-        .collect();
-    for message in messages {
-        let MessageBody::Value { topic, .. } = &message.body else { continue };
-        if early.contains(&message.id) || fresh_at.is_none_or(|at| message.sent_at < at) {
-            plan.messages.push(message);
-        } else {
-            plan.dropped_topics.push(topic.clone());
-        }
-    }
     let reused = items.iter().enumerate().filter(|(_, it)| it.earlier.fate == Fate::Reused);
     let calls: BTreeMap<_, _> = reused.map(|(index, it)| (it.call.scheduled.call, index)).collect();
     let kept: BTreeMap<_, _> =
@@ -592,6 +597,18 @@ impl EarlierCall {
 }
 
 impl Inheritance {
+    /// Keeps the messages that are delivered again, and the topics of the others.
+    fn choose_messages(&mut self, all: Vec<Arc<Message>>, is_kept: impl Fn(&Message) -> bool) {
+        for message in all {
+            let MessageBody::Value { topic, .. } = &message.body else { continue };
+            if is_kept(&message) {
+                self.messages.push(message);
+            } else {
+                self.dropped_topics.push(topic.clone());
+            }
+        }
+    }
+
     /// An inheritance without results.
     pub(super) fn empty(of: CoordinationId) -> Self {
         Self {
