@@ -23,6 +23,7 @@ from browser import open_browser
 from console_service import TOKEN, RunningService, running_service
 from suite import ROOT
 from unanimity import Saga, durable
+from unanimity._workflows.runtime import SETTINGS
 from waiting import eventually
 
 if TYPE_CHECKING:
@@ -107,7 +108,11 @@ def planted(bug: Bug, folder: Path) -> tuple[dict[str, Any], int]:
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.where)
-def test_the_console_leads_to_the_line(page: Page, journal: str, tmp_path: Path, bug: Bug) -> None:
+def test_the_console_leads_to_the_line(
+    page: Page, journal: str, tmp_path: Path, bug: Bug, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A replay after the file has been deleted would record a traceback without its lines.
+    monkeypatch.setitem(SETTINGS, "run_code_retry_seconds", 3600)
     example, line = planted(bug, tmp_path)
     stores: dict[str, Any] = {}
     if bug.example == TRIP:
