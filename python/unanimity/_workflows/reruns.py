@@ -8,12 +8,14 @@ it had left undone.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from .._base.arguments import NAME_MAX, checked_text
+from .._base.log import logger
 from .._base.workflow_names import INBOX_STORE, ORIGINAL_KEY, RUN_KEY, WORKFLOW_KEY
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
 from .._coordination.internals import TransactionInternals
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
     from .runtime import Workflows
 
 __all__ = ["PlannedStep", "RerunPlan", "find_link", "finished_run", "plan_of", "rerun"]
+
+_logger = logger("unanimity.workflows")
 
 _ATTEMPTS = 5
 _REASONS = {
@@ -194,9 +198,34 @@ async def _check_unused(workflows: Workflows, id: str) -> None:
         raise InvalidRequest(f"the id '{id}' is already in use; give the rerun another")
 
 
+def _repeats_effect(call: dict[str, Any]) -> bool:
+    is_change = not call["target"].get("is_read_only") and "child" not in call
+    return call["fate"] == "dependent" and is_change
+
+
+def _all_calls(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for call in plan["calls"]:
+        yield call
+        if "child" in call and call["fate"] != "reused":
+            yield from _all_calls(call["child"])
+
+
+def _warn_of_consequences(id: str, plan: dict[str, Any]) -> None:
+    """Log what an operator who has not seen the plan would not expect."""
+    names = {it["target"]["name"] for it in _all_calls(plan) if _repeats_effect(it)}
+    if shown := ", ".join(f"{it}()" for it in sorted(names) if not it.startswith("unanimity.")):
+        _logger.warning("the run %s may repeat these completed calls with new keys: %s", id, shown)
+    if topics := sorted({*plan["dropped_topics"]} - {RESUMPTION_TOPIC}):
+        _logger.warning(
+            "the run %s does not get the messages of its original on the topics %s; send them "
+            "again if they still apply",
+            *(id, ", ".join(map(repr, topics))),
+        )
+
+
 def _planned(call: dict[str, Any]) -> PlannedStep:
     target, is_reused = call["target"], call["fate"] == "reused"
-    if call["fate"] == "dependent" and not target.get("is_read_only") and "child" not in call:
+    if _repeats_effect(call):
         reason = f"{_REASONS['dependent']}; it was not undone, and gets a new idempotency key"
     elif not is_reused:
         reason = _REASONS[call["fate"]]
@@ -268,6 +297,7 @@ async def rerun(
             start = {**_start_of(run, new_id, at), "rerun": inheritance}
             TransactionInternals(tx).add(INBOX_STORE, "start", start)
             tries.record(tx, {"id": new_id, "incarnation": start["at"], "from_step": from_step})
+        _warn_of_consequences(new_id, inheritance)
 
     await tries.read_earlier()
     await tries.run(attempt)

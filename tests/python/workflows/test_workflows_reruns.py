@@ -945,6 +945,54 @@ async def test_a_response_to_a_chosen_step_is_dropped_after_any_rerun(between):
         assert await run.result(30) == "new"
 
 
+@pytest.mark.parametrize("has_reservation", [False, True])
+@pytest.mark.parametrize("options", [{}, {"pivot": True}, {"undone": True}])
+async def test_the_fallback_of_a_compensated_step_is_not_repeated(options, has_reservation):
+    world = World("card")
+    reserve, card = (world.step(name, undone=True) for name in ("reserve", "card"))
+    voucher, mail = world.step("voucher", **options), world.step("mail")
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            with durable.saga():
+                if has_reservation:
+                    await reserve()
+                await card()
+        except ValueError:
+            await voucher()
+        await mail()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await run.result(30)
+        world.fix()
+        run = await run.rerun(from_step="mail")
+        await run.result(30)
+        assert world.since_fix == ["reserve", "undo reserve"] * has_reservation + ["mail"]
+        await (await run.rerun(from_step="card")).result(30)
+    assert len(set(world.keys["card"])) == 2
+
+
+async def test_a_rerun_warns_of_repeated_effects_and_dropped_messages(caplog):
+    world = World("ship")
+    reserve, ask, ship = world.step("reserve", undone=True), world.step("ask"), world.step("ship")
+
+    @durable.workflow
+    async def order() -> None:
+        await reserve()
+        await ask()
+        await ship(await durable.receive("approval"))
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await until(lambda: "ask" in world.calls)
+        await run.send("approval")
+        await shows(run, "failed")
+        await run.rerun()
+    assert "with new keys: ask()\n" in caplog.text and "topics 'approval'; send" in caplog.text
+
+
 async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):
     world = World("card", "voucher")
     card, voucher = world.step("card"), world.step("voucher")

@@ -19,11 +19,32 @@ fn dependents(items: &[Item<'_>], is_chosen: impl Fn(&Item<'_>) -> bool) -> Vec<
     items.iter().map(|it| ends.precedes((&it.earlier.path, it.made), &starts)).collect()
 }
 
+/// For each item, whether it depends on a call that gets a new key, or on `from_step`. Nothing
+/// depends on a call that had already been compensated, as the fallback of a saga block does not.
+fn stale_items(items: &[Item<'_>], from_step: Option<&str>) -> Vec<bool> {
+    // The sources, by the number of items that may depend on them.
+    let mut groups = BTreeMap::<usize, Vec<&Item<'_>>>::new();
+    for item in items {
+        let is_chosen = Some(item.name()) == from_step;
+        if is_chosen || item.earlier.fate.is_fresh_start() {
+            let undone = item.undone.filter(|_| !is_chosen).unwrap_or(usize::MAX);
+            groups.entry(items.partition_point(|it| it.made < undone)).or_default().push(item);
+        }
+    }
+    let (starts, mut stale) = (moments(items, |it| it.made), vec![false; items.len()]);
+    for (end, sources) in groups {
+        let first = items[..end].partition_point(|it| it.made < sources[0].made);
+        let ends = moments(sources, |it| it.ended);
+        for (item, is_stale) in items[first..end].iter().zip(&mut stale[first..]) {
+            *is_stale |= ends.precedes((&item.earlier.path, item.made), &starts);
+        }
+    }
+    stale
+}
+
 /// Applies the consequences of the calls that run again to the others.
 pub(super) fn spread(items: &mut [Item<'_>], history: &History, from_step: Option<&str>) {
-    let is_source =
-        |it: &Item<'_>| it.earlier.fate.is_fresh_start() || Some(it.name()) == from_step;
-    let stale = dependents(items, is_source);
+    let stale = stale_items(items, from_step);
     spread_to_children(items, &stale, from_step == Some(SEND));
     let after_fatal = dependents(items, |it| it.is_fatal);
     let chosen = items.iter().filter(|it| Some(it.name()) == from_step && !it.call.has_succeeded());

@@ -118,11 +118,15 @@ pub(super) fn keep_handled(items: &mut [Item<'_>]) {
         has_one(&others).then(|| has_one(&lasting))
     };
     let is_handled =
-        |it: &Item<'_>| !it.is_fatal && matches!(it.earlier.fate, Fate::Repeated | Fate::Rejected);
+        |it: &Item<'_>| !it.is_fatal && !it.call.has_succeeded() && it.earlier.fate != Fate::Reused;
     let verdicts: Vec<_> =
         items.iter().map(|it| is_handled(it).then(|| judged(it)).flatten()).collect();
     for (item, is_lasting) in items.iter_mut().zip(verdicts) {
         if let Some(is_lasting) = is_lasting {
+            if item.earlier.fate == Fate::Compensated {
+                // A later rerun may make the call, which then needs a key that was never undone.
+                item.earlier.key.path = format!("{}/again", item.earlier.key.path).into();
+            }
             item.earlier.keep_failure(is_lasting);
         }
     }

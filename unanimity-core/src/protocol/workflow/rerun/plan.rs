@@ -62,6 +62,8 @@ pub(super) struct Item<'a> {
     pub(super) ended: usize,
     /// If it was abandoned: when the last timer fired while it was open.
     pub(super) timed_out: Option<usize>,
+    /// When its compensation was made, if it has one.
+    pub(super) undone: Option<usize>,
     /// Whether its failure has ended the run.
     pub(super) is_fatal: bool,
     /// When the function received the event that has led to it.
@@ -279,10 +281,21 @@ fn items_of<'a>(
                 earlier.made_at = replaced.made_at;
             }
         }
+        let undone = call.undone_by.and_then(|it| made.get(&it)).map(|it| it.0);
         let (made, events, cause) = made.get(number).copied().unwrap_or_default();
         let (ended, timer) = ended.get(number).copied().unwrap_or((usize::MAX, 0));
         let (ended, timed_out) = (ended.max(made), Some(timer).filter(|it| *it > made));
-        items.push(Item { call, earlier, made, ended, timed_out, is_fatal: false, cause, events });
+        items.push(Item {
+            call,
+            earlier,
+            made,
+            ended,
+            timed_out,
+            undone,
+            is_fatal: false,
+            cause,
+            events,
+        });
     }
     guard_repeated_steps(&mut items);
     Ok(items)
