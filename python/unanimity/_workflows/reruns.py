@@ -200,7 +200,7 @@ async def _check_unused(workflows: Workflows, id: str) -> None:
 
 def _repeats_effect(call: dict[str, Any]) -> bool:
     is_change = not call["target"].get("is_read_only") and "child" not in call
-    return call["fate"] == "dependent" and is_change
+    return call["fate"] in ("dependent", "chosen") and is_change
 
 
 def _all_calls(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -226,7 +226,7 @@ def _warn_of_consequences(id: str, plan: dict[str, Any]) -> None:
 def _planned(call: dict[str, Any]) -> PlannedStep:
     target, is_reused = call["target"], call["fate"] == "reused"
     if _repeats_effect(call):
-        reason = f"{_REASONS['dependent']}; it was not undone, and gets a new idempotency key"
+        reason = f"{_REASONS[call['fate']]}; it was not undone, and gets a new idempotency key"
     elif not is_reused:
         reason = _REASONS[call["fate"]]
     elif "returned" not in call["completion"]:

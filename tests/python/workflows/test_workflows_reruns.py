@@ -993,6 +993,57 @@ async def test_a_rerun_warns_of_repeated_effects_and_dropped_messages(caplog):
     assert "with new keys: ask()\n" in caplog.text and "topics 'approval'; send" in caplog.text
 
 
+@pytest.mark.parametrize("has_timeout", [True, False])
+async def test_a_handled_timeout_expires_again_after_an_added_step(has_timeout):
+    world = World("close")
+    check, ticket, close = (world.step(name) for name in ("check", "ticket", "close"))
+
+    @durable.step
+    async def pay() -> None:
+        world.calls.append("pay")
+        await asyncio.Event().wait()
+
+    @durable.workflow
+    async def order() -> None:
+        if not world.broken:
+            await check()
+        try:
+            await asyncio.wait_for(pay(), 0.05 if world.broken or has_timeout else None)
+        except asyncio.TimeoutError:
+            await ticket()
+        await close()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        with nullcontext() if has_timeout else pytest.raises(durable.StepFailed):
+            await (await run.rerun()).result(30)
+    assert world.since_fix == ["check"] + ["close"] * has_timeout
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_an_approval_is_not_applied_to_the_result_of_a_changed_step(read_only):
+    world = World("pay")
+    propose, pay = world.step("propose", read_only=read_only), world.step("pay")
+
+    @durable.workflow
+    async def order() -> None:
+        await pay(await propose(bool(world.broken)), await durable.receive("approval"))
+
+    async with memory_service(workflows=[order]) as service:
+        run = await service.start_workflow(order)
+        await until(lambda: world.calls)
+        await run.send("approval", "old")
+        await shows(run, "failed")
+        world.fix()
+        with pytest.raises(durable.StepFailed, match="from_step='propose'"):
+            await (run := await run.rerun()).result(30)
+        run = await run.rerun(from_step="propose")
+        await run.send("approval", "new")
+        await run.result(30)
+    assert world.since_fix == ["propose", "pay"]
+
+
 async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):
     world = World("card", "voucher")
     card, voucher = world.step("card"), world.step("voucher")

@@ -96,6 +96,9 @@ pub struct EarlierCall {
     /// Whether its effect lasts, whatever happens to the calls before it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lasting: bool,
+    /// Whether it has not succeeded, and the function had stopped waiting for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_abandoned: bool,
     /// Whether the function has made it because the run was failing or was cancelled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cleanup: bool,

@@ -235,6 +235,7 @@ impl<'a> Footprint<'a> {
             digest: _,
             former_digests: _,
             made_at: _,
+            is_abandoned: _,
             wording: _,
             is_cleanup: _,
             may_differ: _,

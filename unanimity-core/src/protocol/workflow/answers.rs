@@ -266,7 +266,7 @@ impl Workflow {
             self.settle_abandoned(call);
         } else if self.function.is_catching_up() && !self.function.is_busy() {
             self.queue_backlog();
-        } else if !open.is_compensation && !open.is_abandoned {
+        } else if !open.is_compensation && !open.is_abandoned && !self.is_withheld(call) {
             self.execution.jobs.push(PendingJob::Result(call, Some(completion)));
         }
         if self

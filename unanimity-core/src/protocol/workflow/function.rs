@@ -253,6 +253,7 @@ impl Workflow {
         if self.open.has(Group::Uncertain) || self.follow_script(now, effects) {
             return;
         }
+        self.release_withheld();
         let mut fires_timers = self.is_timer_due(now) && !self.is_resuming();
         if let Some(Wait { timer: Some(timer), topics, .. }) = self.function.wait()
             && fires_timers
@@ -301,6 +302,7 @@ impl Workflow {
             call.delivered_as.is_none()
                 && call.scheduled.undoes.is_none()
                 && !self.execution.abandoned.contains(number)
+                && !self.is_withheld(**number)
         });
         let mut results: Vec<(Timestamp, CallNumber)> = calls
             .filter_map(|(number, call)| Some((call.completed.as_ref()?.0, *number)))

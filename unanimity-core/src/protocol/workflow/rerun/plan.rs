@@ -175,6 +175,7 @@ pub fn plan(
     plan.choose_messages(messages, |it| {
         early.contains(&it.id) || fresh_at.is_none_or(|at| it.sent_at < at)
     });
+    guard_questions(&mut items, &plan.messages);
     write_script(&mut plan, &mut items, &history, has_expired)?;
     plan.calls = items.into_iter().map(|it| it.earlier).chain(unused).collect();
     plan.free_ids(|it| it.fate != Fate::Reused);
@@ -370,6 +371,7 @@ fn earlier_call(
         completion: Some(completion),
         published: Vec::new(),
         is_lasting,
+        is_abandoned: call.delivered_as.is_none() && !call.has_succeeded(),
         is_cleanup: false,
         may_differ: false,
         needs_script: false,
@@ -461,6 +463,22 @@ fn received_early(items: &[Item<'_>], history: &History) -> BTreeSet<Text> {
     let id_of =
         |event: &Event| if let Event::Message(id) = event { Some(id.clone()) } else { None };
     events.filter_map(|it| id_of(&it.0)).collect()
+}
+
+/// A message that is delivered again may be a response to a completed step before it, which must
+/// therefore not run with other arguments.
+fn guard_questions(items: &mut [Item<'_>], messages: &[Arc<Message>]) {
+    let latest = messages.iter().filter(|it| !is_resumption(it)).map(|it| it.sent_at).max();
+    for call in items.iter_mut().map(|it| &mut it.earlier) {
+        let is_step = call.target.kind == CallKind::Step && !call.is_internal();
+        if is_step
+            && call.fate == Fate::Reused
+            && call.has_returned()
+            && latest > Some(call.made_at)
+        {
+            call.if_changed = IfChanged::Fail;
+        }
+    }
 }
 
 /// Chooses the events that the rerun can repeat.

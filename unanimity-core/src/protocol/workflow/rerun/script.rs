@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use super::super::boundary::Job;
-use super::super::function::Function;
+use super::super::function::{Function, PendingJob};
 use super::super::rules::function::Rule;
 use super::super::{Effects, Workflow};
 use super::Heir;
 use super::plan::is_resumption;
-use crate::model::history::Entry;
+use crate::model::history::{CallNumber, Entry};
 use crate::model::request::CoordinationRequest;
 use crate::model::rerun::{Cue, RESUMPTION_TOPIC};
 use crate::model::run::{Message, MessageBody};
@@ -105,6 +105,33 @@ impl Workflow {
                 Some(Job::Message(Arc::clone(message)))
             }
             Cue::Time => Some(Job::Time),
+        }
+    }
+
+    /// Whether a reused call was abandoned in the original, so that the function must run into
+    /// the same timeout instead of receiving an error.
+    pub(in super::super) fn is_withheld(&self, call: CallNumber) -> bool {
+        let earlier = self.heir().and_then(|heir| {
+            let origin = self.history.calls.get(&call)?.scheduled.origin.as_ref()?;
+            heir.inheritance.calls.get(origin.index.filter(|_| origin.is_reused)?)
+        });
+        earlier.is_some_and(|it| it.is_abandoned)
+    }
+
+    /// Queues the withheld errors if nothing else could resume the function.
+    pub(in super::super) fn release_withheld(&mut self) {
+        let is_stuck = self.heir().is_some()
+            && self.execution.jobs.is_empty()
+            && self.execution.new_calls.is_empty()
+            && self.open.is_empty()
+            && self.function.wait().is_some_and(|it| it.timer.is_none() && it.topics.is_empty());
+        if is_stuck {
+            let calls = self.history.calls.iter().filter(|(number, call)| {
+                call.delivered_as.is_none()
+                    && !self.execution.abandoned.contains(number)
+                    && self.is_withheld(**number)
+            });
+            self.execution.jobs = calls.map(|it| PendingJob::Result(*it.0, None)).collect();
         }
     }
 
