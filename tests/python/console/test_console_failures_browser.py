@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import linecache
 import re
 import runpy
 from collections.abc import Iterator
@@ -23,7 +24,6 @@ from browser import open_browser
 from console_service import TOKEN, RunningService, running_service
 from suite import ROOT
 from unanimity import Saga, durable
-from unanimity._workflows.runtime import SETTINGS
 from waiting import eventually
 
 if TYPE_CHECKING:
@@ -103,16 +103,14 @@ def planted(bug: Bug, folder: Path) -> tuple[dict[str, Any], int]:
     assert source.count(bug.right) == 1
     copy = folder / bug.example
     copy.write_text(source.replace(bug.right, bug.wrong))
+    # A parked run is replayed from time to time, and needs its lines after the file is deleted.
+    linecache.cache[str(copy)] = 0, None, copy.read_text().splitlines(True), str(copy)
     names = runpy.run_path(str(copy), run_name=re.sub(r"\W", "_", bug.where))
     return names, source[: source.index(bug.right)].count("\n") + 1
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.where)
-def test_the_console_leads_to_the_line(
-    page: Page, journal: str, tmp_path: Path, bug: Bug, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # A replay after the file has been deleted would record a traceback without its lines.
-    monkeypatch.setitem(SETTINGS, "run_code_retry_seconds", 3600)
+def test_the_console_leads_to_the_line(page: Page, journal: str, tmp_path: Path, bug: Bug) -> None:
     example, line = planted(bug, tmp_path)
     stores: dict[str, Any] = {}
     if bug.example == TRIP:
