@@ -9,8 +9,10 @@ each step writes a line to `steps`; a run whose number ends in 3 gets no message
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import itertools
 import json
+import os
 import random
 from pathlib import Path
 from typing import Any
@@ -93,9 +95,22 @@ def _unsent() -> list[str]:
 
 
 async def _send(service: CoordinationService, id: str) -> None:
-    for part in PARTS:
-        await service.send(id, "part", part, id=part)
-    note("sent", id)
+    """Send the messages of a run, unless another process is doing so.
+
+    3d7cb57c never follows another sender. It would take its own request for the other's message,
+    whose number it has tried first, and suspend the run.
+    """
+    with Path(f"sending-{id}").open("a") as claim:
+        try:
+            fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return
+        if os.fstat(claim.fileno()).st_size and not hasattr(service, "list_workflows"):
+            return
+        print("claimed", file=claim, flush=True)
+        for part in PARTS:
+            await service.send(id, "part", part, id=part)
+        note("sent", id)
 
 
 async def load(service: CoordinationService, prefix: str) -> None:
