@@ -1021,27 +1021,59 @@ async def test_a_handled_timeout_expires_again_after_an_added_step(has_timeout):
     assert world.since_fix == ["check"] + ["close"] * has_timeout
 
 
-@pytest.mark.parametrize("read_only", [False, True])
-async def test_an_approval_is_not_applied_to_the_result_of_a_changed_step(read_only):
-    world = World("pay")
-    propose, pay = world.step("propose", read_only=read_only), world.step("pay")
+@pytest.mark.parametrize("how", ["reads", "changes", "fails"])
+async def test_an_approval_is_not_applied_to_the_result_of_a_changed_step(how):
+    world, is_approved = World("pay"), asyncio.Event()
+    pay = world.step("pay")
+
+    @durable.step(read_only=how == "reads", max_retries=0)
+    async def propose(is_old: bool) -> None:
+        world.calls.append("propose")
+        await is_approved.wait()
+        if is_old and how == "fails":
+            raise ValueError("the response is broken")
 
     @durable.workflow
     async def order() -> None:
-        await pay(await propose(bool(world.broken)), await durable.receive("approval"))
+        await propose(bool(world.broken))
+        await pay(await durable.receive("approval"))
 
     async with memory_service(workflows=[order]) as service:
         run = await service.start_workflow(order)
         await until(lambda: world.calls)
         await run.send("approval", "old")
+        is_approved.set()
         await shows(run, "failed")
         world.fix()
+        assert (await run.rerun(from_step="propose", dry_run=True)).dropped_messages
         with pytest.raises(durable.StepFailed, match="from_step='propose'"):
             await (run := await run.rerun()).result(30)
+        assert (await run.rerun(from_step="propose", dry_run=True)).dropped_messages
         run = await run.rerun(from_step="propose")
         await run.send("approval", "new")
         await run.result(30)
     assert world.since_fix == ["propose", "pay"]
+
+
+async def test_a_step_that_has_an_alternative_is_not_made_with_a_new_reservation():
+    world = World("card", "close")
+    reserve = world.step("reserve", undone=True)
+    card, voucher, close = (world.step(name) for name in ("card", "voucher", "close"))
+
+    @durable.workflow
+    async def order() -> None:
+        try:
+            with durable.saga():
+                await card(await reserve())
+        except Exception:
+            await voucher()
+        await close()
+
+    async with memory_service(workflows=[order]) as service:
+        run = await failed(service, order)
+        world.fix()
+        await (await run.rerun()).result(30)
+    assert world.since_fix == ["reserve", "undo reserve", "close"]
 
 
 async def test_a_rerun_warns_of_an_effect_that_it_has_not_reached(caplog):

@@ -169,15 +169,16 @@ pub fn plan(
         let missed = inherited.messages.into_iter().filter(|it| history.message(&it.id).is_none());
         messages.splice(..0, missed);
     }
-    let chosen = unused.iter().filter(|it| Some(it.target.name.as_str()) == from_step);
-    let fresh = items.iter().map(|it| &it.earlier).chain(chosen);
-    let fresh_at = fresh.filter(|it| it.fate.is_fresh_start()).map(|it| it.made_at).min();
+    let is_chosen = |it: &&EarlierCall| Some(it.target.name.as_str()) == from_step;
+    let own = items.iter().map(|it| &it.earlier);
+    let fresh = own.filter(|it| it.fate.is_fresh_start() || is_chosen(it));
+    let fresh_at = fresh.chain(unused.iter().filter(is_chosen)).map(|it| it.made_at).min();
     plan.choose_messages(messages, |it| {
         early.contains(&it.id) || fresh_at.is_none_or(|at| it.sent_at < at)
     });
-    guard_questions(&mut items, &plan.messages);
     write_script(&mut plan, &mut items, &history, has_expired)?;
     plan.calls = items.into_iter().map(|it| it.earlier).chain(unused).collect();
+    guard_questions(&mut plan.calls, &plan.messages);
     plan.free_ids(|it| it.fate != Fate::Reused);
     Ok(plan)
 }
@@ -465,17 +466,13 @@ fn received_early(items: &[Item<'_>], history: &History) -> BTreeSet<Text> {
     events.filter_map(|it| id_of(&it.0)).collect()
 }
 
-/// A message that is delivered again may be a response to a completed step before it, which must
-/// therefore not run with other arguments.
-fn guard_questions(items: &mut [Item<'_>], messages: &[Arc<Message>]) {
+/// A message that is delivered again may be a response to a step before it, which must therefore
+/// not run with other arguments.
+fn guard_questions(calls: &mut [EarlierCall], messages: &[Arc<Message>]) {
     let latest = messages.iter().filter(|it| !is_resumption(it)).map(|it| it.sent_at).max();
-    for call in items.iter_mut().map(|it| &mut it.earlier) {
-        let is_step = call.target.kind == CallKind::Step && !call.is_internal();
-        if is_step
-            && call.fate == Fate::Reused
-            && call.has_returned()
-            && latest > Some(call.made_at)
-        {
+    for call in calls.iter_mut().filter(|it| latest > Some(it.made_at)) {
+        let may_have_asked = call.has_returned() || call.fate.keeps_key() && call.may_change();
+        if call.target.kind == CallKind::Step && !call.is_internal() && may_have_asked {
             call.if_changed = IfChanged::Fail;
         }
     }
@@ -611,13 +608,15 @@ impl EarlierCall {
         if self.is_lasting {
             return;
         }
-        // The alternative to a failure has not been undone, so the same call must fail again.
+        // The alternative to a failure has not been undone, so the call must not be made.
         if self.fate != Fate::Reused || self.has_returned() {
             self.fate = if self.fate == Fate::Reused { Fate::Dependent } else { self.fate };
             (self.completion, self.published) = (None, Vec::new());
         }
         let Some(child) = &mut self.child else {
-            self.if_changed = IfChanged::Ignore;
+            if self.fate != Fate::Reused {
+                self.if_changed = IfChanged::Ignore;
+            }
             return;
         };
         child.invalidate();
