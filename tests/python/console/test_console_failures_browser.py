@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-import os
 import linecache
+import os
 import re
 import runpy
 from collections.abc import Iterator
