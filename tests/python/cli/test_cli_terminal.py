@@ -10,7 +10,6 @@ import io
 import json
 import os
 import pty
-import select
 import signal
 import struct
 import subprocess
@@ -24,6 +23,7 @@ import pytest
 
 from cli_journals import PROGRAM, environment, run, write_story
 from unanimity.cli.output import print_json, say
+from waiting import is_readable
 
 _PATIENCE = 60.0
 _COLOUR = "\x1b["
@@ -65,7 +65,7 @@ class Terminal:
         return self.process.wait(_PATIENCE), self.text.replace("\r\n", "\n")
 
     def _read(self) -> bool:
-        ready, _, _ = select.select([self._own], [], [], _PATIENCE)
+        ready = is_readable(self._own, _PATIENCE)
         assert ready, f"it shows nothing more, and does not end: {self.text!r}"
         try:
             content = os.read(self._own, 65536)

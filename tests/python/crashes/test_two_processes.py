@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import select
 import subprocess
 import sys
 import time
@@ -23,6 +22,7 @@ import suite
 from crash.world import World
 from postgres_cluster import PostgresCluster
 from suite import SUPPORT, sized
+from waiting import is_readable
 
 ROUNDS = sized(gate=1, long=8)
 BOUND = 60.0
@@ -50,8 +50,7 @@ class Process:
     def answer(self) -> dict[str, Any]:
         """Read the response to the oldest command."""
         assert self.process.stdout is not None
-        ready, _, _ = select.select([self.process.stdout], [], [], BOUND)
-        assert ready, "a process hangs"
+        assert is_readable(self.process.stdout, BOUND), "a process hangs"
         found: dict[str, Any] = json.loads(self.process.stdout.readline())
         return found
 

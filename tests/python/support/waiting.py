@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import select
 import time
 from collections.abc import Callable
+from typing import Any
 
 PATIENCE = 60.0
 _PAUSE = 0.005
@@ -30,3 +32,10 @@ def eventually(condition: Callable[[], object], what: str = "the condition") -> 
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"
         time.sleep(_PAUSE)
+
+
+def is_readable(file: Any, seconds: float) -> bool:
+    """Wait until a file can be read. Unlike `select.select`, this accepts any descriptor."""
+    poll = select.poll()
+    poll.register(file, select.POLLIN)
+    return bool(poll.poll(seconds * 1000))
