@@ -176,11 +176,14 @@ async def test_a_queued_run_takes_effect_once_and_frees_its_slots(faults, failin
             service = CoordinationService({}, journal=via.dsn(database), workflows=workflows)
             await stack.enter_async_context(service)
             await (await service.start_workflow(job, f"first {len(steps)}")).result()
+        # Polling through the proxy would add its own messages to the sweep.
+        observer = CoordinationService({}, journal=server.dsn(database))
+        stack.push_async_callback(observer.close)
         async for id, failing in proxy.sweep():
             with failing():
                 await (await service.start_workflow(job, id, id=id)).result(timeout=60)
                 if failing_process == "a suspending one":
-                    await until_suspended(service, "unanimity.queue/runs", "unanimity.queue/steps")
+                    await until_suspended(observer, "unanimity.queue/runs", "unanimity.queue/steps")
 
         async def are_empty():
             return [(it.waiting, it.running) for it in await service.queues()] == [(0, 0)] * 2

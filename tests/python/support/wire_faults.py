@@ -100,12 +100,14 @@ class WireFaults:
     async def _pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: tuple[bytes, ...]
     ) -> None:
-        is_first = True
+        is_first, previous = True, b""
         with contextlib.suppress(OSError, EOFError):
             while True:
                 head = await reader.readexactly(5)
                 body = await reader.readexactly(int.from_bytes(head[1:], "big") - 4)
-                if (is_first or self._each_message) and self._fails():
+                # The rows of a history that grows faster than the position would never end a sweep.
+                is_further_row, previous = previous == head[:1] == b"D", head[:1]
+                if (is_first or (self._each_message and not is_further_row)) and self._fails():
                     if ends is _END_OF_RESPONSE and self.is_pooler:
                         length = len(_POOLER_ERROR) + 4
                         writer.write(b"E" + length.to_bytes(4, "big") + _POOLER_ERROR)
