@@ -5,6 +5,7 @@ import contextlib
 import subprocess
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -231,17 +232,20 @@ async def test_the_outbox_runs_each_row_once(faults, tmp_path):
         async with CoordinationService(stores, journal=str(tmp_path / "journal.db")) as service:
             operations = '[{"store": "left", "type": "put"}, {"store": "right", "type": "put"}]'
 
-            def is_empty():
-                return not server.query(database, "SELECT id FROM unanimity_outbox")
+            def has_no_rows(statement):
+                # The proxy may be restarting the server.
+                with contextlib.suppress(RuntimeError):
+                    return not server.query(database, statement)
 
             async for id, failing in proxy.sweep():
                 insert = (
                     "INSERT INTO unanimity_outbox (id, participating_stores, operations) "
-                    f"""VALUES ('{id}', '["left", "right"]', '{operations}')"""
+                    f"""VALUES ('{id}', '["left", "right"]', '{operations}') """
+                    "ON CONFLICT DO NOTHING"
                 )
                 with failing():
-                    await asyncio.to_thread(server.query, database, insert)
-                    await until(lambda: asyncio.to_thread(is_empty))
+                    for statement in (insert, "SELECT id FROM unanimity_outbox"):
+                        await until(partial(asyncio.to_thread, has_no_rows, statement))
                 await until(lambda id=id: seen.get(id))
             await check_effects(service, "eventual_consistency")
 
