@@ -172,7 +172,7 @@ async def test_a_run_whose_failed_child_was_erased_is_not_rerun(service) -> None
         names.append(PERSON)
         await fail(service, "unnamed child", "first")
         assert (await erase(service)).left == []
-        with pytest.raises(InvalidRequest, match=r"part\(\) are incomplete"):
+        with pytest.raises(InvalidRequest, match=r"removed records of its call of part\(\)"):
             await service.get_workflow("first").rerun()
 
 
