@@ -83,7 +83,12 @@ impl Workflows {
     /// Checks an attempt of `call`, or of its compensation, against all earlier runs of a rerun.
     pub(super) fn check_rerun(&self, row: &Coordination, call: &Call, task: &Task) -> Verdict {
         ensure(!call.is_reused(), "a reused call is attempted or compensated")?;
-        let original_of = |row: &Coordination| self.row(&row.request.inheritance().unwrap()?.of);
+        let original_of = |row: &Coordination| {
+            let original = self.row(&row.request.inheritance().unwrap()?.of)?;
+            // A child that the original has not started names the original of its parent.
+            let depth = |it: &Coordination| it.request.id.as_str().matches("//").count();
+            (depth(&original) == depth(row)).then_some(original)
+        };
         for earlier in std::iter::successors(original_of(row), |it| original_of(it)) {
             let history = history(&earlier);
             let same = history.call_at(&task.path).map(|it| &history.calls[&it]);
@@ -94,7 +99,8 @@ impl Workflows {
             let is_once = target.kind == CallKind::Transaction || target.is_pivot;
             let is_in_effect = same.has_succeeded() && !is_undone;
             ensure(!(is_once && is_in_effect), "a call that is in effect takes effect again")?;
-            let has_its_key = task.key.as_ref().is_some_and(|key| key.run == *id);
+            let has_its_key =
+                task.key.as_ref().is_some_and(|key| key.run == *id && key.path == task.path);
             ensure(!(is_undone && has_its_key), "a compensated call keeps its key")?;
             self.network.count(if has_its_key { "inherited keys" } else { "new keys" });
         }
