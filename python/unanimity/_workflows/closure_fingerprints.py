@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterable, Mapping
 from dis import get_instructions
 from functools import lru_cache, partial
 from hashlib import sha256
+from inspect import getattr_static
 from pathlib import PurePath
 from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
-from .._values.objects import fields_of
+from .._values.objects import attributes_of, fields_of
 from .fingerprint import free_variables, nested_code
 
 __all__ = ["arguments_with", "digest_of", "fingerprint_of", "scalars_in", "without_fingerprint"]
@@ -55,16 +56,19 @@ def fingerprint_of(function: Callable[..., Any]) -> str | None:
 
 
 def _identity(value: Any) -> object:
-    """Return the ids in a record, whose other fields may change, or else the value itself."""
-    if type(value) is dict and len(value) <= _FIELDS_MAX:
-        return tuple(value[name] for name in _id_fields(value))
-    if (fields := fields_of(type(value))) is not None:
-        return tuple(getattr(value, name, None) for name in _id_fields(fields))
-    if isinstance(value, PurePath):
+    """Return a scalar, or the ids in a record. No code of a proxy or a lazy object may run."""
+    kind = type(value)
+    if issubclass(kind, (str, bytes, int, UUID, tuple)):
+        return value
+    if issubclass(kind, PurePath):
         return str(value)
+    if kind is dict or fields_of(kind) is not None:
+        fields = value if kind is dict else attributes_of(value)
+        names = _id_fields(fields) if len(fields) <= _FIELDS_MAX else ()
+        return tuple(fields[name] for name in names)
     # The id of a child's handle changes in a rerun.
-    is_own = type(value).__module__.startswith("unanimity.")
-    return value if is_own else getattr(value, "__dict__", {}).get("id", value)
+    is_own = kind.__module__.startswith("unanimity.")
+    return None if is_own else getattr_static(value, "id", None)
 
 
 def _id_fields(names: Iterable[object]) -> list[str]:

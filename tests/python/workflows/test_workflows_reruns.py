@@ -1212,6 +1212,19 @@ async def test_a_closure_is_recognized_by_the_ids_in_its_record(caplog, record, 
         assert [id for id, _ in paid] == list("abbc") and len(set(paid)) == 3
 
 
+async def test_recognizing_a_closure_evaluates_no_proxy():
+    from django.utils.functional import SimpleLazyObject
+    from flask import request
+
+    @durable.workflow
+    async def order() -> list:
+        proxies = request, SimpleLazyObject(lambda: 1 / 0)
+        return [await durable.call("read", lambda proxy=it: 1) for it in proxies]
+
+    async with memory_service(workflows=[order]) as service:
+        assert await (await service.start_workflow(order)).result(5) == [1, 1]
+
+
 @pytest.mark.parametrize("is_in_doubt", [False, True])
 @pytest.mark.parametrize("rows", ["xa", "xab", "xyab", "abxcd", "axbyc"])
 async def test_a_branch_that_a_fix_has_moved_gets_no_new_key(rows, is_in_doubt):
