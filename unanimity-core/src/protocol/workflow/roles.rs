@@ -136,11 +136,13 @@ impl Workflow {
     /// The wake-up time of a run that [`Self::must_move`].
     pub(super) fn move_time(&self, now: Timestamp) -> Option<Timestamp> {
         let is_in_queue = self.is_queued() && !self.options.is_remote;
-        let is_unfinished =
-            self.plain_cancellation().is_some() || self.open.next_pause_end().is_some();
+        let is_unfinished = self.plain_cancellation().is_some()
+            || self.open.next_pause_end().is_some()
+            // A closing process does not carry out an abort.
+            || (self.is_closing && self.history.abort_reason.is_some());
         match self.start_time().map(|at| at - self.settings.wake_lead_time) {
-            // This brings the run back to a steward.
-            _ if self.role == Role::Steward && is_unfinished => Some(WOKEN),
+            // This brings the run to a steward, even if the last worker stops only afterwards.
+            _ if (!self.has_code() || self.is_closing) && is_unfinished => Some(WOKEN),
             _ if is_in_queue && self.awaited_queue().is_some() => None,
             Some(at) if is_in_queue && at > self.run_time(now) => Some(at),
             _ => Some(READY),

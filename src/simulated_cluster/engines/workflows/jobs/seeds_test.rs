@@ -55,3 +55,9 @@ fn limits_hold_and_no_slot_start_message_or_value_is_lost() {
         assert!(never.is_empty(), "in no run: {never:?}");
     }
 }
+
+#[test]
+fn a_cancellation_that_a_closing_process_has_begun_ends_without_workers() {
+    const SEED: u64 = 111_202_659;
+    check(SEED..SEED + 1, |seed, is_traced| simulate(seed, (None, is_traced), play));
+}
