@@ -28,7 +28,7 @@ from .._engine import QUEUE_WORKFLOW, SCHEDULE_WORKFLOW, queue_id, slot_stalls
 from .._exceptions import JournalError
 from .._history.disk_space import full_disk
 from .._history.records import CoordinationRecord, history_filter
-from .._history.steps import DeadLetter, StepRecord, cause_of
+from .._history.steps import DeadLetter, StepRecord, cause_of, is_projection
 from .._types import CoordinationType, TransactionState
 from .._workflows.dispatchers import QueueSummary, ScheduleSummary, queues_in, schedule_of
 from .._workflows.listing import OPEN_STATES, read_runs, run_filter
@@ -346,12 +346,11 @@ def _stuck(
     responding (by default, all of them). `states` holds the states of their stores.
     """
     silent = live if silent is None else silent
-    owners = {record.coordination_id: record.owner for record in records}
-    coordinations = {record.coordination_id: record.state.value for record in records}
+    coordinations = {record.coordination_id: record for record in records}
     for letter in letters:
-        state = coordinations.get(letter.coordination_id, "parked")
-        owner = owners.get(letter.coordination_id, "")
-        yield _parked(letter, state, live[owner] if owner in silent else None)
+        own = coordinations.get(letter.coordination_id)
+        owner = "" if own is None else own.owner
+        yield _parked(letter, own, live[owner] if owner in silent else None)
     parked = {letter.coordination_id for letter in letters}
     now = datetime.now(timezone.utc)
     for record in reversed(records):
@@ -362,7 +361,7 @@ def _stuck(
                 yield found
 
 
-def _parked(letter: DeadLetter, state: str, driver: str | None) -> Stuck:
+def _parked(letter: DeadLetter, record: CoordinationRecord | None, driver: str | None) -> Stuck:
     tries = f"{letter.attempts} times" if letter.attempts != 1 else "once"
     word = cause_of(letter)
     redrive = command("redrive", letter.operation_id, coordination=letter.coordination_id)
@@ -380,13 +379,24 @@ def _parked(letter: DeadLetter, state: str, driver: str | None) -> Stuck:
         kind="parked",
         coordination_id=letter.coordination_id,
         operation_id=letter.operation_id,
-        state=state,
+        state="parked" if record is None else record.state.value,
         since=letter.parked_at,
         why=f"{word} {tries}: {letter.error_message}",
-        next_step=step("redrive", redrive),
+        next_step=step("redrive", redrive) + _way_without_retry(letter, record),
         cause=word,
         store=letter.store,
         next_for_all=step("redrive_all", redrive_all),
+    )
+
+
+def _way_without_retry(letter: DeadLetter, record: CoordinationRecord | None) -> str:
+    """Explain how to finish a coordination whose parked step can never succeed."""
+    if record is None or record._run is not None or is_projection(letter):
+        return ""
+    resolve = command("resolve", record.coordination_id, "commit", reason="why")
+    return (
+        f"; if the step cannot succeed, complete it manually and run `{resolve}`, or make sure "
+        "that it has no effect and run that command with 'abort' instead of 'commit'"
     )
 
 
