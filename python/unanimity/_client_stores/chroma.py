@@ -55,6 +55,8 @@ _PURGE_HINT = (
     "Chroma removes them after about 1,000 later changes (`sync_threshold` of the collection); "
     "then run `chroma vacuum`"
 )
+_INDEX = "deleted vectors in Chroma's index"
+_REBUILD_HINT = "Copy the remaining records to a new Chroma directory, and delete the old one"
 _FIELDS = ["embeddings", "metadatas", "documents"]
 
 
@@ -322,19 +324,17 @@ class ChromaStore(PointStore):
         return -1 if index.get("space") == "cosine" else None
 
     def _clean_traces(self, keys: list[str]) -> list[str]:
-        """Report what remains in Chroma's log, which only Chroma itself may modify."""
-        client = self._client.get()
-        settings = client.get_settings()
-        if not settings.is_persistent:
-            return (
-                []
-                if settings.chroma_server_host is None
-                else [f"{_LOG} on its server. {_PURGE_HINT}"]
-            )
-        folder = settings.persist_directory
-        if not _is_logged(f"{folder}/chroma.sqlite3", keys):
+        """Report what remains in Chroma's log and index, which only Chroma itself may modify."""
+        settings = self._client.get().get_settings()
+        if settings.is_persistent:
+            where = f"in {settings.persist_directory}"
+            is_logged = _is_logged(f"{settings.persist_directory}/chroma.sqlite3", keys)
+        elif settings.chroma_server_host is not None:
+            where, is_logged = "on its server", True
+        else:
             return []
-        return [f"{_LOG} in {folder}. {_PURGE_HINT}"]
+        left = [f"{_LOG} {where}. {_PURGE_HINT}"] if is_logged else []
+        return [*left, f"{_INDEX} {where}. {_REBUILD_HINT}"] if keys else left
 
     def _area_name(self) -> str:
         return f"{self.store_name}_{self._name}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import struct
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -629,11 +630,22 @@ def test_remnants_of_an_erased_record_in_chroma_are_reported(tmp_path: Path) -> 
             async with service.transaction() as tx:
                 tx.add("rows", "execute", statement=CREATE)
                 tx.add("rows", "execute", statement="INSERT INTO facts VALUES ('1', 'ann')")
-                value = {"vector": [1, 0], "document": "Ann is ill"}
+                vector = [0.123456, 0.654321]
+                value = {"vector": vector, "document": "Ann is ill"}
                 tx.add("vectors", "put", key="1", value=value)
             receipt = await service.erase("ann", {"rows": "facts.id", "vectors": "{}"})
             kept = b"Ann is ill" in (tmp_path / "chroma" / "chroma.sqlite3").read_bytes()
             assert kept is any("in Chroma's log" in text for text in receipt.left)
-            assert (await service.erase("nobody", {"rows": "facts.id", "vectors": "{}"})).left == []
+            keys = {"rows": "facts.id", "vectors": "{}"}
+            assert (await service.erase("nobody", keys)).left == []
+            # Later changes purge the log, but not the index.
+            async with service.transaction() as tx:
+                for number in range(1100):
+                    tx.add("vectors", "put", key=f"other-{number}", value={"vector": [1, number]})
+            files = (tmp_path / "chroma").rglob("*.bin")
+            assert any(struct.pack("<2f", *vector) in it.read_bytes() for it in files)
+            [left] = (await service.erase("ann", keys)).left
+            assert left.startswith("deleted vectors in Chroma's index")
+            assert (await service.erase("ann", keys, checked=["store/vectors/traces"])).is_complete
 
     asyncio.run(work())
