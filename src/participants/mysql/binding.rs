@@ -13,6 +13,7 @@ use crate::model::value::Value;
 
 use super::kinds::Kind;
 use super::placeholders;
+use super::statement::placeholders_in_value_tables;
 use super::values;
 
 /// The maximum precision and scale of a DECIMAL.
@@ -26,6 +27,7 @@ pub(super) enum Cast {
     /// Like `Json`, for MariaDB too.
     Parsed,
     Double,
+    Binary,
     Decimal {
         precision: i64,
         scale: i64,
@@ -69,6 +71,25 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     }
 }
 
+/// Keeps MariaDB from changing strings whose column it does not know. It takes bytes for UTF-8, and
+/// gives the columns of a `VALUES` table their lengths before it has the parameters.
+pub(super) fn protect_strings(statement: &str, bound: &mut [Bound]) -> Result<(), String> {
+    let mut in_tables = None;
+    for (index, it) in bound.iter_mut().enumerate().filter(|(_, it)| it.cast.is_none()) {
+        let MySqlValue::Bytes(bytes) = &it.value else { continue };
+        let in_tables = in_tables.get_or_insert_with(|| placeholders_in_value_tables(statement));
+        if in_tables.binary_search(&index).is_ok() {
+            return Err(format!(
+                "has parameter {} in a VALUES list that is used as a table, where MariaDB would \
+                 truncate it; write the rows as SELECT ?, ? UNION ALL SELECT ?, ?",
+                index + 1
+            ));
+        }
+        it.cast = std::str::from_utf8(bytes).is_err().then_some(Cast::Binary);
+    }
+    Ok(())
+}
+
 /// Returns the statement with casts around the placeholders that need them.
 pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<'t, str>, String> {
     if bound.iter().all(|it| it.cast.is_none()) {
@@ -87,6 +108,7 @@ pub(super) fn with_casts<'t>(statement: &'t str, bound: &[Bound]) -> Result<Cow<
             Cast::Json => text.push_str(" CAST(? AS JSON)"),
             Cast::Parsed => text.push_str(" JSON_EXTRACT(?, '$')"),
             Cast::Double => text.push_str(" CAST(? AS DOUBLE)"),
+            Cast::Binary => text.push_str(" CAST(? AS BINARY)"),
             Cast::Zone => text.push_str(" CONVERT_TZ(?, '+00:00', @@time_zone)"),
             Cast::Decimal { precision, scale } => {
                 // Writing to a String cannot fail.

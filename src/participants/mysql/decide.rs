@@ -58,7 +58,7 @@ async fn commit(attempt: &Attempt<'_>, lease: &mut Lease, row: &str) -> Result<(
 async fn begin(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), AttemptError> {
     let fences = &attempt.call.fences;
     let session = lease.session();
-    attempt.store.dialect.engines.check(&mut session.conn, attempt.statements).await?;
+    attempt.store.dialect.engines.check(session, attempt.statements).await?;
     let holder = literal(&session.name);
     if !fences.is_empty() {
         let settings = session.settings(attempt.left(), false);

@@ -21,7 +21,9 @@ use super::kinds::{self, Kind};
 use super::placeholders::{self, Target};
 use super::session::Session;
 use super::step::named;
-use super::text::{DEADLOCK, INTERRUPTED, LOCK_TIMEOUT, WRITES_UNAVAILABLE, code, describe};
+use super::text::{
+    DEADLOCK, INTERRUPTED, LOCK_TIMEOUT, ROW_CHANGED, WRITES_UNAVAILABLE, code, describe,
+};
 use super::time_zone::Conversion;
 use super::values;
 
@@ -60,7 +62,7 @@ impl StatementError {
 
     /// Whether a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
-        let passing = [LOCK_TIMEOUT, DEADLOCK, INTERRUPTED];
+        let passing = [LOCK_TIMEOUT, DEADLOCK, INTERRUPTED, ROW_CHANGED];
         match self {
             Self::Refused(_) => false,
             Self::Failed(error) => code(error).is_none_or(|code| passing.contains(&code)),
@@ -144,7 +146,8 @@ async fn check_lists(
     if rows.iter().any(|row| row.len() != wanted) {
         return Ok(());
     }
-    let targets = placeholders::read(&mut session.conn, statement.text).await;
+    let text = session.normalized(statement.text);
+    let targets = placeholders::read(&mut session.conn, &text).await;
     if targets.map_err(StatementError::Failed)?.iter().all(|of| *of == Target::Json) {
         return Ok(());
     }
@@ -170,10 +173,11 @@ async fn execute_each(
     rows: &[&[Value]],
     rows_max: usize,
 ) -> Result<Executed, StatementError> {
+    let (statement, is_mariadb) = (&*session.normalized(statement), session.is_mariadb);
     session.note_statement(statement);
     let zones = Conversion::read(session, statement, rows).await?;
     let conn = &mut session.conn;
-    let (kinds, mut unused) = if session.is_mariadb {
+    let (kinds, mut unused) = if is_mariadb {
         (kinds::of_columns(conn, statement, rows).await.map_err(StatementError::Failed)?, None)
     } else {
         let prepared = conn.prep(statement).await.map_err(StatementError::Failed)?;
@@ -188,7 +192,11 @@ async fn execute_each(
                 rest.split_at(insert.as_ref().map_or(1, |it| it.rows_per_statement(rest)));
             let text =
                 insert.as_ref().map_or(Cow::from(statement), |it| it.with_rows(now.len()).into());
-            let bound = bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
+            let mut bound =
+                bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
+            if is_mariadb {
+                binding::protect_strings(&text, &mut bound).map_err(StatementError::Refused)?;
+            }
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
             let prepared = match unused.take_if(|_| text == statement) {
                 Some(prepared) => prepared,

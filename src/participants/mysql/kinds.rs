@@ -11,14 +11,10 @@ use mysql_async::{Column, Conn, Error};
 use crate::model::value::Value;
 
 use super::containers::is_container;
-use super::placeholders::{self, Target};
+use super::placeholders::{self, Target, is_not_readable};
 use super::slots::{self, ColumnName, Slot};
-use super::text::{self, code};
+use super::text;
 use super::values::BINARY;
-
-/// The error codes for a name that is not a readable table. It may be a column, as in `EXTRACT(DAY
-/// FROM at)`.
-const NOT_READABLE: [u16; 7] = [1044, 1049, 1102, 1103, 1142, 1143, 1146];
 
 /// The kind of value that a placeholder expects.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -152,8 +148,4 @@ async fn columns(conn: &mut Conn, table: &str) -> Result<Vec<(String, Kind)>, Er
         (name.to_lowercase(), if is_json { Kind::JsonText } else { Kind::of(column) })
     });
     Ok(columns.collect())
-}
-
-fn is_not_readable(error: &Error) -> bool {
-    code(error).is_some_and(|code| NOT_READABLE.contains(&code))
 }

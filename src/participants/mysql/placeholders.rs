@@ -17,7 +17,12 @@ use super::statement::{Token, Words};
 use super::text::code;
 use super::values::BINARY;
 
-const NO_SUCH_TABLE: u16 = 1146;
+/// The error codes for a name that is not a readable table. It may be a column, as in `EXTRACT(DAY
+/// FROM at)`, or be defined by the statement, as in a WITH clause.
+const NOT_READABLE: [u16; 7] = [1044, 1049, 1102, 1103, 1142, 1143, 1146];
+/// The words and symbols after which an operand begins.
+const BEFORE_OPERAND: [&str; 11] =
+    [".", "(", ",", "and", "having", "not", "on", "or", "set", "when", "where"];
 
 /// The column that a value is written to or compared with.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -74,7 +79,7 @@ impl Columns {
     fn get(&self, name: &str) -> Option<Target> {
         self.by_name.get(name).copied().or(match name {
             "now" | "current_timestamp" | "localtime" | "localtimestamp" | "sysdate"
-            | "from_unixtime" => Some(Target::Timestamp),
+            | "from_unixtime" | "current_date" | "system_time" => Some(Target::Timestamp),
             "utc_timestamp" => Some(Target::Other),
             _ => None,
         })
@@ -103,14 +108,17 @@ pub(super) async fn read(conn: &mut Conn, statement: &str) -> Result<Vec<Target>
     let mut columns = Columns::default();
     for table in distinct_tables(statement) {
         let found = match columns_of(conn, &quoted(&table)).await {
-            // The statement defines this name itself, for example in a WITH clause.
-            Err(error) if code(&error) == Some(NO_SUCH_TABLE) => continue,
+            Err(error) if is_not_readable(&error) => continue,
             found => found?,
         };
         let found = found.iter().map(|column| (column.name_str().into_owned(), Target::of(column)));
         columns.add(table.last().copied().unwrap_or_default(), found);
     }
     Ok(Reader::read(statement, &columns))
+}
+
+pub(super) fn is_not_readable(error: &Error) -> bool {
+    code(error).is_some_and(|code| NOT_READABLE.contains(&code))
 }
 
 /// Returns the columns of a table. The name must already be quoted.
@@ -182,6 +190,13 @@ const BEFORE_VALUES: [&str; 17] = [
     "then", "value", "values", "where",
 ];
 
+fn is_comparison(token: Token<'_>) -> bool {
+    match token {
+        Token::Symbol(symbol) => matches!(symbol, '<' | '>' | '=' | '!'),
+        Token::Word(word) => ["between", "in"].iter().any(|it| word.eq_ignore_ascii_case(it)),
+    }
+}
+
 /// The state for one pair of parentheses, or for the top level.
 #[derive(Default)]
 struct Frame {
@@ -210,6 +225,8 @@ struct Reader<'c> {
     targets: Vec<Target>,
     /// Placeholders that are compared with the next column to be mentioned.
     ahead: Vec<usize>,
+    /// The names that the statement gives to columns and expressions.
+    aliases: HashMap<String, Target>,
 }
 
 impl<'c> Reader<'c> {
@@ -224,31 +241,53 @@ impl<'c> Reader<'c> {
             cases: Vec::new(),
             targets: Vec::new(),
             ahead: Vec::new(),
+            aliases: HashMap::new(),
         };
         let (mut words, mut before) = (Words(statement), String::new());
-        let mut is_placeholder = false;
+        let (mut is_placeholder, mut previous) = (false, String::new());
         while let Some(token) = words.token() {
             let word = match token {
                 Token::Word(word) => word.to_lowercase(),
                 Token::Symbol(_) => String::new(),
             };
-            let is_compared = matches!(token, Token::Symbol('<' | '>' | '=' | '!'))
-                || matches!(word.as_str(), "between" | "in");
-            if is_placeholder && is_compared {
+            if is_placeholder && is_comparison(token) {
                 reader.ahead.push(reader.targets.len() - 1);
             }
             is_placeholder = token == Token::Symbol('?');
             match token {
-                Token::Word(_) => reader.word(&word),
+                Token::Word(_) => {
+                    reader.word(&word);
+                    reader.other_name(&previous, &word, Words(words.0).token());
+                }
                 Token::Symbol('(') => reader.open(&before),
                 Token::Symbol(',') => reader.comma(),
                 Token::Symbol(')') => reader.close(),
                 Token::Symbol('?') => reader.placeholder(),
                 Token::Symbol(_) => {}
             }
+            previous = if let Token::Symbol(it) = token { it.to_string() } else { word.clone() };
             before = word;
         }
         reader.targets
+    }
+
+    fn target_of(&self, name: &str) -> Option<Target> {
+        self.columns.get(name).or_else(|| self.aliases.get(name).copied())
+    }
+
+    /// Handles a word that is not a known column: it may define an alias, or be a column that
+    /// `SELECT *` does not show.
+    fn other_name(&mut self, previous: &str, word: &str, next: Option<Token<'_>>) {
+        let is_name = !matches!(word, "not" | "end") && !word.starts_with(char::is_numeric);
+        let Some(next) = next.filter(|_| is_name && self.target_of(word).is_none()) else { return };
+        let is_last = matches!(next, Token::Symbol(','))
+            || matches!(next, Token::Word(it) if it.eq_ignore_ascii_case("from"));
+        let follows_value = matches!(previous, "as" | ")") || self.target_of(previous).is_some();
+        if is_last && follows_value {
+            self.aliases.extend(self.last.map(|target| (word.to_owned(), target)));
+        } else if is_comparison(next) && BEFORE_OPERAND.contains(&previous) {
+            self.last = Some(Target::Unclear);
+        }
     }
 
     fn word(&mut self, word: &str) {
@@ -270,7 +309,7 @@ impl<'c> Reader<'c> {
             }
             "from" | "where" | "on" if is_outside => self.frames[0].row.clear(),
             _ => {
-                let Some(target) = self.columns.get(word) else { return };
+                let Some(target) = self.target_of(word) else { return };
                 self.last = Some(target);
                 self.row.clear();
                 for index in self.ahead.drain(..) {
@@ -377,6 +416,10 @@ mod tests {
                 "-t",
             ),
             ("UPDATE t JOIN u SET ts = ?, d = ?, at = ?", "t?t"),
+            ("SELECT id FROM (SELECT ts AS a, d b, id FROM t) x WHERE a = ? AND x.b = ?", "t-"),
+            ("SELECT MAX(ts) latest FROM t GROUP BY id HAVING latest > ?", "t"),
+            ("UPDATE t SET hidden = ?, d = ? WHERE 1 = 1 AND ts NOT IN (?)", "?-t"),
+            ("SELECT id FROM t FOR SYSTEM_TIME AS OF TIMESTAMP ?", "t"),
         ] {
             assert_eq!(targets(statement), expected, "{statement}");
         }

@@ -65,7 +65,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> Result<(), 
 async fn begin(attempt: &Attempt<'_>, lease: &mut Lease, xid: &Xid) -> Result<(), AttemptError> {
     let fences = &attempt.call.fences;
     let session = lease.session();
-    attempt.store.dialect.engines.check(&mut session.conn, attempt.statements).await?;
+    attempt.store.dialect.engines.check(session, attempt.statements).await?;
     let mut text = session.settings(attempt.left(), false);
     if !fences.is_empty() {
         fencing::issue_tickets(&mut session.conn, &text, fences, &xid.key).await?;

@@ -4,6 +4,8 @@
 //! This lets another connection check whether it is alive, and get its id, without any privileges
 //! (see `marker.rs`). Invariant: the cached settings match those of the connection.
 
+use std::borrow::Cow;
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -19,13 +21,17 @@ use crate::participants::sql::pool::Connector;
 
 use super::one_phase::PREFIX;
 use super::server::Server;
-use super::statement::Words;
+use super::statement::{Words, with_backquotes};
 use super::text::{self, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that was used within this time is not pinged.
 const FRESH: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The isolation level has different names in different servers.
+const VARIABLES: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('time_zone', \
+     'system_time_zone', 'version', 'sql_mode', 'tx_isolation', 'transaction_isolation', \
+     'character_set_client', 'character_set_connection', 'character_set_results')";
 /// Finds the stored code in MariaDB that reads the last value of a sequence. Only routines are
 /// cheap to search in all databases. Unreadable code counts if the database has a sequence.
 const SEQUENCE_READERS: &str = "SELECT 1 FROM ( \
@@ -63,6 +69,8 @@ pub(crate) struct Session {
     pub(super) is_in_xa: bool,
     pub(super) zone: Zone,
     pub(super) is_mariadb: bool,
+    /// Whether `sql_mode` has `ANSI_QUOTES`.
+    has_ansi_quotes: bool,
 }
 
 /// The time zone in which the server parses and formats `timestamp` values.
@@ -172,14 +180,22 @@ impl MySqlConnector {
         let mut conn = conn.map_err(|error| text::describe(&error))?;
         let name = format!("{PREFIX}{}", random()?);
         let greeting = format!(
-            "SET autocommit = 1;SELECT GET_LOCK('{name}', 0), @@time_zone, @@system_time_zone, \
-             @@version"
+            "SET autocommit = 1, completion_type = 'NO_CHAIN';DO GET_LOCK('{name}', 0);{VARIABLES}"
         );
         let answers = text::run(&mut conn, &greeting).await?;
-        let row = answers.last().and_then(|answer| answer.rows.first());
-        let value = |index| row.and_then(|row| text::column(row, index)).unwrap_or_default();
-        let zone = Zone::read(&value(1), &value(2));
-        let is_mariadb = value(3).to_lowercase().contains("mariadb");
+        let rows = answers.last().into_iter().flat_map(|answer| &answer.rows);
+        let variables: HashMap<String, String> =
+            rows.filter_map(|row| Some((text::column(row, 0)?, text::column(row, 1)?))).collect();
+        let value = |name: &str| variables.get(name).map_or("", String::as_str);
+        let zone = Zone::read(value("time_zone"), value("system_time_zone"));
+        let is_mariadb = value("version").to_lowercase().contains("mariadb");
+        // The server's defaults and its `init_connect` override what the driver has asked for.
+        if variables.iter().any(|(name, it)| name.starts_with("character_set") && it != "utf8mb4") {
+            text::run(&mut conn, "SET NAMES utf8mb4").await?;
+        }
+        if variables.values().any(|it| it == "READ-UNCOMMITTED") {
+            text::run(&mut conn, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
+        }
         Ok(Session {
             conn,
             name,
@@ -189,6 +205,7 @@ impl MySqlConnector {
             is_in_xa: false,
             zone,
             is_mariadb,
+            has_ansi_quotes: value("sql_mode").contains("ANSI_QUOTES"),
         })
     }
 }
@@ -230,6 +247,11 @@ impl Session {
             text.push_str("DO LAST_INSERT_ID(0);");
         }
         text
+    }
+
+    /// Returns an equivalent statement in which double quotes enclose only strings.
+    pub(super) fn normalized<'t>(&self, statement: &'t str) -> Cow<'t, str> {
+        if self.has_ansi_quotes { with_backquotes(statement).into() } else { statement.into() }
     }
 
     /// Notes that a user's statement runs. A read generates no id, but can set one explicitly.

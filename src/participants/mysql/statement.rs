@@ -60,6 +60,44 @@ pub(super) fn taints_session(statement: &str) -> bool {
         || (is_into && statement.contains('@'))
 }
 
+/// Replaces the double quotes around names with backquotes.
+pub(super) fn with_backquotes(statement: &str) -> String {
+    let (mut text, mut end) = (String::with_capacity(statement.len()), 0);
+    let is_closed = |text: &str| text.len() > 1 && text.starts_with('"') && text.ends_with('"');
+    for name in tokens(statement, Syntax::Mysql).filter(|it| is_closed(it.text)) {
+        text.push_str(&statement[end..name.end() - name.text.len()]);
+        text.extend(["`", &name.unquoted().replace("\"\"", "\"").replace('`', "``"), "`"]);
+        end = name.end();
+    }
+    text + &statement[end..]
+}
+
+/// Returns the indices of the placeholders in the rows of a `VALUES` list that is used as a table.
+pub(super) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
+    let (mut found, mut count, mut depth) = (Vec::new(), 0, 0);
+    // The depth of the list that is being read, and whether a query may begin at the next token.
+    let (mut list, mut may_begin, mut is_upsert) = (None, true, false);
+    for token in tokens(statement, Syntax::Mysql) {
+        match token.text {
+            "(" => depth += 1,
+            ")" => depth -= 1,
+            "?" => {
+                found.extend(list.filter(|it| depth > *it).map(|_| count));
+                count += 1;
+            }
+            _ => {}
+        }
+        list = list.filter(|it| depth > *it || depth == *it && matches!(token.text, ")" | ","));
+        // After this word, `VALUES` is a function.
+        is_upsert |= token.is(&["duplicate"]);
+        if may_begin && !is_upsert && token.is(&["values"]) {
+            list = Some(depth);
+        }
+        may_begin = token.text == "(" || token.is(&["union", "all", "except", "intersect"]);
+    }
+    found
+}
+
 /// An iterator over the words and backquoted names of a statement, in lowercase. It skips comments
 /// and literals, but treats MySQL's executable comments as code.
 pub(super) struct Words<'a>(pub(super) &'a str);
@@ -162,6 +200,23 @@ mod tests {
             "WITH a AS (SELECT 1) DELETE FROM t",
         ] {
             assert!(!is_read(statement), "{statement}");
+        }
+    }
+
+    #[test]
+    fn double_quotes_become_backquotes() {
+        let text = with_backquotes(r#"UPDATE "a""b" SET "c`" = '"d"' -- "e""#);
+        assert_eq!(text, r#"UPDATE `a"b` SET `c``` = '"d"' -- "e""#);
+    }
+
+    #[test]
+    fn placeholders_in_a_table_of_values_are_found() {
+        for (statement, expected) in [
+            ("WITH x AS (VALUES (?, f(?)), (1, ?)) SELECT ? FROM x", &[0, 1, 2][..]),
+            ("SELECT ? UNION VALUES (?) LIMIT ?", &[1]),
+            ("INSERT INTO t (a) VALUES (?) ON DUPLICATE KEY UPDATE a = IF(VALUES(a), (?), 1)", &[]),
+        ] {
+            assert_eq!(placeholders_in_value_tables(statement), expected, "{statement}");
         }
     }
 

@@ -102,7 +102,7 @@ impl StepDialect<Self> for MySql {
     ) -> Result<(u64, Option<Vec<Value>>), StepError> {
         let session = lease.session();
         let engines = &step.store.dialect.engines;
-        let checked = engines.check(&mut session.conn, std::slice::from_ref(statement)).await;
+        let checked = engines.check(session, std::slice::from_ref(statement)).await;
         checked.map_err(|error| match error {
             AttemptError::Refused(reason) => {
                 refused(barrier::prefix_compensation(step.call, reason))

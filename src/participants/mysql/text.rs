@@ -9,6 +9,8 @@ use mysql_async::{Conn, Error, Row, Value};
 
 use crate::participants::sql::hex;
 
+/// A row has changed since the transaction's snapshot, under `innodb_snapshot_isolation`.
+pub(super) const ROW_CHANGED: u16 = 1020;
 pub(super) const DUPLICATE: u16 = 1062;
 pub(super) const LOCK_TIMEOUT: u16 = 1205;
 pub(super) const DEADLOCK: u16 = 1213;

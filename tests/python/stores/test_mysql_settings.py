@@ -1,0 +1,141 @@
+"""No setting of a MariaDB or MySQL server changes a value, or the outcome of a transaction."""
+
+import asyncio
+from datetime import datetime, timezone
+
+import pymysql
+import pytest
+
+from mariadb_server import MariaDbServer
+from sql_databases import ROUTES, Database
+from unanimity import Saga, StoreError, TransactionAborted
+from waiting import until
+
+NOON = datetime(2030, 1, 2, 12, tzinfo=timezone.utc)
+ANSI = "sql_mode = 'ANSI_QUOTES,STRICT_TRANS_TABLES'"
+
+
+@pytest.fixture(scope="module")
+def mariadb():
+    """The tests change global settings, so they need their own server."""
+    with MariaDbServer() as server:
+        yield server
+
+
+@pytest.fixture
+def database(request):
+    database = Database("mysql", request)
+    database.sql("SET time_zone = '+00:00'")
+    yield database
+    database.sql(
+        "SET GLOBAL sql_mode = DEFAULT, time_zone = DEFAULT, completion_type = DEFAULT, "
+        "init_connect = ''"
+    )
+    database.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+
+
+def is_mariadb(database):
+    return "MariaDB" in database.sql("SELECT VERSION() AS it")[0]["it"]
+
+
+async def test_no_name_of_a_table_without_transactions_escapes_the_check(database):
+    database.sql("CREATE TABLE a (n int) ENGINE = MyISAM")
+    database.sql("CREATE TABLE plain (n int)")
+    database.sql("CREATE VIEW v AS SELECT n FROM a")
+    database.sql("CREATE VIEW nested AS SELECT n FROM v")
+    names = ["a", '"a"', "v", "nested"]
+    if is_mariadb(database):
+        database.sql("CREATE TABLE versioned (n int) ENGINE = Aria WITH SYSTEM VERSIONING")
+        names.append("versioned")
+    database.sql(f"SET GLOBAL {ANSI}")
+    async with database.served() as served:
+        for route in ROUTES:
+            for name in names:
+                with pytest.raises(TransactionAborted, match="ENGINE = InnoDB"):
+                    await served.execute(route, f"INSERT INTO {name} VALUES (1)")
+            await served.execute(route, "INSERT INTO plain SELECT n FROM v")
+    assert database.sql("SELECT n FROM a") == []
+
+
+async def test_an_instant_is_right_or_rejected_under_every_name_of_its_column(database):
+    database.sql("CREATE TABLE e (id int, at timestamp NULL, hidden timestamp NULL INVISIBLE)")
+    database.sql("INSERT INTO e (id) VALUES (1)")
+    database.sql(f"SET GLOBAL time_zone = '+09:00', {ANSI}")
+    async with database.served() as served:
+        await served.execute("transaction", 'UPDATE "e" SET "at" = ?', [NOON])
+        assert database.sql("SELECT at FROM e") == [{"at": NOON.replace(tzinfo=None)}]
+        for query in (
+            "SELECT id FROM (SELECT id, at AS t FROM e) x WHERE id = 1 AND t = ?",
+            "WITH x AS (SELECT at AS t, id FROM e) SELECT id FROM x WHERE t = ?",
+            "SELECT max(at) latest, id FROM e GROUP BY id HAVING latest = ?",
+            "SELECT id FROM e WHERE EXTRACT(DAY FROM e.at) = 2 AND at = ?",
+        ):
+            assert [row["id"] for row in await served.fetch(query, [NOON])] == [1], query
+        with pytest.raises(TransactionAborted, match="does not show whether"):
+            await served.execute("transaction", "UPDATE e SET hidden = ?", [NOON])
+
+
+async def test_strings_survive_a_derived_table(database):
+    if not is_mariadb(database):
+        pytest.skip("platform: MySQL infers the types of parameters")
+    database.sql("CREATE TABLE b (id int, v blob)")
+    value = b"\xff\x00\x80a"
+    async with database.served() as served:
+        for source in (
+            "VALUES (1, ?)",
+            "SELECT * FROM (SELECT 1, ? AS v) x",
+            "SELECT 1, ? UNION SELECT 2, NULL",
+        ):
+            await served.execute("transaction", f"INSERT INTO b {source}", [value])
+        assert database.sql("SELECT v FROM b WHERE id = 1") == [{"v": value}] * 3
+        table = "WITH x (id, v) AS (VALUES (1, ?), (2, ?)) SELECT v FROM x"
+        with pytest.raises(StoreError, match="UNION ALL"):
+            await served.fetch(table, ["ann", "bob"])
+
+
+@pytest.mark.parametrize("names", ["utf8", "latin1"])
+async def test_init_connect_does_not_change_text(database, names):
+    database.sql("CREATE TABLE t (s text) CHARACTER SET utf8mb4")
+    database.sql("CREATE USER IF NOT EXISTS app")
+    database.sql(f"GRANT ALL ON `{database.driver.db.decode()}`.* TO app")
+    if not is_mariadb(database):
+        database.sql("GRANT XA_RECOVER_ADMIN ON *.* TO app")
+    database.sql(f"SET GLOBAL init_connect = 'SET NAMES {names}'")
+    async with database.served(database.address.replace("root", "app", 1)) as served:
+        await served.execute("transaction", "INSERT INTO t VALUES (?)", ["Zoë 😀"])
+        assert await served.fetch("SELECT s FROM t") == [{"s": "Zoë 😀"}]
+    assert database.sql("SELECT s FROM t") == [{"s": "Zoë 😀"}]
+
+
+async def test_a_read_has_the_latest_committed_rows(database):
+    database.sql("CREATE TABLE t (n int)")
+    database.sql("INSERT INTO t VALUES (0)")
+    database.sql("SET GLOBAL completion_type = 'CHAIN'")
+    database.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
+    async with database.served() as served:
+        for number, route in enumerate(ROUTES * 2, 1):
+            await served.execute(route, "UPDATE t SET n = n + 1")
+            database.sql("BEGIN")
+            database.sql("UPDATE t SET n = -1")
+            assert await served.fetch("SELECT n FROM t") == [{"n": number}]
+            database.sql("ROLLBACK")
+
+
+async def test_a_step_is_retried_after_a_conflict_under_snapshot_isolation(database):
+    database.sql("CREATE TABLE t (n int)")
+    database.sql("INSERT INTO t VALUES (0)")
+    try:
+        database.sql("SET GLOBAL innodb_snapshot_isolation = ON")
+    except pymysql.Error:
+        pytest.skip("platform: the server has no innodb_snapshot_isolation")
+    async with database.served() as served:
+        database.sql("BEGIN")
+        database.sql("UPDATE t SET n = n + 1")
+        saga = Saga("add")
+        saga.step("rows", "execute", {"statement": "UPDATE t SET n = n + 1"}, compensation=None)
+        running = asyncio.create_task(saga.run(served.service, check=True))
+        waiting = "SELECT 1 FROM information_schema.PROCESSLIST WHERE INFO LIKE ?"
+        await until(lambda: database.sql(waiting, ["UPDATE t%"]), "the step waits for the row")
+        database.sql("COMMIT")
+        await running
+    assert database.sql("SELECT n FROM t") == [{"n": 2}]
