@@ -35,6 +35,12 @@ const ALLOWED: [&str; 13] = [
 /// Replaces an empty batch in the staged row, which has no field for `many`.
 const NO_OP: &str = "SELECT 1 WHERE 0";
 
+/// Lists the statements that drop all temporary objects, the newest first. A virtual table comes
+/// before the tables that it has created.
+const TEMPORARY: &str = "SELECT format('DROP %s IF EXISTS temp.\"%w\"', type, name) \
+     FROM temp.sqlite_schema WHERE type <> 'index' AND name NOT GLOB 'sqlite_*' \
+     ORDER BY sql NOT LIKE 'CREATE VIRTUAL%', rowid DESC";
+
 /// One statement to execute.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Statement {
@@ -238,7 +244,21 @@ pub(super) fn apply(
     if foreign_keys::is_violated(connection) {
         return Err("a deferred foreign key is violated at the end of the transaction".to_owned());
     }
-    Ok(())
+    drop_temporary(connection, statements)
+        .map_err(|error| format!("cannot drop the temporary tables: {error}"))
+}
+
+/// Drops the temporary objects of these statements. Later transactions use the same connection.
+pub(super) fn drop_temporary(
+    connection: &Connection,
+    statements: &[Statement],
+) -> rusqlite::Result<()> {
+    if !statements.iter().any(|it| first_word(&it.text).eq_ignore_ascii_case("CREATE")) {
+        return Ok(());
+    }
+    let mut query = connection.prepare_cached(TEMPORARY)?;
+    let drops = query.query_map([], |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
+    drops.iter().try_for_each(|it| connection.execute_batch(it))
 }
 
 /// Why a statement failed.

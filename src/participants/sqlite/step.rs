@@ -236,6 +236,7 @@ fn run(connection: &Connection, statement: &Statement) -> Result<Value, PerformE
             "affected {affected} rows, but expect_rows is {expected}"
         )));
     }
+    statement::drop_temporary(connection, std::slice::from_ref(statement))?;
     Ok(barrier::sql_result(affected, rows))
 }
 

@@ -17,6 +17,7 @@ import pytest
 import sqlalchemy
 
 import suite
+from sql_databases import ROUTES, Database
 from unanimity import CoordinationService, PrepareRequest
 from unanimity.stores import MemoryStore, SqliteStore
 from waiting import eventually
@@ -291,3 +292,19 @@ def test_a_process_with_both_copies_is_killed_and_loses_nothing(path: str) -> No
         assert len(there) == len(set(there))
         assert set(said) <= set(there)
         assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+async def test_no_later_transaction_sees_a_temporary_object(route, request):
+    database = Database("sqlite", request)
+    database.sql("CREATE TABLE t (n)")
+    async with database.served() as served:
+        for statement in (
+            "CREATE TEMP TABLE t (n INTEGER PRIMARY KEY AUTOINCREMENT)",
+            "CREATE VIRTUAL TABLE temp.t USING fts5(n)",
+            "CREATE TEMP VIEW t AS SELECT 1 AS n",
+            "CREATE TEMP TRIGGER g BEFORE INSERT ON t BEGIN SELECT RAISE(IGNORE); END",
+        ):
+            await served.execute(route, statement)
+            await served.execute(route, "INSERT INTO t VALUES (floor(1.5))")
+    assert database.sql("SELECT n FROM t") == [{"n": 1}] * 4
