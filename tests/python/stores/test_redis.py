@@ -304,3 +304,17 @@ def test_over_tls_the_servers_certificate_is_checked(tmp_path: Path) -> None:
         refused = run(cert)
         assert refused.returncode != 0
         assert "certificate" in refused.stderr.lower()
+
+
+async def test_a_key_that_the_user_may_only_read_can_be_checked(make_service, redis):
+    url, rights = redis.fresh_url(), ("+@all", "~unanimity:*", "~app:*", "%R~conf:*")
+    redis.ask("ACL", "SETUSER", "reader", "on", ">pw", *rights)
+    redis.ask("SET", "conf:x", "1", "EX", "1000", url=url)
+    cache = RedisStore(url.replace("://", "://reader:pw@"), "cache")
+    async with make_service({"cache": cache, "other": Ledger("other")}) as service:
+        async with service.transaction(timeout_seconds=5) as tx:
+            tx.on(cache).check("conf:x", exists=True)
+            tx.on(cache).put("app:k", "v")
+            tx.add("other", "put", key="k", value=1)
+        assert await cache.get_text("app:k") == "v"
+    assert int(redis.ask("TTL", "conf:x", url=url)[0]) > 0

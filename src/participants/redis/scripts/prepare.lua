@@ -67,7 +67,8 @@ for index, operation in ipairs(operations) do
         end
         if planned[key] == nil then
             local left = redis.call('PTTL', key)
-            if left >= 0 then
+            -- A key that this user may only read keeps its expiry.
+            if left >= 0 and (not redis.acl_check_cmd or redis.acl_check_cmd('PERSIST', key)) then
                 kept[key] = left
             end
         end
