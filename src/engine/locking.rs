@@ -398,12 +398,14 @@ impl EngineState {
     pub(super) fn abort_lock_waits(&mut self, core: &Core) {
         for id in self.table.ids() {
             let Some(key) = self.table.slot_of(&id) else { continue };
-            let waits = |entry: &mut Entry| {
-                entry.locks.wait.is_some() && !entry.locks.is_resumed && !core.is_drained(entry)
-            };
-            if self.table.get_mut(key).is_some_and(waits) {
-                let reason = "the service was closed before its locks were granted".to_owned();
-                self.step(core, key, Input::AbortRequested { reason });
+            let is_new = |entry: &&mut Entry| !entry.locks.is_resumed && !core.is_drained(entry);
+            let wait = self.table.get_mut(key).filter(is_new).and_then(|it| it.locks.wait.take());
+            if let (Some(wait), Some(manager)) = (wait, &core.ports.locks) {
+                manager.cancel(wait);
+                // Nothing is recorded, so the code must tell the caller to keep the id.
+                let message = "the service was closed before its locks were granted".to_owned();
+                let reason = Reason::new("transaction.aborted.closed", message);
+                self.step(core, key, Input::LockRefused { reason });
             }
         }
     }

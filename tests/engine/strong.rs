@@ -385,7 +385,9 @@ fn closing_does_not_wait_for_a_coordination_that_waits_for_locks() {
     fixture.wait_for_waiter();
     let (sender, closed) = mpsc::channel();
     fixture.engine.close(Reply::new(move |answer| drop(sender.send(answer))));
-    let message = result(&waiting).outcome.message.unwrap();
+    let outcome = result(&waiting).outcome;
+    assert_eq!(outcome.code.as_deref(), Some("transaction.aborted.closed"));
+    let message = outcome.message.unwrap();
     assert!(message.contains("closed before its locks were granted"), "{message}");
     assert_eq!(closed.recv_timeout(LONG).unwrap(), Ok(()));
 }
