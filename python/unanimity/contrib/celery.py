@@ -15,12 +15,14 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from kombu import serialization
+from kombu.entity import Exchange, Queue
 from kombu.exceptions import EncodeError
 
 from .. import sync
 from .._coordination.internals import TransactionInternals
 from .._coordination.transaction import Transaction
-from .._exceptions import InvalidUse, Permanent
+from .._engine import values_from_json, values_to_json
+from .._exceptions import ConfigError, InvalidUse, Permanent
 from .._runtime.blocking import Blocking
 from .._runtime.loop_thread import is_loop_running_here
 from .._service.blocking import connection_for_outbox
@@ -34,23 +36,11 @@ __all__ = ["TaskStore", "attempt_id", "send_after_commit", "task_request"]
 
 _TIMEOUT_SECONDS = 300
 _serialize: Any = serialization.dumps
+_deserialize: Any = serialization.loads
 # The broker may be unavailable for days.
 _RETRIES = 2_000_000_000
-# The options that `@app.task` can set. `apply_async` adds them to each call, but `send_task`, which
-# knows only the task's name, does not.
-_TASK_OPTIONS = (
-    "queue",
-    "routing_key",
-    "exchange",
-    "priority",
-    "expires",
-    "serializer",
-    "delivery_mode",
-    "compression",
-    "time_limit",
-    "soft_time_limit",
-    "ignore_result",
-)
+# These options are objects of the caller's process, or else the engine replaces them.
+_LOCAL_OPTIONS = ("producer", "result_cls", "retry", "retry_policy", "task_type")
 
 
 class TaskStore(Participant):
@@ -74,9 +64,8 @@ class TaskStore(Participant):
         task = request.operation
         try:
             # Disable Celery's retries, because the engine retries with back-off.
-            self._app.send_task(
-                task["task"], task["args"], task["kwargs"], **task["options"], retry=False
-            )
+            options = {**task["options"], "retry": False}
+            self._app.send_task(task["task"], task["args"], task["kwargs"], **options)
         except (EncodeError, TypeError) as error:
             raise Permanent(f"task {task['task']} cannot be sent: {error}") from error
 
@@ -104,23 +93,25 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
             f"a {signature.subtask_type} consists of several tasks, which cannot be sent "
             "atomically; pass a single task that starts the others"
         )
+    # Freezing gives a signature its id, and the caller may send this one again.
+    signature = signature.clone()
     task_id = signature.freeze().id
-    options = {**_options_of_task(signature), **signature.options, "task_id": task_id}
+    name, args, kwargs, options = _message_of(signature)
+    options["task_id"] = task_id
     if isinstance(seconds := options.get("expires"), (int, float)):
         # Count from now, rather than from when the broker receives the task.
         options["expires"] = datetime.now(timezone.utc) + timedelta(seconds=seconds)
-    # Serialize the arguments now, so that the caller gets the error if they are invalid.
     serializer = options.get("serializer") or signature.app.conf.task_serializer
-    _serialize((signature.args, signature.kwargs), serializer=serializer)
+    args, kwargs = _as_received(name, [list(args or ()), dict(kwargs or {})], serializer)
     operation = {
         "store": store,
         "type": "send",
         # Each task has a separate key, so that tasks do not wait for each other.
         "key": task_id,
         "max_retries": _RETRIES,
-        "task": signature.task,
-        "args": list(signature.args),
-        "kwargs": dict(signature.kwargs),
+        "task": name,
+        "args": args,
+        "kwargs": kwargs,
         "options": options,
     }
     kind = CoordinationType.EVENTUAL_CONSISTENCY
@@ -129,12 +120,64 @@ def task_request(signature: Any, store: str = "tasks") -> CoordinationRequest:
     )
 
 
-def _options_of_task(signature: Any) -> dict[str, Any]:
-    """Return the options that a task was declared with, if it is registered in this program."""
-    task = signature.app.tasks.get(signature.task)
-    found = {name: getattr(task, name, None) for name in _TASK_OPTIONS}
-    # A queue or an exchange can be a kombu object.
-    return {name: getattr(one, "name", one) for name, one in found.items() if one is not None}
+class _Overlay:
+    """An object with some of its attributes replaced."""
+
+    def __init__(self, original: Any, **replaced: Any) -> None:
+        vars(self).update(replaced, _original=original)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+
+def _message_of(signature: Any) -> tuple[str, Any, Any, dict[str, Any]]:
+    """Return what `apply_async` would pass to `send_task`, which a task class can change."""
+    app, sent = signature.app, []
+
+    def note(name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        given = ((key, it) for key, it in options.items() if key not in _LOCAL_OPTIONS)
+        # A queue or an exchange can be a kombu object.
+        named = {key: it.name if isinstance(it, (Queue, Exchange)) else it for key, it in given}
+        sent.append((name, args, kwargs, {key: it for key, it in named.items() if it is not None}))
+        return app.AsyncResult(options["task_id"])
+
+    if (task := app.tasks.get(signature.task)) is None:
+        note(signature.task, signature.args, signature.kwargs, **signature.options)
+        return sent[0]
+    if not hasattr(task, "_get_app"):
+        raise ConfigError("this version of Celery is not supported; install Celery 5")
+    # `copy` would return the registered task itself.
+    stand_in = object.__new__(type(task))
+    overlay = _Overlay(app, send_task=note, conf=_Overlay(app.conf, task_always_eager=False))
+    vars(stand_in).update(vars(task), _get_app=lambda: overlay)
+    stand_in.apply_async(signature.args, signature.kwargs, **signature.options)
+    if len(sent) != 1:
+        raise InvalidUse(
+            f"apply_async() of the task {signature.task} has sent {len(sent)} messages instead of "
+            "one; pass a plain task that calls it"
+        )
+    return sent[0]
+
+
+def _as_received(name: str, arguments: list[Any], serializer: str) -> list[Any]:
+    """Return the arguments as a worker would receive them. Raises if they cannot be stored so."""
+    content_type, encoding, body = _serialize(arguments, serializer=serializer)
+    received = _deserialize(body, content_type, encoding, accept=[content_type])
+    stored = values_from_json(values_to_json(received, f"the arguments of {name}"))
+    if not _has_same_classes(received, stored):
+        raise InvalidUse(
+            f"the arguments of the task {name} would lose their classes in the outbox; pass ids "
+            "or plain data instead of objects"
+        )
+    return list(received)
+
+
+def _has_same_classes(one: Any, other: Any) -> bool:
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, dict):
+        return all(map(_has_same_classes, one.values(), map(other.get, one)))
+    return not isinstance(one, (list, tuple)) or all(map(_has_same_classes, one, other))
 
 
 def send_after_commit(connection: Any, signature: Any, store: str = "tasks") -> Any:

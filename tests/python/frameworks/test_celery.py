@@ -9,8 +9,10 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from datetime import datetime, timezone
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -147,3 +149,49 @@ def test_a_task_keeps_the_options_with_which_it_was_declared() -> None:
     assert 0 < seconds <= 60
     (operation,) = task_request(declared.s().set(queue="urgent")).operations
     assert operation["options"]["queue"] == "urgent"
+
+
+class TenantTask(app.Task):
+    def apply_async(self, args=None, kwargs=None, **options):
+        return super().apply_async(args, kwargs, headers={"tenant": "acme"}, **options)
+
+
+@app.task(base=TenantTask, shared=False)
+def of_tenant(value) -> None: ...
+
+
+@app.task(serializer="pickle", shared=False)
+def pickled(value) -> None: ...
+
+
+def test_the_messages_are_those_of_apply_async(tmp_path: Path) -> None:
+    same = mail.s(1)
+    signatures = [same, same, same.clone((2,)), of_tenant.s({1: (2, Decimal("0.5"))})]
+    signatures += [mail.s(3).set(retry=True, retry_policy={"max_retries": 1}), pickled.s({(1, 2)})]
+    saga = CoordinationType.SAGA_ORCHESTRATION
+    with (
+        CoordinationService({"tasks": TaskStore(app)}, journal=tmp_path / "journal.db") as service,
+        app.connection_for_read() as broker,
+        closing(broker.SimpleQueue("celery", accept=["json", "pickle"])) as queue,
+    ):
+
+        def received():
+            (message := queue.get(timeout=60)).ack()
+            return list(message.payload[0]), message.headers.get("tenant"), message.headers["id"]
+
+        ids = set()
+        for signature in signatures:
+            signature.apply_async()
+            with service.transaction(coordination_type=saga, timeout_seconds=5) as tx:
+                tx.add(**task_request(signature).operations[0], pivot=True)
+            expected, sent = received(), received()
+            assert sent[:2] == expected[:2]
+            ids.add(sent[2])
+        assert len(ids) == len(signatures)
+
+
+def test_arguments_that_the_worker_would_not_get_are_rejected() -> None:
+    with pytest.raises(TypeError, match="positional argument"):
+        task_request(pickled.s(1, 2))
+    with pytest.raises(InvalidUse, match="would lose their classes"):
+        task_request(pickled.s([urlsplit("https://example.org")]))
