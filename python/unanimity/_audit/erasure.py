@@ -323,7 +323,7 @@ class Eraser:
         await journal.find(self._conversations, self._drafts.ids, self._timeout_seconds)
         finished = [it for it in journal.traces if it.is_finished and ERASING not in it.metadata]
         stale = self._facts.stale | self._facts.were_stale
-        uncovered = UncoveredChanges(self._stores, self._table, stale)
+        uncovered = UncoveredChanges(self._stores, self._table, stale, journal.mentioning_facts)
         with _reading(self._table.name, "everything was deleted, but the journal was not cleaned"):
             await uncovered.add_to(leftovers, finished)
             await journal.review_leftovers()

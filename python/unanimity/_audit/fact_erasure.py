@@ -67,8 +67,13 @@ class FactErasure:
             lifetimes.find_own(self._person.spellings, deleted, seeds - deleted)
             operations += self._log.erase(*lifetimes.rows_to_delete())
             logged, reused = logged - lifetimes.unrelated(), lifetimes.reused()
-        elif has_links:
-            logged |= await self._journal.derived_from(deleted | logged, self._links.name)
+        if has_links:
+            recorded = await self._journal.derived_from(deleted | logged, self._links.name)
+            if has_log:
+                # Only the journal knows a deleted fact whose changes were pruned from the log.
+                known = await self._log.last_states(sorted(recorded))
+                recorded = await self._forgotten(recorded - known.keys())
+            logged |= recorded
         remaining = sorted(logged - deleted - reused)
         if remaining and has_links:
             # These may have lost their source before this erasure.

@@ -77,7 +77,7 @@ class JournalErasure:
         self.with_statements: list[Trace] = []
         """The finished coordinations that certainly mention the person, and write to tables."""
         self.mentioning_facts: set[str] = set()
-        """The facts without a subject that have certainly mentioned the person."""
+        """The facts without a subject that mentioned the person, or replaced their chunks."""
         self._uncertain: list[Trace] = []
         self._found_by_id: set[str] = set()
         self._linked: set[str] = set()
@@ -103,6 +103,10 @@ class JournalErasure:
             if noted:
                 naming = {it.listed_as or it.key for it in applied if it.mention == CERTAIN}
                 owned = {id for id, subject in noted if subject is not None}
+                # The new chunks of the person's document have other ids.
+                documents = {document_of(id) for id, subject in noted if subject in spellings}
+                documents.discard(None)
+                naming |= {id for id, _ in noted if document_of(id) in documents}
                 self.mentioning_facts |= ({id for id, _ in noted} - owned) & naming
             elif trace.mention == CERTAIN and trace.is_finished and _has_own_statements(trace):
                 self.with_statements.append(trace)

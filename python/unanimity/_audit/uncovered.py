@@ -26,10 +26,19 @@ __all__ = ["UncoveredChanges", "is_of_known_people"]
 class UncoveredChanges:
     """Sorts the changes of the person's coordinations."""
 
-    def __init__(self, stores: list[StoreKeys], table: TableKeys, derived: Collection[str]) -> None:
-        """`table` says whose the ids in `stores` are. `derived` facts are reported separately."""
+    def __init__(
+        self,
+        stores: list[StoreKeys],
+        table: TableKeys,
+        derived: Collection[str],
+        related: Collection[str] = (),
+    ) -> None:
+        """`table` says whose the ids in `stores` are. `derived` facts are reported separately.
+
+        `related` facts may be the person's even if their changes do not mention the person.
+        """
         self._keys = {store.name: store for store in stores}
-        self._table, self._derived = table, derived
+        self._table, self._derived, self._related = table, derived, related
         self._is_own: dict[tuple[str, ...], bool] = {}
 
     async def add_to(self, leftovers: Leftovers, traces: list[Trace]) -> None:
@@ -105,7 +114,8 @@ class UncoveredChanges:
                         yield Location("table", change.store, ".".join(table), tuple(table))
                 else:
                     # A memory commits the changes of several callers together.
-                    ids = [fact] if change.mention and fact not in self._derived else []
+                    is_related = change.mention or fact in self._related
+                    ids = [fact] if is_related and fact not in self._derived else []
                 for id in ids:
                     yield Location("row" if keys is self._table else "id", change.store, id)
             elif fact is None or not _is_companion(keys, table[-1]):
