@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .._events.buses import InProcessEventBus
+
 if TYPE_CHECKING:
     from types import CoroutineType
 
@@ -46,6 +48,16 @@ class Internals:
     @journal.setter
     def journal(self, location: str) -> None:
         self._service._journal = location
+
+    def keep_in_memory(self) -> None:
+        """Replace the journal, and the configuration's cluster, locks and bus, before the start."""
+        service = self._service
+        service._journal = "memory:"
+        replacements = {"consensus": None, "lock_manager": None, "event_bus": InProcessEventBus()}
+        for name, replacement in replacements.items():
+            if (part := getattr(service, name)) is not None and part in service._owned_parts:
+                service._owned_parts[service._owned_parts.index(part)] = replacement
+                setattr(service, name, replacement)
 
     @property
     def is_journal_in_cluster(self) -> bool:

@@ -12,12 +12,19 @@ from typing import Any
 
 from .cleanup import run_to_completion
 
-__all__ = ["await_like_request", "call_like_request", "uses_django"]
+__all__ = ["await_like_request", "call_like_request", "is_in_tests", "uses_django"]
 
 
 def uses_django() -> bool:
     """Whether the application may have database connections of Django."""
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
+def is_in_tests() -> bool:
+    """Whether Django's test environment is set up, by its test runner or pytest-django."""
+    # Only test runs import this module, which holds the state of Django's test environment.
+    utils = sys.modules.get("django.test.utils")
+    return hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
 def _connections() -> list[Any]:
@@ -43,7 +50,8 @@ def call_like_request(function: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return function(*arguments)
     finally:
-        _close_old()
+        # Django cannot drop a test database while a thread keeps a connection to it.
+        (_close_all if is_in_tests() else _close_old)()
 
 
 async def await_like_request(work: Awaitable[Any]) -> Any:

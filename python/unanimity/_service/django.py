@@ -18,6 +18,7 @@ from django.db import connections, transaction
 
 from .._base.log import logger
 from .._exceptions import InvalidUse
+from .._runtime.django_connections import is_in_tests
 from . import blocking
 
 # Options that Django passes to the driver, but that are not PostgreSQL connection parameters.
@@ -155,13 +156,6 @@ def _address(parameters: dict[str, Any]) -> str:
 
 # The databases in which the outbox table has been created.
 _with_outbox: set[str] = set()
-
-
-def is_in_tests() -> bool:
-    """Whether Django's test environment is set up, by its test runner or pytest-django."""
-    # Only test runs import this module, which holds the state of Django's test environment.
-    utils = sys.modules.get("django.test.utils")
-    return hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
 def make_outbox(alias: str) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import django
+import psycopg
 import pytest
 from celery import Celery
 from django.conf import settings
@@ -31,6 +32,7 @@ from suite import ROOT
 from unanimity import ConfigError, InvalidUse, TransactionAborted, durable, sync
 from unanimity.contrib.celery import TaskStore, send_after_commit
 from unanimity.contrib.django import atomic, close_service, database_store, get_service
+from unanimity.contrib.django.testing import keep_no_journal
 from waiting import PATIENCE, eventually
 from web_orders import ask, order_while_killing
 
@@ -468,3 +470,17 @@ def test_orders_are_atomic_when_a_gunicorn_worker_is_killed(tmp_path: Path) -> N
     with closing(sqlite3.connect(tmp_path / "orders.db")) as rows:
         found = sorted(key for (key,) in rows.execute("SELECT key FROM orders_order"))
     assert found == placed == sorted(path.stem for path in (tmp_path / "receipts").glob("*.txt"))
+
+
+def test_a_test_uses_neither_the_bus_nor_the_locks_of_the_configuration(postgres) -> None:
+    database = postgres.create_database()
+    config = {
+        "database": {"connection_string": postgres.dsn(database)},
+        **{part: {"backend": "postgres"} for part in ("event_bus", "lock_manager")},
+    }
+    service = sync.CoordinationService.from_config(config, {"cache": sync.MemoryStore()})
+    keep_no_journal(service)
+    with service, service.transaction() as tx:
+        tx.on("cache").put("a", 1)
+    with psycopg.connect(postgres.dsn(database)) as connection:
+        assert connection.execute("SELECT * FROM pg_stat_user_tables").fetchall() == []

@@ -14,14 +14,15 @@ from django.db import connections
 
 from ... import sync
 from ..._coordination.internals import Internals
-from ..._service.django import is_in_tests, make_outbox
+from ..._runtime.django_connections import is_in_tests
+from ..._service.django import make_outbox
 
 __all__ = ["block_of_test", "has_ended", "is_in_tests", "keep_no_journal", "make_outbox"]
 
 
 def keep_no_journal(service: sync.CoordinationService) -> None:
-    """Switch a service that has not started yet to an in-memory journal."""
-    Internals(service._async).journal = "memory:"
+    """Switch a service that has not started yet to an in-memory journal, locks and bus."""
+    Internals(service._async).keep_in_memory()
 
 
 class TestBlock(NamedTuple):
