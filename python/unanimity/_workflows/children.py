@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from .._base.workflow_names import WORKFLOW_KEY
 from .._engine import CALL_KEY, CANCEL_TOPIC, RERUN_KEY
 from .._exceptions import InvalidRequest
 from .._types import Outcome
@@ -39,6 +40,9 @@ async def work_on_child(worker: Worker, task: Task) -> None:
         metadata = {**workflow.metadata(arguments), **marks_of(task), **call}
         if (inheritance := task.inheritance()) is not None:
             metadata[RERUN_KEY] = inheritance
+            # Like any rerun, it must not replace a run that was started after its original.
+            if workflow.run_options.replaces and (original := await describe(inheritance["of"])):
+                metadata[WORKFLOW_KEY] = original.metadata[WORKFLOW_KEY] + 1
         try:
             started = await workflows.start(workflow.name, arguments, task.id, metadata)
             if started.outcome is Outcome.UNKNOWN:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from typing import TYPE_CHECKING, Any
+from weakref import proxy
 
 from .._base.arguments import NAME_MAX, checked_text
 from .._base.workflow_names import INBOX_STORE
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
 __all__ = ["Inbox", "checked_id", "checked_new_id", "operation_to_send", "operation_to_start"]
 
 _ID_MAX = 100
+# A rerun follows its original by a microsecond, and must still precede the next start.
+_RIVAL_MICROS = 16
 
 
 class Inbox(IStorageStore):
@@ -46,6 +49,10 @@ class Inbox(IStorageStore):
     def __init__(self, workflows: Workflows) -> None:
         """Attach the participant to the workflows of one service."""
         self._workflows = workflows
+
+    def detach(self) -> None:
+        """Hold the service only weakly, as `Worker.detach` does."""
+        self._workflows = proxy(self._workflows)
 
     async def execute_operation(self, request: OperationRequest) -> OperationResult:
         """Deliver a message that is stored in the format of an earlier release."""
@@ -94,7 +101,7 @@ class Inbox(IStorageStore):
         # Runs start first, because a message may be for one of them.
         for operation in sorted(own, key=lambda it: it["type"] != "start"):
             options = json.loads(operation.get("options", "{}"))
-            if "succession" not in options:
+            if "succession" not in options and "is_remote" not in options:
                 await workflows.do_with_commit(operation)
                 continue
             # With debounce or replace, the transaction that was decided last wins, however late its
@@ -102,7 +109,7 @@ class Inbox(IStorageStore):
             at = at or await workflows.call(workflows.runs.commit_time, transaction_id)
             key = (operation["workflow"], options.get("key", ""))
             await workflows.do_with_commit(operation, at + rivals[key])
-            rivals[key] += 1
+            rivals[key] += _RIVAL_MICROS
 
     async def abort_transaction(self, transaction_id: str) -> AbortResult:
         """Do nothing, because prepare has no effects."""

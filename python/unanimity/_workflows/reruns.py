@@ -266,7 +266,8 @@ def _start_of(run: CoordinationRecord, id: str, at: int) -> dict[str, Any]:
     if LABELS_KEY in metadata:
         fields["labels"] = metadata[LABELS_KEY]
     options = json.loads(metadata.get(OPTIONS_KEY, "{}"))
-    options.pop("start_at", None)
+    if options.get("start_at", 0) <= at:
+        options.pop("start_at", None)
     # With debounce or replace, it must not supersede a run that was started after the original.
     # A remote start gets them from the code, unless its options exclude them.
     may_supersede = options.get("succession", options.get("is_remote"))

@@ -1,11 +1,14 @@
 """Later starts of a key join or replace earlier ones."""
 
+import asyncio
 from datetime import datetime, timedelta, timezone
 
 import pytest
 
 from unanimity import durable
+from unanimity._workflows.inbox import Inbox
 from unanimity.testing import memory_service, skip_time
+from waiting import until
 from workflow_journals import next_due
 from workflow_journals import on_journal as on_journal
 from workflow_journals import quick_suspension as quick_suspension
@@ -134,3 +137,71 @@ async def test_a_loop_with_a_pivot_is_replaced_at_its_next_generation():
         assert log == ["old", "old", "new"]
         with pytest.raises(durable.WorkflowCancelled, match="replaced"):
             await service.get_workflow("old").result()
+
+
+@durable.workflow(key="source", replace=True)
+async def store(source, version):
+    if version == 1 and not log:
+        raise ValueError("an outage")
+    await note(version)
+
+
+@durable.workflow
+async def upload(source, version):
+    await store(source, version)
+
+
+@pytest.mark.parametrize("how", ["child", "one transaction"])
+async def test_the_rerun_of_an_older_start_does_not_replace_a_newer_one(how):
+    async with memory_service(workflows=[store, upload]) as service:
+        if how == "child":
+            with pytest.raises(ValueError, match="an outage"):
+                await (await service.start_workflow(upload, "doc", 1, id="1")).result()
+            await service.start_workflow(upload, "doc", 2, id="2")
+        else:
+            async with service.transaction() as tx:
+                for version in (1, 2):
+                    tx.start_workflow(store, "doc", version, id=str(version))
+        await service.get_workflow("2").result()
+        with pytest.raises(durable.WorkflowCancelled):
+            await (await service.get_workflow("1").rerun()).result()
+    assert log == [2]
+
+
+async def test_a_remote_start_has_the_time_of_its_transactions_decision(monkeypatch):
+    apply, may_apply = Inbox._apply, asyncio.Event()
+
+    async def late(self, id):
+        await note("decided")
+        await may_apply.wait()
+        await apply(self, id)
+
+    async def start_first():
+        async with service.transaction() as tx:
+            tx.on("cache").put("doc", 1)
+            tx.start_workflow(durable.remote("store"), "doc", 1, id="1")
+
+    monkeypatch.setattr(Inbox, "_apply", late)
+    async with memory_service(["cache"], workflows=[store]) as service:
+        first = asyncio.create_task(start_first())
+        await until(lambda: log)
+        await (await service.start_workflow(store, "doc", 2)).result()
+        may_apply.set()
+        await first
+        with pytest.raises(durable.WorkflowCancelled):
+            await service.get_workflow("1").result()
+    assert log == ["decided", 2]
+
+
+async def test_a_rerun_keeps_a_start_time_that_has_not_come():
+    async with memory_service(workflows=[upload, store]) as service:
+        later = upload.options(start_at=datetime.now(timezone.utc) + timedelta(days=5))
+        run = await service.start_workflow(later, "doc", 2)
+        await run.cancel()
+        with pytest.raises(durable.WorkflowCancelled):
+            await run.result()
+        rerun = await run.rerun()
+        await skip_time(service, 4 * 86_400)
+        assert log == []
+        await skip_time(service, 2 * 86_400)
+        await rerun.result()
