@@ -39,8 +39,7 @@ from ._exceptions import DraftOutdated, InvalidRequest, InvalidUse
 from ._workflows import fan_out, streams
 from ._workflows.bulk import BulkResult
 from ._workflows.callables import as_function
-from ._workflows.closure_fingerprints import fingerprint_of
-from ._workflows.closures import call_closure
+from ._workflows.closures import call_function
 from ._workflows.definitions import (
     CallKind,
     StepFunction,
@@ -318,7 +317,7 @@ def call(
     options = step_options(
         max_retries, permanent, backoff, timeout_seconds=timeout_seconds, queue=queue
     )
-    return call_closure(name, function, options, fingerprint=fingerprint_of(function))
+    return call_function(name, function, options)
 
 
 @overload

@@ -5,21 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from .._base.log import logger
 from .._exceptions import InvalidUse
 from .._stores import is_async
-from .closure_fingerprints import arguments_with
+from .closure_fingerprints import arguments_with, fingerprint_of
 from .definitions import StepFunction, StepOptions, checked_name, for_call, policy_of
 from .queues import check_queue_use
 from .run import current_run
 from .values import Shape
 
-__all__ = ["call_closure"]
+__all__ = ["call_closure", "call_function"]
+
+_logger = logger("unanimity.workflows")
 
 _DEFAULTS = StepOptions()
 
 
 class _ClosureShape(Shape):
-    """The fingerprint is for reruns. The function does not receive it, and a replay ignores it."""
+    """The function does not receive the fingerprint, which may differ in a replay."""
 
     def arguments(
         self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
@@ -35,12 +38,60 @@ class _Closure(StepFunction[..., Any]):
         self, name: str, function: Callable[[], Any], options: StepOptions, code: Callable[..., Any]
     ) -> None:
         self.name, self.module = checked_name(_Closure, name), ""
-        self.shape, self.is_async = _ClosureShape(function), is_async(function)
+        try:
+            self.shape = _ClosureShape(function)
+        except ValueError:
+            # A built-in function may have no signature.
+            self.shape = _ClosureShape(lambda: None)
+        self.is_async = is_async(function)
         check_queue_use(name, frozenset(), options.queue, None)
         # The policy has the fingerprint of `code`.
         self.function, self.options = code, options
         self.policy = policy_of(self)
         self.function = function
+
+
+class _BoundClosure(_Closure):
+    """A closure whose fingerprint tells for which item it is called.
+
+    It may also be bound to values that differ between processes, such as a token. So only a
+    fingerprint that has moved to another call is a mismatch.
+    """
+
+    changes: set[tuple[str, ...]]
+    """The run's `changed_closures`."""
+
+    def accepts(self, recorded: Any, called: Any) -> bool:
+        """Note a changed fingerprint. Returns False if two calls have changed places."""
+        if not (recorded and called):
+            return True
+        if not self.changes:
+            _logger.warning(
+                "durable.call(%r) is bound to other values than before the replay, but gets the "
+                "recorded result; compute such values in a step",
+                self.name,
+            )
+        before, now = (self.name, *recorded.values()), (self.name, *called.values())
+        has_moved = not self.changes.isdisjoint([("called", *before), ("recorded", *now)])
+        self.changes.update([("recorded", *before), ("called", *now)])
+        return not has_moved
+
+
+def call_function(
+    name: str, function: Callable[[], Any], options: StepOptions
+) -> Coroutine[Any, Any, Any]:
+    """Call a user's function as a step, with the fingerprint of the values that it is bound to."""
+    run, fingerprint = current_run("durable.call()"), fingerprint_of(function)
+    if fingerprint is None or not callable(function):
+        return call_closure(name, function, options)
+    step = _BoundClosure(name, function, options, function)
+    step.changes = run.changed_closures
+    if ("recorded", name, fingerprint) in step.changes:
+        run.reject(
+            f"the calls of durable.call({name!r}) have another order than before the replay, so "
+            "one has got the result of another; iterate in a fixed order, such as with sorted()"
+        )
+    return run.later(name, arguments_with(fingerprint), options, for_call(step, run, {}))
 
 
 def call_closure(

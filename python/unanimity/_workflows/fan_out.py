@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from functools import partial
 from inspect import isawaitable
+from itertools import groupby
 from typing import Any, Generic, TypeVar, cast
 
 from .._base.arguments import NAME_MAX, TEXT_MAX
@@ -55,6 +56,9 @@ class _Call:
 
 def calls_for(function: Any, items: Iterable[Any]) -> tuple[Callable[[Any], Any], list[Any]]:
     """Capture the items of a map. Returns the function to call, and its argument for each item."""
+    if type(items) is groupby:
+        # A group is empty once the next one has been taken.
+        items = [(key, list(group)) for key, group in items]
     target, partials = function, []
     while type(target) is partial:
         partials.append(target)

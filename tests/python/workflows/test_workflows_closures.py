@@ -1,6 +1,8 @@
-"""A rerun tells closures apart by their fingerprints, which a replay ignores."""
+"""Reruns and replays tell closures apart by their fingerprints."""
 
+import asyncio
 from functools import partial
+from itertools import groupby, islice
 from uuid import UUID
 
 import pytest
@@ -107,3 +109,36 @@ async def test_a_replay_ignores_the_fingerprint(has_fingerprint, tmp_path):
             else:
                 await run.send("go", None)
                 assert await run.result(30) == "'old'"
+
+
+@pytest.mark.parametrize("made", [1, 3])
+@pytest.mark.parametrize("is_concurrent", [False, True])
+async def test_a_replay_in_another_order_parks_the_run(tmp_path, made, is_concurrent):
+    names = ["ann", "bob", "cy"]
+
+    @durable.workflow
+    async def flow():
+        calls = (durable.call("upper", name.upper) for name in names)
+        first = islice(calls, made)
+        results = await asyncio.gather(*first) if is_concurrent else [await it for it in first]
+        await durable.receive("go")
+        return results + [await it for it in calls]
+
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[flow]) as service:
+        await shows(await service.start_workflow(flow, id="run"), "go")
+    names.reverse()
+    async with CoordinationService({}, journal=tmp_path / "j.db", workflows=[flow]) as service:
+        await service.send("run", "go")
+        await shows(service.get_workflow("run"), "parked")
+
+
+async def test_a_builtin_without_a_signature_and_groups_are_accepted():
+    async def size(group):
+        return len(list(group[1]))
+
+    @durable.workflow
+    async def flow():
+        return await durable.call("empty", dict), await durable.map(size, groupby("aab"))
+
+    async with memory_service(workflows=[flow]) as service:
+        assert await (await service.start_workflow(flow)).result() == ({}, [2, 1])
