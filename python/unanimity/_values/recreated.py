@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from random import Random
 from types import FunctionType, GeneratorType
 from typing import Any
@@ -20,7 +21,7 @@ from .problems import Problem
 from .reader import Reader
 from .tags import SCALARS, Tagged
 
-__all__ = ["check_not_advanced", "check_recreated"]
+__all__ = ["check_not_advanced", "check_not_emptied", "check_recreated"]
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 
@@ -72,6 +73,29 @@ def check_not_advanced(
             raise Problem(
                 "has been advanced, but cannot be recorded and would start again; keep its "
                 "position in a field, or call unanimity.register_type() for the class"
+            ).inside(f".{name}")
+
+
+def check_not_emptied(
+    value: Any,
+    record: Tagged,
+    omitted: Mapping[str, Mapping[str, str]],
+    write: Callable[[Any], object],
+) -> None:
+    """Reject an object if a `defaultdict` of data is omitted only because of its factory."""
+    own = _with_private(value)
+    for name in [name for names in omitted.values() for name in names]:
+        if not isinstance(item := own[name], defaultdict) or not item:
+            continue
+        try:
+            write(dict(item))
+        except Problem:
+            continue
+        recreated = _with_private(Reader().read(record, hint_of(type(value)))).get(name)
+        if not _is_alike(dict(item), dict(recreated or {}), {}):
+            raise Problem(
+                "is a defaultdict whose factory cannot be recorded, so it would lose its items; "
+                "use a factory such as int or list, or a plain dict"
             ).inside(f".{name}")
 
 

@@ -27,7 +27,7 @@ from .objects import attributes_of, fields_of, is_model, left_missing, model_sta
 from .operation_id import OperationId
 from .problems import ADVICE, Problem
 from .reader import Reader
-from .recreated import check_not_advanced, check_recreated
+from .recreated import check_not_advanced, check_not_emptied, check_recreated
 from .sets import StableFrozenSet, StableSet, in_stable_order
 from .standard import FACTORIES, LEAVES, Form, base_of, is_struct_sequence
 from .tags import SCALARS, Tag, Tagged, tagged, untagged
@@ -280,7 +280,15 @@ class Writer:
         if any(state.get("omitted", {}).values()):
             check_recreated(value, record, fields, state["omitted"])
             check_not_advanced(value, record, state["omitted"])
+            check_not_emptied(value, record, state["omitted"], self._write_apart)
         return record
+
+    def _write_apart(self, value: Any) -> None:
+        """Raise `Problem` if a value cannot be written, and leave no trace of it."""
+        check_limits(value)
+        writer = Writer(is_public=self._is_public)
+        writer._open |= self._open
+        writer.write(value)
 
     def _fields(self, values: Mapping[str, Any]) -> dict[str, Any]:
         written = {}

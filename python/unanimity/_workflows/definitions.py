@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
 from functools import partial, update_wrapper
+from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -544,6 +545,11 @@ def check_compensation(
 
     With `skips_first`, the first parameter of both functions is a transaction.
     """
+    if isgeneratorfunction(function) or isasyncgenfunction(function):
+        raise ConfigError(
+            f"the compensation {getattr(function, '__name__', function)}() is a generator, so a "
+            "call would not run it; remove its `yield`"
+        )
     known = {*list(signature_of(step).parameters)[skips_first:], "result"}
     skipped = skips_first and 1 + (class_of(function) is not None)
     for name, parameter in list(signature_of(function).parameters.items())[skipped:]:

@@ -3,7 +3,10 @@
 import asyncio
 import subprocess
 import sys
+import threading
+from collections import defaultdict
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 
@@ -12,11 +15,12 @@ import pytest
 import cli_process
 from alert_recorder import Heard
 from small_disk import small_disk
-from unanimity import CoordinationService, UnanimityError, durable
+from unanimity import ConfigError, CoordinationService, InvalidRequest, UnanimityError, durable
 from unanimity._workflows.driver import Scheduler
 from unanimity._workflows.isolation import Isolation
 from unanimity._workflows.runtime import SETTINGS
 from unanimity.stores import FileStore, MemoryStore, SqliteStore
+from unanimity.testing import memory_service
 from workflow_journals import shows
 
 CRASHING = """
@@ -270,3 +274,36 @@ def test_a_full_disk_is_named_when_a_service_starts():
                     asyncio.run(start(**{kind: str(disk.folder / f"{kind}.db")}))
             if not is_full:
                 disk.fill()
+
+
+def test_a_generator_is_no_compensation():
+    def undo():
+        yield
+
+    async def undo_async():
+        yield
+
+    for compensation in (undo, undo_async):
+        with pytest.raises(ConfigError, match="is a generator"):
+            durable.step(compensation=compensation)(lambda: None)
+
+
+@dataclass
+class Cart:
+    def __post_init__(self):
+        self.counts = defaultdict(lambda: 0)
+        self.locks = defaultdict(threading.Lock)
+
+
+async def test_an_attribute_does_not_lose_its_items():
+    @durable.workflow
+    async def size(cart):
+        return len(cart.counts)
+
+    cart = Cart()
+    assert not cart.locks["tea"].locked()
+    async with memory_service(workflows=[size]) as service:
+        assert await (await service.start_workflow(size, cart)).result() == 0
+        cart.counts["tea"] += 3
+        with pytest.raises(InvalidRequest, match="would lose its items"):
+            await service.start_workflow(size, cart)
