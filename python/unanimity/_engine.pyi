@@ -78,6 +78,7 @@ __all__ = [
     "Rows",
     "Activation",
     "CANCEL_TOPIC",
+    "CLEANUP_PATCH",
     "CALL_KEY",
     "INCARNATION_KEY",
     "COMPACT_TOPIC",
@@ -509,6 +510,7 @@ SCHEDULE_WORKFLOW: str
 CANCEL_TOPIC: str
 RETRY_TOPIC: str
 RERUN_KEY: str
+CLEANUP_PATCH: str
 RESUMPTION_TOPIC: str
 DRAFT_KEY: str
 

@@ -100,8 +100,10 @@ def pause(store: str) -> Markup:
         "the store or the service restarts."
     )
     if workflows_in([store]):
-        explanation += (
-            " To hold back the workflow's runs through restarts and deployments, and reject none, "
+        explanation = (
+            "This service will reject its own starts of the workflow with your reason, and run "
+            "none of its steps, until you resume it or the service restarts. To hold back the "
+            "workflow's runs in all processes and through deployments, and reject none, "
             "pause its queue on the Workflows page instead."
         )
     return action(f"Pause {store}", explanation, "pause", store=store)

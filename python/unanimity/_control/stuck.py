@@ -191,7 +191,7 @@ def _unserved(
         why = no_process_has(name)
         step = (
             f"start a service that has {name} in workflows=[...]; cancelling or aborting ends "
-            "only the runs that have nothing to compensate"
+            "only the runs that have nothing to compensate, and only aborting skips their cleanup"
         )
         for row in filter(needs_process, islice(rows, most)):
             since = utc_time(row["started_at"])

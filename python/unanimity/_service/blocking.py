@@ -52,6 +52,7 @@ from .._views.viewed import ViewedList
 from .._workflows.handle import WorkflowRun as _WorkflowRun
 from .._workflows.queue_handle import QueueHandle as _QueueHandle
 from .._workflows.reruns import RerunPlan
+from .._workflows.run import run_here
 from .._workflows.schedules import Schedule as _Schedule
 from . import CoordinationService as _CoordinationService
 from .blocking_drafts import Proposal, ServiceDraft
@@ -354,6 +355,15 @@ class LadybugStore(ClientStore, async_class=_stores.LadybugStore):
 # ---- the service ----------------------------------------------------------------------------
 
 
+def _reject_in_workflow(what: str, advice: str) -> None:
+    """Reject a change without an id in a synchronous workflow. Earlier releases allowed it."""
+    if (run := run_here()) is not None and run.patched("unanimity.no changes without an id"):
+        raise InvalidUse(
+            f"{what} without an id cannot be used in a workflow, because it would run again after "
+            f"a restart; {advice} instead"
+        )
+
+
 class Transaction(BlockingContext, async_class=_Transaction):
     """Collects operations in a `with` block, and sets `result` when the block exits.
 
@@ -401,6 +411,11 @@ class Transaction(BlockingContext, async_class=_Transaction):
             self._around = DjangoBlock(self, connection, store)
         else:
             self._wait("enlist", (connection_of_thread(connection), store))
+
+    def __enter__(self) -> Transaction:
+        if self._async._is_new:
+            _reject_in_workflow("a transaction", "use `with durable.transaction() as tx:`")
+        return super().__enter__()
 
     def __exit__(
         self,
@@ -631,10 +646,13 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
         found: _Answer = tries._async.answer_of(work)
         return found
 
-    start_workflow = cast(
-        "BlockingStartWorkflow[WorkflowRun]",
-        blocking(cast("Any", _CoordinationService.start_workflow), WorkflowRun),
-    )
+    @wraps(_CoordinationService.start_workflow)
+    def _start_workflow(self, workflow: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("id") is None and getattr(workflow, "run_id", None) is None:
+            _reject_in_workflow("start_workflow()", "use durable.start_child()")
+        return self._wait("start_workflow", (workflow, *args), kwargs)
+
+    start_workflow = cast("BlockingStartWorkflow[WorkflowRun]", _start_workflow)
     get_workflow = plain(_CoordinationService.get_workflow, WorkflowRun)
     schedule = blocking(_CoordinationService.schedule, Schedule)
     get_queue = plain(_CoordinationService.get_queue, QueueHandle)

@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
 
-__all__ = ["computed_defaults", "inserted_parameters", "may_alter_arguments"]
+__all__ = ["computed_defaults", "definition_of", "inserted_parameters", "may_alter_arguments"]
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -31,7 +31,8 @@ def _parsed(code: CodeType, filename: str) -> _Definition | None:
     return found if found is not None and found.name == code.co_name else None
 
 
-def _definition_of(function: Any) -> _Definition | None:
+def definition_of(function: Any) -> _Definition | None:
+    """Return the syntax tree of a function, if it has source code."""
     if not inspect.isfunction(function):
         return None
     return _parsed(function.__code__, function.__code__.co_filename)
@@ -54,7 +55,7 @@ def _layers(function: Any) -> Iterator[Any]:
 
 def _inserted_positions(wrapper: Any) -> list[int] | None:
     """Return where a wrapper inserts arguments, or None unless it forwards its own unchanged."""
-    node = _definition_of(wrapper)
+    node = definition_of(wrapper)
     if node is None or node.args.defaults or node.args.kwonlyargs:
         return None
     names = set()
@@ -103,7 +104,7 @@ def inserted_parameters(function: Any) -> set[str]:
 def computed_defaults(function: Any) -> frozenset[str]:
     """Return the parameters whose default is not a literal, and may differ in another process."""
     *_, plain = _layers(function)
-    node = _definition_of(plain)
+    node = definition_of(plain)
     if node is None:
         return frozenset()
     positional = reversed([*node.args.posonlyargs, *node.args.args])

@@ -92,12 +92,17 @@ class Driver:
 
     __slots__ = (
         *("_activation", "_commands", "_is_new", "_is_scheduled", "_jobs", "_now"),
-        *("_replaying", "_token", "_workflows"),
+        *("_has_cleanup", "_replaying", "_token", "_workflows"),
         *("parent_id", "reported", "returned", "run", "run_id", "targets", "variables", "workflow"),
     )
 
     def __init__(
-        self, workflows: Workflows, workflow: WorkflowFunction[..., Any], first: Activation
+        self,
+        workflows: Workflows,
+        workflow: WorkflowFunction[..., Any],
+        first: Activation,
+        *,
+        has_cleanup: bool,
     ) -> None:
         """Prepare the driver for the run of this activation."""
         self.run_id, self.parent_id, self._token = first.run_id, first.parent_id, first.token
@@ -111,7 +116,7 @@ class Driver:
         """The function's serialized result, until a caller takes it."""
         self.reported: tuple[str, ...] = ()
         """The failures that have parked the run, and are logged."""
-        self._workflows = workflows
+        self._workflows, self._has_cleanup = workflows, has_cleanup
         self._activation: Activation | None = None
         self._jobs: deque[tuple[Any, ...]] = deque()
         self._commands: list[tuple[Any, ...]] = []
@@ -198,6 +203,8 @@ class Driver:
         service = self._workflows.service
         run = self.run = Run(self.workflow, self.run_id, began_at, service.stores)
         run.on_thread, run.is_in_turn = self._schedule_from_thread, True
+        if self._has_cleanup:
+            run.has_cleanup = True
         if (origin := activation.origin()) is not None:
             run.origin = origin
         self._is_new = job[0] == "start" or not (job[1].events() or job[1].calls())

@@ -24,7 +24,7 @@ from zlib import crc32
 
 from .._base.forks import cached_property
 from .._base.log import logger
-from .._engine import CANCEL_TOPIC, RESUMPTION_TOPIC, Policy
+from .._engine import CANCEL_TOPIC, CLEANUP_PATCH, RESUMPTION_TOPIC, Policy
 from .._exceptions import DeadlockDetected, InvalidUse
 from .._values.hints import hint_of
 from .._values.recording import UnknownClass, WrongMessage, read_message
@@ -132,6 +132,8 @@ class Run:
     options: str | None = None
     """The run's recorded options, as JSON."""
     generation = 0
+    has_cleanup = False
+    """Whether the function has code that must run if it is cancelled."""
     origin: dict[str, Any] | None = None
     """For a rerun: the `arguments`, `seed` and `taken_ids` that it inherits."""
     _seed: tuple[str, int] | None = None
@@ -248,6 +250,11 @@ class Run:
         return self.used_mailbox
 
     @cached_property
+    def changed_closures(self) -> set[tuple[str, ...]]:
+        """The "recorded" and the "called" fingerprints of the closures that differ in a replay."""
+        return set()
+
+    @cached_property
     def _rejected(self) -> dict[str, int]:
         return {}
 
@@ -269,6 +276,8 @@ class Run:
         """Schedule the call of the function with the recorded arguments."""
         if self.origin is not None and not self.generation:
             arguments = self._inherit(self.origin, arguments)
+        if self.has_cleanup:
+            self.patched(CLEANUP_PATCH)
         args, kwargs = self.workflow.shape.arguments(arguments, self.patched)
         # A replay lacks the caller's context variables, so the first execution gets none either.
         context = Context() if self.traced is None else self.traced.copy()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextvars import Context
 from functools import lru_cache
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from .._base.arguments import NAME_MAX, checked_text
 from .._base.forks import cached_property
@@ -560,6 +560,9 @@ class Workflows:
         if self._loop_watch is not None:
             self._loop_watch.cancel()
             await run_to_completion(asyncio.wait([self._loop_watch]))
+        for worker in self._workers():
+            worker.detach()
+        cast("Inbox", self.stores[Inbox.store_name]).detach()
 
 
 def workflows_by_name(workflows: Iterable[Any]) -> dict[str, WorkflowFunction[..., Any]]:

@@ -11,12 +11,15 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
+from weakref import proxy
 
+from .._base.forks import cached_property
 from .._exceptions import InvalidRequest
 from .._runtime.django_connections import await_like_request, uses_django
 from .._runtime.steps import CURRENT, RunningStep
 from .causes import is_interruption
 from .children import work_on_child
+from .cleanup_code import has_cleanup
 from .definitions import StepFunction, known_step
 from .driver import Driver
 from .failures import CallFailure
@@ -68,6 +71,17 @@ class Worker:
         """The queues of the workflow's steps, as JSON."""
         return [queue._json() for queue in step_queues_of(self.workflow)]
 
+    @cached_property
+    def _has_cleanup(self) -> bool:
+        return has_cleanup(self.workflow)
+
+    def detach(self) -> None:
+        """Hold the service only weakly. The engine refers to this object, and Python's collector
+        cannot see that cycle.
+        """
+        self.workflows = proxy(self.workflows)
+        self._drivers.clear()
+
     # ---- the function --------------------------------------------------------------------------
 
     def activate(self, activation: Activation) -> None:
@@ -76,7 +90,8 @@ class Worker:
         if workflows.is_closing:
             return activation.interrupted()
         if driver is None:
-            driver = self._drivers[activation.token] = Driver(workflows, self.workflow, activation)
+            driver = Driver(workflows, self.workflow, activation, has_cleanup=self._has_cleanup)
+            self._drivers[activation.token] = driver
             workflows.add(driver)
         try:
             jobs = activation.jobs()

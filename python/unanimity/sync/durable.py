@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar, cast, overload
 
 from .. import durable as _durable
 from .._exceptions import InvalidUse
@@ -55,7 +55,6 @@ from ..durable import (
     remote,
     run_id,
     saga,
-    transaction,
     uuid4,
 )
 
@@ -170,6 +169,33 @@ def step(function: Any = None, /, **options: Any) -> Any:
         return made
 
     return make if function is None else make(function)
+
+
+if TYPE_CHECKING:
+    from .._workflows.transactions import TransactionBlock
+
+    class _Block(TransactionBlock):
+        def __call__(  # type: ignore[override]
+            self, function: Callable[Concatenate[Any, _Parameters], _Result]
+        ) -> Callable[_Parameters, _Result]: ...
+
+    # In a synchronous workflow, a call returns the result instead of a coroutine.
+    @overload
+    def transaction(
+        function: Callable[Concatenate[Any, _Parameters], _Result], /
+    ) -> Callable[_Parameters, _Result]: ...
+    @overload
+    def transaction(
+        *,
+        compensation: Callable[..., Any] | None = None,
+        pivot: bool = False,
+        name: str | None = None,
+    ) -> _Block: ...
+    def transaction(function: Any = None, /, **options: Any) -> Any:
+        """Change several stores atomically, like `unanimity.durable.transaction`."""
+
+else:
+    transaction = _durable.transaction
 
 
 def sleep(seconds: float | timedelta) -> None:

@@ -1,7 +1,9 @@
 """Producers start runs, and workers execute them. Each service stands for one process."""
 
 import asyncio
+import gc
 import threading
+import weakref
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -16,12 +18,14 @@ from unanimity import (
     ConfigError,
     CoordinationService,
     InvalidRequest,
+    InvalidUse,
     RaftConsensusService,
     durable,
     sync,
 )
-from unanimity.testing import memory_service
+from unanimity.testing import memory_service, skip_time
 from waiting import PATIENCE, until
+from workflow_journals import shows
 from workflow_log import empty_log as empty_log
 from workflow_log import log, note
 
@@ -534,3 +538,72 @@ def test_a_blocking_producer_and_worker(tmp_path):
         run = web.start_workflow(sync.durable.remote("add", queue="sums"), 1, right=2)
         with sync.CoordinationService({}, journal=journal, workflows=[add]) as worker:
             assert run.result() == 3 and worker.ready()
+
+
+async def test_a_cancelled_run_with_cleanup_code_waits_for_a_worker(tmp_path):
+    async def released():
+        try:
+            await durable.receive("never")
+        finally:
+            await note("released")
+
+    @durable.workflow
+    async def cleans():
+        await note("begun")
+        await released()
+
+    @durable.workflow
+    async def catches():
+        try:
+            await note("begun")
+            await durable.receive("never")
+        except asyncio.CancelledError:
+            return "partial"
+
+    @durable.workflow
+    async def plain():
+        await note("begun")
+        await durable.receive("never")
+
+    journal, every = tmp_path / "journal.db", [cleans, catches, plain]
+    async with CoordinationService({}, journal=journal, workflows=every) as worker:
+        runs = [await worker.start_workflow(it, id=it.name) for it in every]
+        for run in runs:
+            await shows(run, "never")
+    async with CoordinationService({}, journal=journal, workflows=[]) as web:
+        for it in every:
+            await web.get_workflow(it.name).cancel()
+        await skip_time(web, 60)
+        with pytest.raises(durable.WorkflowCancelled):
+            await web.get_workflow("plain").result(PATIENCE)
+    async with CoordinationService({}, journal=journal, workflows=every) as worker:
+        assert await worker.get_workflow("catches").result(PATIENCE) == "partial"
+        with pytest.raises(durable.WorkflowCancelled):
+            await worker.get_workflow("cleans").result(PATIENCE)
+    assert log.count("released") == 1
+
+
+async def test_a_closed_service_is_freed():
+    async with memory_service(workflows=[ingest]) as service:
+        await (await service.start_workflow(ingest, "ann", Pages(1))).result()
+    reference = weakref.ref(service)
+    del service
+    await until(lambda: (gc.collect(), reference())[1] is None, "the service is freed")
+
+
+@pytest.mark.parametrize("what", ["transaction", "start_workflow"])
+def test_a_synchronous_workflow_cannot_make_a_change_without_an_id(what):
+    @sync.durable.workflow
+    def flow():
+        with service.transaction("once") as tx:
+            tx.on("cache").put("once", 1)
+        if what == "start_workflow":
+            service.start_workflow(ingest, "ann", Pages(1))
+        with service.transaction() as tx:
+            tx.on("cache").put("again", 1)
+
+    stores = {"cache": sync.MemoryStore()}
+    with sync.CoordinationService(stores, journal="memory:", workflows=[flow, ingest]) as service:
+        with pytest.raises(InvalidUse, match=f"{what}.* without an id"):
+            service.start_workflow(flow).result(PATIENCE)
+        assert [stores["cache"].get(it) for it in ("once", "again")] == [1, None]

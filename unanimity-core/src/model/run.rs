@@ -20,6 +20,8 @@ use super::value::{Text, Value};
 
 /// The message id of every cancellation, so that a function is cancelled only once.
 pub const CANCEL_ID: &str = "unanimity.cancel";
+/// The patch that marks a run whose function has code that must run if it is cancelled.
+pub const CLEANUP_PATCH: &str = "unanimity.cleanup";
 
 /// What a run is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 //! has no capacity.
 //!
 //! Invariants: without the code, neither the function nor an attempt is started. A cancellation
-//! ends a run without its code only if nothing would have to be compensated.
+//! ends a run without its code only if nothing would have to be compensated or cleaned up.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::status::NEEDS_CODE;
 use super::{Effects, RunMachine, Suspension, Workflow};
 use crate::model::history::{Cause, Entry, HISTORY_VERSION_REMOTE};
 use crate::model::queue::{Holder, RunOptions, Stage};
-use crate::model::run::{CANCEL_ID, RunState, RunStatus};
+use crate::model::run::{CANCEL_ID, CLEANUP_PATCH, RunState, RunStatus};
 use crate::model::sleep::{READY, WOKEN};
 use crate::model::time::Timestamp;
 
@@ -73,6 +73,7 @@ impl Workflow {
         let reason =
             history.undelivered_cancellation().filter(|_| history.abort_reason.is_none())?;
         let needs_code = history.may_be_past_pivot()
+            || (history.patches.contains(CLEANUP_PATCH) && !self.was_parked())
             || history.calls.values().any(|call| {
                 let is_open = call.completed.is_none();
                 let is_undone = call.undone_by.is_some() || call.scheduled.undoes.is_some();
