@@ -118,6 +118,12 @@ class JournalErasure:
             # If there are several ids, it is unknown which of them belong to the subject.
             if is_certain and len(_ids_in(trace, trace.changes, key_values)) == 1:
                 note.journal_ids.update(_ids_in(trace, applied, key_values))
+        # If a listed row has been deleted since, its earlier versions remain.
+        self.mentioning_facts.update(
+            it.name
+            for it in note.leftovers.locations
+            if it.kind == "row" and not self._person.is_checked("store", it.store, it.name)
+        )
 
     async def derived_from(self, ids: set[str], links: str) -> set[str]:
         """Return the facts that records have derived from these, or from the deleted ids."""

@@ -845,23 +845,18 @@ async def test_versions_that_a_revert_has_restored_are_erased(memory, tmp_path):
 
 
 @pytest.mark.parametrize("history", [False, True])
-@pytest.mark.parametrize("is_deleted", [False, True])
-async def test_the_new_chunks_of_a_persons_document_are_listed_or_gone(
-    tmp_path, history, is_deleted
-):
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_the_new_chunks_of_a_persons_document_are_erased(tmp_path, history, is_listed):
     store = SqliteStore(tmp_path / "m.db")
     async with Memory(store, journal=tmp_path / "j.db", history=history) as memory:
         await memory.put_document("cv.pdf", ["passport 111"], subject="ann")
         await memory.put_document("cv.pdf", ["passport 222"])
-        if is_deleted:
-            await memory.put_document("cv.pdf", [])
-        receipt = await memory.erase("ann")
-    assert receipt.is_complete is is_deleted
-    if is_deleted:
-        files = [it for it in tmp_path.iterdir() if it.is_file()]
-        assert [it.name for it in files if b"passport" in it.read_bytes()] == []
-    else:
-        assert receipt.locations[0].startswith("store/rows/cv.pdf")
+        if is_listed:
+            assert (await memory.erase("ann")).locations[0].startswith("store/rows/cv.pdf")
+        await memory.put_document("cv.pdf", [])
+        assert (await memory.erase("ann")).is_complete
+    files = [it for it in tmp_path.iterdir() if it.is_file()]
+    assert [it.name for it in files if b"passport" in it.read_bytes()] == []
 
 
 async def test_a_deleted_derived_fact_leaves_the_journal_after_the_log_was_pruned(tmp_path):
