@@ -231,6 +231,8 @@ class Driver:
             if self._replaying is not None:
                 if next(self._replaying, _END) is _END:
                     self._replaying = None
+                    # A deployment may have added cleanup code.
+                    run.note_cleanup()
                     self._resume_calls(run)
             elif self._jobs and run.continuation is None:
                 self._deliver(run)

@@ -276,12 +276,16 @@ class Run:
         """Schedule the call of the function with the recorded arguments."""
         if self.origin is not None and not self.generation:
             arguments = self._inherit(self.origin, arguments)
-        if self.has_cleanup:
-            self.patched(CLEANUP_PATCH)
+        self.note_cleanup()
         args, kwargs = self.workflow.shape.arguments(arguments, self.patched)
         # A replay lacks the caller's context variables, so the first execution gets none either.
         context = Context() if self.traced is None else self.traced.copy()
         context.run(self._start, args, kwargs)
+
+    def note_cleanup(self) -> None:
+        """Tell processes without the code that a cancellation needs it."""
+        if self.has_cleanup and not self.is_replaying:
+            self.patched(CLEANUP_PATCH)
 
     def _inherit(self, origin: dict[str, Any], arguments: dict[str, Any]) -> dict[str, Any]:
         """Take the time and the random values of the original, and return its arguments."""

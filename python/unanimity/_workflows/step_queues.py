@@ -5,20 +5,53 @@ This follows the names in the code. A step that it misses declares its queue whe
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from inspect import getattr_static
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from .definitions import StepFunction, WorkflowFunction
+from .fingerprint import free_variables, nested_code
 from .queues import Queue
-from .references import functions_of, referred_to
 
 __all__ = ["step_queues_of"]
+
+_VISITS_MAX = 500
 
 
 def step_queues_of(workflow: WorkflowFunction[..., Any]) -> list[Queue]:
     """Return the queues of the steps that the workflow, or a function that it calls, refers to."""
     found: list[Queue] = []
-    for function in functions_of(workflow.function):
-        for value in referred_to(function):
-            queue = value.options.queue if type(value) is StepFunction else None
-            found += [] if queue is None or queue in found else [queue]
+    pending: list[Any] = [workflow.function]
+    for function in pending:
+        for value in _referred_to(function):
+            # `isinstance` would evaluate a lazy proxy.
+            kind = type(value)
+            if kind is StepFunction:
+                queue = value.options.queue
+                found += [] if queue is None or queue in found else [queue]
+            elif kind is FunctionType and len(pending) < _VISITS_MAX and value not in pending:
+                pending.append(value)
     return found
+
+
+def _referred_to(function: Any) -> Iterator[Any]:
+    owners: list[Any] = []
+    if type(function) is MethodType:
+        owners, function = [function.__self__], function.__func__
+    if type(function) is not FunctionType:
+        return
+    names = sorted({name for code in nested_code(function.__code__) for name in code.co_names})
+    values = [function.__globals__.get(name) for name in names]
+    values += free_variables(function).values()
+    yield from values
+    # Two levels of attributes reach `package.module.step` and `self.client.step`.
+    for _ in range(2):
+        owners += [it for it in values if _may_have_steps(type(it))]
+        values = [getattr_static(owner, name, None) for owner in owners for name in names]
+        yield from values
+        owners = []
+
+
+def _may_have_steps(kind: type) -> bool:
+    return kind is ModuleType or kind.__module__.partition(".")[0] not in ("builtins", "unanimity")

@@ -23,6 +23,9 @@ from unanimity import (
     durable,
     sync,
 )
+from unanimity._coordination.internals import Internals
+from unanimity._workflows.cancellations import has_cancellation
+from unanimity._workflows.cleanup_code import has_cleanup
 from unanimity.testing import memory_service, skip_time
 from waiting import PATIENCE, until
 from workflow_journals import shows
@@ -581,6 +584,95 @@ async def test_a_cancelled_run_with_cleanup_code_waits_for_a_worker(tmp_path):
         with pytest.raises(durable.WorkflowCancelled):
             await worker.get_workflow("cleans").result(PATIENCE)
     assert log.count("released") == 1
+
+
+class Lease:
+    async def __aenter__(self): ...
+    async def __aexit__(self, *_):
+        await note("released")
+
+    async def hold(self):
+        async with self:
+            await durable.receive("never")
+
+
+STOPS = (ValueError, asyncio.CancelledError)
+HOLDERS = {"a": Lease().hold}
+
+
+def test_only_code_that_is_known_not_to_clean_up_is_skipped():
+    async def with_block():
+        async with AsyncExitStack():
+            await note(1)
+
+    async def by_constant():
+        try:
+            await note(1)
+        except STOPS:
+            await note(2)
+
+    async def by_object():
+        await Lease().hold()
+
+    async def by_table():
+        await asyncio.gather(*(HOLDERS[it]() for it in "a"))
+
+    async def by_map():
+        await durable.map(partial(Lease.hold), [Lease()])
+
+    def synchronous():
+        with Lease():
+            note(1)
+
+    async def plain(name):
+        try:
+            await asyncio.gather(note(name.upper()), durable.sleep(1))
+        except (KeyError, durable.StepFailed):
+            async with durable.transaction():
+                log.append(1)
+
+    async def calls_plain():
+        await plain("a")
+
+    needed = [with_block, by_constant, by_object, by_table, by_map, synchronous]
+    found = [it for it in (*needed, plain, calls_plain) if has_cleanup(durable.workflow(it))]
+    assert found == needed
+
+
+@pytest.mark.parametrize("is_parked", [False, True])
+async def test_a_cancellation_without_the_code_does_not_abort_a_child(tmp_path, is_parked):
+    @durable.step(pivot=True)
+    async def pay(): ...
+
+    @durable.workflow
+    async def order():
+        await pay()
+        return await durable.receive("address")
+
+    @durable.workflow(name="outer")
+    async def outer():
+        await order.options(id="order")()
+
+    @durable.workflow(name="outer")
+    async def changed():
+        await note("other")
+
+    journal = tmp_path / "journal.db"
+    async with CoordinationService({}, journal=journal, workflows=[outer, order]) as old:
+        await shows(await old.start_workflow(outer, id="outer"), "order")
+        await until(lambda: old.describe("order"))
+        await shows(old.get_workflow("order"), "address")
+    every = [order, changed] if is_parked else [order]
+    async with CoordinationService({}, journal=journal, workflows=every) as new:
+        await new.get_workflow("outer").cancel()
+
+        async def has_reached_child():
+            await skip_time(new, 10)
+            return await has_cancellation(Internals(new), "order")
+
+        await until(has_reached_child)
+        assert await new.send("order", "address", "Elm Road")
+        assert await new.get_workflow("order").result(PATIENCE) == "Elm Road"
 
 
 async def test_a_closed_service_is_freed():

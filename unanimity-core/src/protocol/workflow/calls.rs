@@ -203,7 +203,10 @@ impl Workflow {
         let is_dropped = self.history.abort_reason.is_some() && self.is_unused_pivot(call);
         let is_awaited = target.is_pivot && open.attempt > 0 && !is_dropped;
         let (kind, is_stopped) = (target.kind, open.is_abandoned && !is_awaited);
-        let stop = if self.history.abort_reason.is_some() { Purpose::Abort } else { Purpose::Stop };
+        // The child of a cancelled run must keep its pivot and its cleanup.
+        let is_aborted = self.history.abort_reason.is_some()
+            && !(kind == CallKind::Child && self.history.is_cancelled());
+        let stop = if is_aborted { Purpose::Abort } else { Purpose::Stop };
         match open.activity {
             Activity::Working { purpose: Purpose::Attempt | Purpose::Isolate, .. }
                 if is_stopped =>

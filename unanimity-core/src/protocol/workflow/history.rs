@@ -348,6 +348,11 @@ impl History {
         })
     }
 
+    /// Whether a cancellation has ended the run without its function.
+    pub(super) fn is_cancelled(&self) -> bool {
+        matches!(self.abort_cause, Some(Cause::Cancelled | Cause::CancelledWhileParked))
+    }
+
     /// Whether a pivot has succeeded, or may still succeed.
     pub(super) fn may_be_past_pivot(&self) -> bool {
         let is_open_pivot =
