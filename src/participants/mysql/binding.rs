@@ -71,21 +71,21 @@ pub(super) fn bind(value: &Value, kind: Kind) -> Result<Bound, String> {
     }
 }
 
-/// Keeps MariaDB from changing strings whose column it does not know. It takes bytes for UTF-8, and
-/// gives the columns of a `VALUES` table their lengths before it has the parameters.
-pub(super) fn protect_strings(statement: &str, bound: &mut [Bound]) -> Result<(), String> {
-    let mut in_tables = None;
-    for (index, it) in bound.iter_mut().enumerate().filter(|(_, it)| it.cast.is_none()) {
-        let MySqlValue::Bytes(bytes) = &it.value else { continue };
-        let in_tables = in_tables.get_or_insert_with(|| placeholders_in_value_tables(statement));
-        if in_tables.binary_search(&index).is_ok() {
-            return Err(format!(
-                "has parameter {} in a VALUES list that is used as a table, where MariaDB would \
-                 truncate it; write the rows as SELECT ?, ? UNION ALL SELECT ?, ?",
-                index + 1
-            ));
+/// Keeps MariaDB from changing values whose column it does not know. It takes bytes for UTF-8, and
+/// gives the columns of a `VALUES` table their types before it has the parameters.
+pub(super) fn protect_values(statement: &str, bound: &mut [Bound]) -> Result<(), String> {
+    let is_untyped = |index: &usize| bound.get(*index).is_some_and(|it| it.cast.is_none());
+    if let Some(index) = placeholders_in_value_tables(statement).into_iter().find(is_untyped) {
+        return Err(format!(
+            "has parameter {} in a VALUES list that is used as a table, where MariaDB would lose \
+             its value; write the rows as SELECT ?, ? UNION ALL SELECT ?, ?",
+            index + 1
+        ));
+    }
+    for it in bound.iter_mut().filter(|it| it.cast.is_none()) {
+        if matches!(&it.value, MySqlValue::Bytes(bytes) if std::str::from_utf8(bytes).is_err()) {
+            it.cast = Some(Cast::Binary);
         }
-        it.cast = std::str::from_utf8(bytes).is_err().then_some(Cast::Binary);
     }
     Ok(())
 }

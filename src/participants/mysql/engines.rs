@@ -16,7 +16,7 @@ use crate::participants::sql::statement::{Statement, refused};
 
 use super::placeholders::distinct_tables;
 use super::session::Session;
-use super::statement::{Words, is_read};
+use super::statement::Words;
 use super::text::{self, column};
 
 const CACHED: Duration = Duration::from_secs(60);
@@ -88,10 +88,16 @@ impl TablesWithoutXa {
             return Ok(());
         }
         for statement in statements {
-            let text = session.normalized(statement.text);
+            let text = session.quoting.normalized(statement.text);
             let words: HashSet<String> = Words(&text).collect();
-            let first = distinct_tables(&text).into_iter().take(1).flatten();
-            let written = first.filter(|_| !is_read(&text)).map(str::to_lowercase).collect();
+            let count = match Words(&text).next().unwrap_or_default().as_str() {
+                "insert" | "replace" => 1,
+                "update" | "delete" => usize::MAX,
+                "with" if words.contains("update") || words.contains("delete") => usize::MAX,
+                _ => 0,
+            };
+            let written = distinct_tables(&text).into_iter().take(count).flatten();
+            let written = written.map(str::to_lowercase).collect();
             let is_meant = |table: &&Table| {
                 table.is_among(if table.source.is_some() { &written } else { &words })
             };

@@ -146,7 +146,7 @@ async fn check_lists(
     if rows.iter().any(|row| row.len() != wanted) {
         return Ok(());
     }
-    let text = session.normalized(statement.text);
+    let text = session.quoting.normalized(statement.text);
     let targets = placeholders::read(&mut session.conn, &text).await;
     if targets.map_err(StatementError::Failed)?.iter().all(|of| *of == Target::Json) {
         return Ok(());
@@ -173,7 +173,7 @@ async fn execute_each(
     rows: &[&[Value]],
     rows_max: usize,
 ) -> Result<Executed, StatementError> {
-    let (statement, is_mariadb) = (&*session.normalized(statement), session.is_mariadb);
+    let (statement, is_mariadb) = (&*session.quoting.normalized(statement), session.is_mariadb);
     session.note_statement(statement);
     let zones = Conversion::read(session, statement, rows).await?;
     let conn = &mut session.conn;
@@ -195,7 +195,7 @@ async fn execute_each(
             let mut bound =
                 bind(now, &kinds, &expected, &zones).map_err(StatementError::Refused)?;
             if is_mariadb {
-                binding::protect_strings(&text, &mut bound).map_err(StatementError::Refused)?;
+                binding::protect_values(&text, &mut bound).map_err(StatementError::Refused)?;
             }
             let text = with_casts(&text, &bound).map_err(StatementError::Refused)?;
             let prepared = match unused.take_if(|_| text == statement) {

@@ -29,7 +29,11 @@ const BEFORE_OPERAND: [&str; 11] =
 pub(super) enum Target {
     Timestamp,
     Json,
-    /// A column of another type, or no column.
+    /// A column for dates or times without a zone.
+    Datetime,
+    /// A numeric column, or no column. A datetime is then meant for another part of the statement.
+    Number,
+    /// A column of another type.
     Other,
     /// The column cannot be inferred from the statement.
     Unclear,
@@ -40,6 +44,8 @@ impl Target {
         let is_text = column.character_set() != BINARY;
         match column.column_type() {
             ColumnType::MYSQL_TYPE_TIMESTAMP | ColumnType::MYSQL_TYPE_TIMESTAMP2 => Self::Timestamp,
+            ColumnType::MYSQL_TYPE_DATETIME | ColumnType::MYSQL_TYPE_DATE => Self::Datetime,
+            kind if kind.is_numeric_type() => Self::Number,
             ColumnType::MYSQL_TYPE_JSON => Self::Json,
             // MariaDB stores JSON as text with a binary collation.
             ColumnType::MYSQL_TYPE_BLOB | ColumnType::MYSQL_TYPE_LONG_BLOB
@@ -80,7 +86,7 @@ impl Columns {
         self.by_name.get(name).copied().or(match name {
             "now" | "current_timestamp" | "localtime" | "localtimestamp" | "sysdate"
             | "from_unixtime" | "current_date" | "system_time" => Some(Target::Timestamp),
-            "utc_timestamp" => Some(Target::Other),
+            "utc_timestamp" => Some(Target::Datetime),
             _ => None,
         })
     }
@@ -114,7 +120,10 @@ pub(super) async fn read(conn: &mut Conn, statement: &str) -> Result<Vec<Target>
         let found = found.iter().map(|column| (column.name_str().into_owned(), Target::of(column)));
         columns.add(table.last().copied().unwrap_or_default(), found);
     }
-    Ok(Reader::read(statement, &columns))
+    let reader = Reader::read(statement, &columns);
+    let others = reader.target_of_others();
+    let targets = reader.targets.into_iter();
+    Ok(targets.map(|it| if it == Target::Number { others } else { it }).collect())
 }
 
 pub(super) fn is_not_readable(error: &Error) -> bool {
@@ -215,6 +224,8 @@ struct Frame {
 struct Reader<'c> {
     columns: &'c Columns,
     is_insert: bool,
+    /// Whether ON DUPLICATE KEY has been read, after which `VALUES` is a function.
+    is_upsert: bool,
     frames: Vec<Frame>,
     /// The most recently mentioned column.
     last: Option<Target>,
@@ -227,14 +238,22 @@ struct Reader<'c> {
     ahead: Vec<usize>,
     /// The names that the statement gives to columns and expressions.
     aliases: HashMap<String, Target>,
+    /// The columns that an INSERT writes, and the targets of all columns that are used.
+    inserted: Vec<Target>,
+    used: Vec<Target>,
+    /// Whether a parenthesis has been closed since `last` was set.
+    is_distant: bool,
+    /// The placeholders whose last column is distant, and may not be the one that is meant.
+    doubtful: Vec<usize>,
 }
 
 impl<'c> Reader<'c> {
-    fn read(statement: &str, columns: &'c Columns) -> Vec<Target> {
+    fn read(statement: &str, columns: &'c Columns) -> Self {
         let first = Words(statement).next().unwrap_or_default();
         let mut reader = Self {
             columns,
             is_insert: matches!(first.as_str(), "insert" | "replace"),
+            is_upsert: false,
             frames: vec![Frame::default()],
             last: None,
             row: Vec::new(),
@@ -242,6 +261,10 @@ impl<'c> Reader<'c> {
             targets: Vec::new(),
             ahead: Vec::new(),
             aliases: HashMap::new(),
+            inserted: Vec::new(),
+            used: Vec::new(),
+            is_distant: false,
+            doubtful: Vec::new(),
         };
         let (mut words, mut before) = (Words(statement), String::new());
         let (mut is_placeholder, mut previous) = (false, String::new());
@@ -268,7 +291,22 @@ impl<'c> Reader<'c> {
             previous = if let Token::Symbol(it) = token { it.to_string() } else { word.clone() };
             before = word;
         }
-        reader.targets
+        if reader.used.contains(&Target::Timestamp) {
+            for index in std::mem::take(&mut reader.doubtful) {
+                reader.targets[index] = Target::Unclear;
+            }
+        }
+        reader
+    }
+
+    /// The target of a datetime that is not next to a column, judging by all that are used.
+    fn target_of_others(&self) -> Target {
+        let has = |target| self.used.contains(&target);
+        match (has(Target::Timestamp), has(Target::Datetime)) {
+            (true, true) => Target::Unclear,
+            (true, false) => Target::Timestamp,
+            (false, _) => Target::Other,
+        }
     }
 
     fn target_of(&self, name: &str) -> Option<Target> {
@@ -295,24 +333,34 @@ impl<'c> Reader<'c> {
         match word {
             "case" => self.cases.push(self.last),
             "then" | "else" => self.last = self.cases.last().copied().unwrap_or(self.last),
-            "end" => self.last = self.cases.pop().unwrap_or(self.last),
+            "end" if !self.cases.is_empty() => self.last = self.cases.pop().flatten(),
             "and" | "or" => self.row.clear(),
-            "values" | "value" | "select" if self.is_insert && is_outside => {
-                if self.row.is_empty() {
-                    self.row.clone_from(&self.columns.first);
+            "duplicate" => self.is_upsert = true,
+            "values" | "value" | "select" if self.is_insert && is_outside && !self.is_upsert => {
+                if self.inserted.is_empty() {
+                    let listed = if self.row.is_empty() { &self.columns.first } else { &self.row };
+                    self.inserted.clone_from(listed);
+                    self.used.extend(listed);
                 }
+                self.row.clone_from(&self.inserted);
+                self.is_distant = false;
                 if word == "select" {
                     self.last = self.row.first().copied();
                     self.frames[0].row = std::mem::take(&mut self.row);
                     self.frames[0].item = 0;
                 }
             }
-            "from" | "where" | "on" if is_outside => self.frames[0].row.clear(),
+            "from" | "where" | "on" if is_outside => {
+                self.frames[0].row.clear();
+                self.is_distant = true;
+            }
             _ => {
                 let Some(target) = self.target_of(word) else { return };
-                self.last = Some(target);
+                (self.last, self.is_distant) = (Some(target), false);
+                self.used.push(target);
                 self.row.clear();
                 for index in self.ahead.drain(..) {
+                    self.doubtful.retain(|it| *it != index);
                     self.targets[index] = target;
                 }
                 if let Some(frame) = self.frames.last_mut() {
@@ -330,6 +378,7 @@ impl<'c> Reader<'c> {
         if is_list {
             frame.row.clone_from(&self.row);
             self.last = frame.row.first().copied().or(self.last);
+            self.is_distant &= frame.row.is_empty();
         } else {
             word.clone_into(&mut frame.function);
         }
@@ -340,7 +389,7 @@ impl<'c> Reader<'c> {
         let Some(frame) = self.frames.last_mut() else { return };
         frame.item += 1;
         if !frame.row.is_empty() {
-            self.last = frame.row.get(frame.item).copied();
+            (self.last, self.is_distant) = (frame.row.get(frame.item).copied(), false);
         } else if frame.function == "if" {
             self.last = frame.before;
         }
@@ -351,6 +400,7 @@ impl<'c> Reader<'c> {
             return;
         }
         let Some(frame) = self.frames.pop() else { return };
+        self.is_distant = true;
         if frame.function.is_empty() {
             let is_named = frame.row.is_empty() && frame.named.len() == frame.item + 1;
             self.row = if is_named { frame.named } else { frame.row };
@@ -359,13 +409,17 @@ impl<'c> Reader<'c> {
 
     fn placeholder(&mut self) {
         let is_in = |function: &str| self.frames.iter().any(|frame| frame.function == function);
-        self.targets.push(if is_in("convert_tz") {
+        let target = if is_in("convert_tz") {
             Target::Other
         } else if is_in("unix_timestamp") {
             Target::Timestamp
         } else {
-            self.last.unwrap_or(if self.is_insert { Target::Unclear } else { Target::Other })
-        });
+            if self.is_distant && self.last == Some(Target::Other) {
+                self.doubtful.push(self.targets.len());
+            }
+            self.last.unwrap_or(if self.is_insert { Target::Unclear } else { Target::Number })
+        };
+        self.targets.push(target);
     }
 }
 
@@ -377,9 +431,9 @@ mod tests {
     fn targets(statement: &str) -> String {
         let mut columns = Columns::default();
         let known = [
-            ("id", Target::Other),
+            ("id", Target::Number),
             ("ts", Target::Timestamp),
-            ("d", Target::Other),
+            ("d", Target::Datetime),
             ("j", Target::Json),
         ];
         columns.add("t", known.into_iter().map(|(name, target)| (name.to_owned(), target)));
@@ -390,10 +444,10 @@ mod tests {
         let letter = |target| match target {
             Target::Timestamp => 't',
             Target::Json => 'j',
-            Target::Other => '-',
+            Target::Datetime | Target::Number | Target::Other => '-',
             Target::Unclear => '?',
         };
-        Reader::read(statement, &columns).into_iter().map(letter).collect()
+        Reader::read(statement, &columns).targets.into_iter().map(letter).collect()
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! This lets another connection check whether it is alive, and get its id, without any privileges
 //! (see `marker.rs`). Invariant: the cached settings match those of the connection.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Mutex;
@@ -21,7 +20,7 @@ use crate::participants::sql::pool::Connector;
 
 use super::one_phase::PREFIX;
 use super::server::Server;
-use super::statement::{Words, with_backquotes};
+use super::statement::{Quoting, Words};
 use super::text::{self, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,8 +68,7 @@ pub(crate) struct Session {
     pub(super) is_in_xa: bool,
     pub(super) zone: Zone,
     pub(super) is_mariadb: bool,
-    /// Whether `sql_mode` has `ANSI_QUOTES`.
-    has_ansi_quotes: bool,
+    pub(super) quoting: Quoting,
 }
 
 /// The time zone in which the server parses and formats `timestamp` values.
@@ -205,7 +203,7 @@ impl MySqlConnector {
             is_in_xa: false,
             zone,
             is_mariadb,
-            has_ansi_quotes: value("sql_mode").contains("ANSI_QUOTES"),
+            quoting: Quoting::of(value("sql_mode")),
         })
     }
 }
@@ -247,11 +245,6 @@ impl Session {
             text.push_str("DO LAST_INSERT_ID(0);");
         }
         text
-    }
-
-    /// Returns an equivalent statement in which double quotes enclose only strings.
-    pub(super) fn normalized<'t>(&self, statement: &'t str) -> Cow<'t, str> {
-        if self.has_ansi_quotes { with_backquotes(statement).into() } else { statement.into() }
     }
 
     /// Notes that a user's statement runs. A read generates no id, but can set one explicitly.

@@ -4,8 +4,13 @@
 //! transaction, or modify a connection that is reused afterwards. The server also rejects them
 //! inside an XA transaction, even in procedures, but only after the earlier statements have run.
 
+use std::borrow::Cow;
+
 use crate::model::sql::{Kind, Syntax, tokens};
+use crate::participants::sql::generated_ids::contains;
 use crate::participants::sql::statement::reject_statement;
+
+use super::text::literal;
 
 /// Returns the reason why a statement cannot be part of a coordination, if any.
 pub(super) fn refusal(statement: &str) -> Option<String> {
@@ -60,21 +65,57 @@ pub(super) fn taints_session(statement: &str) -> bool {
         || (is_into && statement.contains('@'))
 }
 
-/// Replaces the double quotes around names with backquotes.
-pub(super) fn with_backquotes(statement: &str) -> String {
-    let (mut text, mut end) = (String::with_capacity(statement.len()), 0);
-    let is_closed = |text: &str| text.len() > 1 && text.starts_with('"') && text.ends_with('"');
-    for name in tokens(statement, Syntax::Mysql).filter(|it| is_closed(it.text)) {
-        text.push_str(&statement[end..name.end() - name.text.len()]);
-        text.extend(["`", &name.unquoted().replace("\"\"", "\"").replace('`', "``"), "`"]);
-        end = name.end();
+/// The parts of `sql_mode` that change how a statement is split into tokens.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) struct Quoting {
+    has_ansi_quotes: bool,
+    has_plain_backslashes: bool,
+}
+
+impl Quoting {
+    pub(super) fn of(sql_mode: &str) -> Self {
+        Self {
+            has_ansi_quotes: sql_mode.contains("ANSI_QUOTES"),
+            has_plain_backslashes: sql_mode.contains("NO_BACKSLASH_ESCAPES"),
+        }
     }
-    text + &statement[end..]
+
+    /// Returns an equivalent statement that has the same tokens in the default mode.
+    pub(super) fn normalized(self, statement: &str) -> Cow<'_, str> {
+        if self == Self::default() {
+            return statement.into();
+        }
+        let plain = self.has_plain_backslashes.then(|| statement.replace('\\', "_"));
+        let (mut text, mut end) = (String::with_capacity(statement.len()), 0);
+        for token in tokens(plain.as_deref().unwrap_or(statement), Syntax::Mysql) {
+            let start = token.end() - token.text.len();
+            let written = &statement[start..token.end()];
+            let content = |quote: &str| {
+                let inner = written.strip_prefix(quote)?.strip_suffix(quote)?;
+                Some(inner.replace(&quote.repeat(2), quote))
+            };
+            let is_misread =
+                plain.is_some() && ["\\'", "\\\""].iter().any(|it| written.contains(it));
+            let replacement = match content("\"").filter(|_| self.has_ansi_quotes) {
+                Some(name) => format!("`{}`", name.replace('`', "``")),
+                None => match content("'").or_else(|| content("\"")).filter(|_| is_misread) {
+                    Some(string) => format!(" _utf8mb4 {}", literal(&string)),
+                    None => continue,
+                },
+            };
+            text.extend([&statement[end..start], &replacement]);
+            end = token.end();
+        }
+        (text + &statement[end..]).into()
+    }
 }
 
 /// Returns the indices of the placeholders in the rows of a `VALUES` list that is used as a table.
 pub(super) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
     let (mut found, mut count, mut depth) = (Vec::new(), 0, 0);
+    if !contains(statement, "values") {
+        return found;
+    }
     // The depth of the list that is being read, and whether a query may begin at the next token.
     let (mut list, mut may_begin, mut is_upsert) = (None, true, false);
     for token in tokens(statement, Syntax::Mysql) {
@@ -93,7 +134,8 @@ pub(super) fn placeholders_in_value_tables(statement: &str) -> Vec<usize> {
         if may_begin && !is_upsert && token.is(&["values"]) {
             list = Some(depth);
         }
-        may_begin = token.text == "(" || token.is(&["union", "all", "except", "intersect"]);
+        may_begin =
+            token.text == "(" || token.is(&["union", "all", "distinct", "except", "intersect"]);
     }
     found
 }
@@ -205,8 +247,11 @@ mod tests {
 
     #[test]
     fn double_quotes_become_backquotes() {
-        let text = with_backquotes(r#"UPDATE "a""b" SET "c`" = '"d"' -- "e""#);
+        let statement = r#"UPDATE "a""b" SET "c`" = '"d"' -- "e""#;
+        let text = Quoting::of("ANSI_QUOTES").normalized(statement);
         assert_eq!(text, r#"UPDATE `a"b` SET `c``` = '"d"' -- "e""#);
+        let text = Quoting::of("ANSI_QUOTES,NO_BACKSLASH_ESCAPES").normalized(r#"'\', '"a"\b'"#);
+        assert_eq!(text.to_lowercase(), r#" _utf8mb4 x'5c', '"a"\b'"#);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import datetime, timezone
+from decimal import Decimal
 
 import pymysql
 import pytest
@@ -54,6 +55,8 @@ async def test_no_name_of_a_table_without_transactions_escapes_the_check(databas
                 with pytest.raises(TransactionAborted, match="ENGINE = InnoDB"):
                     await served.execute(route, f"INSERT INTO {name} VALUES (1)")
             await served.execute(route, "INSERT INTO plain SELECT n FROM v")
+            with pytest.raises(TransactionAborted, match="ENGINE = InnoDB"):
+                await served.execute(route, "UPDATE plain JOIN v SET v.n = 9")
     assert database.sql("SELECT n FROM a") == []
 
 
@@ -69,8 +72,19 @@ async def test_an_instant_is_right_or_rejected_under_every_name_of_its_column(da
             "WITH x AS (SELECT at AS t, id FROM e) SELECT id FROM x WHERE t = ?",
             "SELECT max(at) latest, id FROM e GROUP BY id HAVING latest = ?",
             "SELECT id FROM e WHERE EXTRACT(DAY FROM e.at) = 2 AND at = ?",
+            "SELECT id FROM e WHERE at + INTERVAL id - 1 SECOND = ?",
+            "SELECT id FROM e WHERE (SELECT max(at) FROM e AS f WHERE f.id = e.id) = ?",
+            "SELECT id FROM e WHERE TIMESTAMPDIFF(MINUTE, ?, at) = 0",
+            "SELECT id FROM e WHERE ? - INTERVAL 0 MINUTE = at",
         ):
             assert [row["id"] for row in await served.fetch(query, [NOON])] == [1], query
+        for statement in (
+            "INSERT INTO e (at, id) SELECT NULL, 2 UNION ALL SELECT ?, 3",
+            "INSERT INTO e (id, at) SELECT * FROM (SELECT 4 a, ? b) x",
+            "UPDATE e JOIN (SELECT 2 AS i, ? AS t) x ON x.i = e.id SET e.at = x.t",
+        ):
+            await served.execute("transaction", statement, [NOON])
+        assert database.sql("SELECT at FROM e") == [{"at": NOON.replace(tzinfo=None)}] * 4
         with pytest.raises(TransactionAborted, match="does not show whether"):
             await served.execute("transaction", "UPDATE e SET hidden = ?", [NOON])
 
@@ -89,8 +103,16 @@ async def test_strings_survive_a_derived_table(database):
             await served.execute("transaction", f"INSERT INTO b {source}", [value])
         assert database.sql("SELECT v FROM b WHERE id = 1") == [{"v": value}] * 3
         table = "WITH x (id, v) AS (VALUES (1, ?), (2, ?)) SELECT v FROM x"
-        with pytest.raises(StoreError, match="UNION ALL"):
-            await served.fetch(table, ["ann", "bob"])
+        for values in (["ann", "bob"], [1, 2.5]):
+            with pytest.raises(StoreError, match="UNION ALL"):
+                await served.fetch(table, values)
+
+
+async def test_a_backslash_that_escapes_nothing_ends_no_string(database):
+    database.sql("SET GLOBAL sql_mode = 'ANSI_QUOTES,NO_BACKSLASH_ESCAPES'")
+    query = r"""SELECT 'a' LIKE 'a' ESCAPE '\' AS a, 'say "hi"' AS b, ? > 9 AS "c" """
+    async with database.served() as served:
+        assert await served.fetch(query, [Decimal(10)]) == [{"a": 1, "b": 'say "hi"', "c": 1}]
 
 
 @pytest.mark.parametrize("names", ["utf8", "latin1"])
