@@ -35,11 +35,11 @@ const ALLOWED: [&str; 13] = [
 /// Replaces an empty batch in the staged row, which has no field for `many`.
 const NO_OP: &str = "SELECT 1 WHERE 0";
 
-/// Lists the statements that drop all temporary objects, the newest first. A virtual table comes
-/// before the tables that it has created.
+/// Lists the statements that drop all temporary objects, triggers first so that none fires. A
+/// virtual table comes before the tables that it has created.
 const TEMPORARY: &str = "SELECT format('DROP %s IF EXISTS temp.\"%w\"', type, name) \
      FROM temp.sqlite_schema WHERE type <> 'index' AND name NOT GLOB 'sqlite_*' \
-     ORDER BY sql NOT LIKE 'CREATE VIRTUAL%', rowid DESC";
+     ORDER BY type <> 'trigger', sql NOT LIKE 'CREATE VIRTUAL%', rowid DESC";
 
 /// One statement to execute.
 #[derive(Clone, Debug, PartialEq)]
@@ -258,7 +258,13 @@ pub(super) fn drop_temporary(
     }
     let mut query = connection.prepare_cached(TEMPORARY)?;
     let drops = query.query_map([], |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
-    drops.iter().try_for_each(|it| connection.execute_batch(it))
+    if drops.is_empty() {
+        return Ok(());
+    }
+    // Dropping a table deletes its rows, to which another one may still refer.
+    connection.execute_batch("PRAGMA defer_foreign_keys = ON")?;
+    let dropped = drops.iter().try_for_each(|it| connection.execute_batch(it));
+    connection.execute_batch("PRAGMA defer_foreign_keys = OFF").and(dropped)
 }
 
 /// Why a statement failed.

@@ -308,3 +308,20 @@ async def test_no_later_transaction_sees_a_temporary_object(route, request):
             await served.execute(route, statement)
             await served.execute(route, "INSERT INTO t VALUES (floor(1.5))")
     assert database.sql("SELECT n FROM t") == [{"n": 1}] * 4
+
+
+@pytest.mark.parametrize("action", ["RESTRICT", "CASCADE"])
+async def test_dropping_temporary_tables_has_no_other_effect(tmp_path, action):
+    rows = SqliteStore(tmp_path / "rows.db", foreign_keys=True)
+    async with CoordinationService({"rows": rows}, journal="memory:") as service:
+        async with service.transaction() as tx:
+            for statement in (
+                "CREATE TABLE kept AS SELECT 1 AS n",
+                f"CREATE TEMP TABLE child (n REFERENCES parent ON DELETE {action})",
+                "CREATE TEMP TRIGGER g AFTER DELETE ON child BEGIN DELETE FROM kept; END",
+                "CREATE TEMP TABLE parent (n PRIMARY KEY)",
+                "INSERT INTO parent VALUES (1)",
+                "INSERT INTO child VALUES (1)",
+            ):
+                tx.on(rows).execute(statement)
+        assert await rows.fetch("SELECT n FROM kept") == [{"n": 1}]
