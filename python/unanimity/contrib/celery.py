@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
 from typing import Any
+from uuid import uuid4
 
 from kombu import serialization
 from kombu.entity import Exchange, Queue
@@ -135,10 +136,16 @@ def _message_of(signature: Any) -> tuple[str, Any, Any, dict[str, Any]]:
     app, sent = signature.app, []
 
     def note(name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        given = ((key, it) for key, it in options.items() if key not in _LOCAL_OPTIONS)
-        # A queue or an exchange can be a kombu object.
-        named = {key: it.name if isinstance(it, (Queue, Exchange)) else it for key, it in given}
-        sent.append((name, args, kwargs, {key: it for key, it in named.items() if it is not None}))
+        given = {
+            key: _name_of(app, it) if isinstance(it, (Queue, Exchange)) else it
+            for key, it in options.items()
+            # An explicit None overrides the task's default.
+            if key not in _LOCAL_OPTIONS and (it is not None or key in signature.options)
+        }
+        if (parent := app.current_worker_task) is not None:
+            given.setdefault("parent_id", parent.request.id)
+            given.setdefault("root_id", parent.request.root_id or parent.request.id)
+        sent.append((name, args, kwargs, given))
         return app.AsyncResult(options["task_id"])
 
     if (task := app.tasks.get(signature.task)) is None:
@@ -157,6 +164,20 @@ def _message_of(signature: Any) -> tuple[str, Any, Any, dict[str, Any]]:
             "one; pass a plain task that calls it"
         )
     return sent[0]
+
+
+def _name_of(app: Any, target: Any) -> str:
+    """Return the name by which the sending process finds a queue or an exchange."""
+    name = str(getattr(target, "alias", None) or target.name)
+    if isinstance(target, Exchange) or name in app.amqp.queues or name in app.amqp.queues.aliases:
+        return name
+    routes = {getattr(target.exchange, "name", ""), target.routing_key}
+    if target.alias or target.queue_arguments or not routes <= {"", name}:
+        raise InvalidUse(
+            f"the queue '{name}' has its own exchange or arguments, which the outbox cannot store; "
+            "add it to the application's task_queues"
+        )
+    return name
 
 
 def _as_received(name: str, arguments: list[Any], serializer: str) -> list[Any]:
@@ -243,4 +264,8 @@ def attempt_id(task: Any) -> str:
         ...     with service.transaction(coordination_id=attempt_id(self)) as tx:
         ...         tx.on("receipts").put(f"{number}.txt", "Thank you")
     """
-    return f"{task.request.id}-attempt-{task.request.retries}"
+    request = task.request
+    # A replacement inherits the id of its task, and a direct call has none.
+    nesting = getattr(request, "replaced_task_nesting", 0)
+    replacement = f"-replacement-{nesting}" if nesting else ""
+    return f"{request.id or uuid4()}{replacement}-attempt-{request.retries}"

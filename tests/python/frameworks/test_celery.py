@@ -17,13 +17,15 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 from celery import Celery, chain
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
 
 from postgres_cluster import PostgresCluster
 from redis_server import RedisServer
 from suite import ROOT
 from unanimity import CoordinationType, InvalidUse, TransactionAborted
-from unanimity.contrib.celery import TaskStore, send_after_commit, task_request
+from unanimity.contrib.celery import TaskStore, attempt_id, send_after_commit, task_request
 from unanimity.sync import CoordinationService, SqliteStore
 from waiting import eventually
 from web_orders import workers_of
@@ -195,3 +197,24 @@ def test_arguments_that_the_worker_would_not_get_are_rejected() -> None:
         task_request(pickled.s(1, 2))
     with pytest.raises(InvalidUse, match="would lose their classes"):
         task_request(pickled.s([urlsplit("https://example.org")]))
+
+
+def test_a_queue_is_not_replaced_by_another_of_its_name() -> None:
+    for queue in (Broadcast("flush"), Queue("mails", Exchange("topics", "topic"), "mail.#")):
+        with pytest.raises(InvalidUse, match="task_queues"):
+            task_request(mail.s().set(queue=queue))
+    (operation,) = task_request(mail.s().set(queue=Queue("mails"), expires=None)).operations
+    assert (operation["options"]["queue"], operation["options"]["expires"]) == ("mails", None)
+
+
+def test_replacements_and_direct_calls_are_separate_attempts() -> None:
+    @app.task(bind=True, shared=False)
+    def hop(self):
+        return attempt_id(self)
+
+    ids = {hop(), hop()}
+    for nesting in (0, 1, 1, 2):
+        hop.push_request(id="same", replaced_task_nesting=nesting)
+        ids.add(hop.run())
+        hop.pop_request()
+    assert len(ids) == 5 and "same-attempt-0" in ids
