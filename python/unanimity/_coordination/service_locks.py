@@ -41,7 +41,7 @@ class ServiceLock:
         self._names = (name, mode, mint())
         self._timeout = timeout
         self._holding: Any = None
-        self._was_entered = False
+        self._was_entered = self._is_in_use = False
 
     def __del__(self) -> None:
         if not getattr(self, "_was_entered", True):
@@ -61,6 +61,20 @@ class ServiceLock:
     async def __aenter__(self) -> ActiveLock:
         self._was_entered = True
         self._check_not_reentered()
+        if self._is_in_use:
+            # Both blocks would have the same requester id, and so would not exclude each other.
+            raise InvalidUse(
+                f"another block is using this object for the lock '{self._names[0]}'; call "
+                "service.lock() again for each block"
+            )
+        self._is_in_use = True
+        try:
+            return await self._acquire()
+        except BaseException:
+            self._is_in_use = False
+            raise
+
+    async def _acquire(self) -> ActiveLock:
         manager = await self._service._locks()
         if isinstance(manager, NativeLockManager):
             self._holding = manager.lock(*self._names, self._timeout)
@@ -94,7 +108,10 @@ class ServiceLock:
         trace: TracebackType | None,
     ) -> None:
         _held.set(tuple(held for held in _held.get() if held[0] is not self))
-        await self._holding.__aexit__(kind, error, trace)
+        try:
+            await self._holding.__aexit__(kind, error, trace)
+        finally:
+            self._is_in_use = False
 
 
 _held: ContextVar[tuple[tuple[ServiceLock, object], ...]] = ContextVar("unanimity_held", default=())

@@ -390,8 +390,8 @@ class Holding:
         if self.lent is not None and self.lent.end():
             return await run_to_completion(self._release_when_unused(held, self.lent))
         if self._manager._closed:
-            # Closing the manager released all its locks.
-            return True
+            # Closing the manager released all its locks, while the block was still running.
+            return False
         answer = self._manager._native.release(held.lock_id, held.requester_id)
         if answer is True or answer is False:
             return answer
