@@ -151,6 +151,9 @@ class Attempts:
             raise error
         if not self.is_committed:
             if self._remaining <= 0:
+                if isinstance(error, TransactionAborted) and error.retryable:
+                    # Another caller of this id may still commit, so a new id would repeat the work.
+                    error.hint = "to try again, call retry() with the same id"
                 raise error
             await self._backoff.sleep()
 

@@ -81,6 +81,7 @@ from .builders import (
 from .closing import close_parts, close_stores, finish_later, warn_of_unclosed
 from .inspection import ServiceInspection
 from .internals import Internals
+from .pending_rows import flush_async
 from .protocols import AlertSender, ControlEndpoint, EventPublisher, MetricsRecorder, WorkflowHost
 from .refusals import Refusals
 from .rejections import RejectionEvents
@@ -208,9 +209,9 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
     async def close(self, timeout: float | None = None) -> None:
         """Take no new work, wait up to `timeout` seconds for running work, and close the service.
 
-        The default is `timeouts.drain_seconds`. After that time, async steps are cancelled. A step
-        that is still running keeps its run and its slot until it ends or the process exits, and the
-        service finishes closing in the background.
+        The default is `timeouts.drain_seconds`. After that time, async steps are cancelled. A
+        workflow's step that is still running keeps its run and its slot until it ends or the
+        process exits, and the service finishes closing in the background.
 
         Unfinished work stays in the journal, and is resumed by another process or the next start.
         The stores are closed too, unless another service in this process uses them.
@@ -648,7 +649,8 @@ class ServiceCore(LoopBound, AsyncResource, EventStreams, ServiceInspection, Ser
                         f"retry() requires an async function, got {work!r}; define it with "
                         "`async def`"
                     )
-                tries.record_answer(tx, work, await begun)
+                await flush_async(result := await begun)
+                tries.record_answer(tx, work, result)
 
         async with IdLock(self, coordination_id):
             await tries.read_earlier()

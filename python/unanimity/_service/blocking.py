@@ -15,6 +15,8 @@ from .._consensus import IConsensusService
 from .._consensus.raft import LogEntry
 from .._consensus.raft import RaftConsensusService as _RaftConsensusService
 from .._coordination.attempts import Attempts, IdLock
+from .._coordination.internals import TransactionInternals
+from .._coordination.pending_rows import flush
 from .._coordination.saga import Saga as _Saga
 from .._coordination.service import DEFAULT_JOURNAL
 from .._coordination.service_locks import ServiceLock as _ServiceLock
@@ -413,7 +415,7 @@ class Transaction(BlockingContext, async_class=_Transaction):
             self._wait("enlist", (connection_of_thread(connection), store))
 
     def __enter__(self) -> Transaction:
-        if self._async._is_new:
+        if TransactionInternals(self._async).has_generated_id:
             _reject_in_workflow("a transaction", "use `with durable.transaction() as tx:`")
         return super().__enter__()
 
@@ -639,6 +641,7 @@ class CoordinationService(BlockingContext, async_class=_CoordinationService):
                                 f"retry() requires a synchronous function, got {work!r}; define "
                                 "it with `def`"
                             )
+                        flush(answer)
                         tries._async.record_answer(tx._async, work, answer)
                     break
                 except UnanimityError as error:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._coordination.attempts import ANSWER_KEY, Attempts, attempt_id
 from .._coordination.internals import Internals, TransactionInternals
+from .._coordination.pending_rows import flush, flush_async
 from .._coordination.retries import Backoff
 from .._exceptions import InvalidRequest, InvalidUse, UnanimityError
 from .._runtime.bridge import in_step_thread
@@ -196,7 +197,8 @@ async def _attempt(
         return await _attempt_in_thread(tx, function, record, abort)
     try:
         async with tx:
-            record(tx, await function(tx))
+            await flush_async(result := await function(tx))
+            record(tx, result)
     except asyncio.CancelledError:
         abort()
         raise
@@ -223,6 +225,7 @@ async def _attempt_in_thread(
                     f"{result.__name__}() is async, but a synchronous function passes the "
                     "transaction to it; define its wrapper with async def"
                 )
+            flush(result)
             record(tx, result)
             if is_given_up.is_set():
                 raise _GivenUp
