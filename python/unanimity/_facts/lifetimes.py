@@ -24,13 +24,22 @@ class _Lifetime:
     rows: list[dict[str, Any]] = field(default_factory=list)
     is_own: bool = False
 
+    def spans(self, position: int) -> bool:
+        """Whether the id may have existed at this position of the log."""
+        first, last = self.rows[0], self.rows[-1]
+        has_begun = first["created"] is None or first["position"] < position
+        return has_begun and (last["deleted"] is None or last["position"] > position)
+
 
 class Lifetimes:
     """The lifetimes of the ids that may have been the person's, oldest first."""
 
     def __init__(self, ids: Collection[str], rows: list[dict[str, Any]]) -> None:
         """The `rows` of each id are in the order of the log."""
-        self._ids, self._documents = ids, set(map(document_of, ids))
+        self._ids = ids
+        self._chunks: dict[str | None, list[str]] = defaultdict(list)
+        for id in ids:
+            self._chunks[document_of(id)].append(id)
         self._by_id: dict[str, list[_Lifetime]] = defaultdict(list)
         for row in rows:
             lifetimes = self._by_id[row["id"]]
@@ -62,7 +71,7 @@ class Lifetimes:
 
     def _has_own_source(self, lifetime: _Lifetime) -> bool:
         return any(
-            self._was_own(name, row["position"]) if kind == FACT else name in self._documents
+            (self._was_own if kind == FACT else self._had_own_chunk)(name, row["position"])
             for row in lifetime.rows
             for kind, name in json.loads(row["sources"] or "[]")
         )
@@ -70,6 +79,13 @@ class Lifetimes:
     def _was_own(self, id: str, position: int) -> bool:
         begun = [it for it in self._by_id.get(id, ()) if it.rows[0]["position"] < position]
         return begun[-1].is_own if begun else id in self._ids
+
+    def _had_own_chunk(self, document: str, position: int) -> bool:
+        """Whether the person had a part of a document at that time, or its changes are pruned."""
+        return any(
+            id not in self._by_id or any(it.is_own and it.spans(position) for it in self._by_id[id])
+            for id in self._chunks.get(document, ())
+        )
 
     def rows_to_delete(self) -> tuple[list[str], list[int]]:
         """Return the ids that were only the person's, and their rows' positions for the others."""

@@ -868,3 +868,18 @@ async def test_a_deleted_derived_fact_leaves_the_journal_after_the_log_was_prune
         await memory.prune_changes(before=datetime.now(timezone.utc))
         assert (await memory.erase("ann")).is_complete
         assert "diabetes" not in (await memory.service.history()).to_json()
+
+
+@pytest.mark.parametrize("owners", [("ann", "bob"), ("bob", "ann")])
+async def test_another_owner_of_a_documents_name_keeps_their_history(tmp_path, owners):
+    store = SqliteStore(tmp_path / "m.db")
+    async with Memory(store, journal="memory:", graph=True, history=True) as memory:
+        await memory.remember("other", "A fact")
+        for owner in owners:
+            await memory.put_document("cv.md", [f"About {owner}"], subject=owner)
+            await memory.remember(owner[::-1], "first", derived_from=["cv.md", "other"])
+            await memory.put_document("cv.md", [])
+            await memory.revise(owner[::-1], "second", derived_from=["other"])
+        assert (await memory.erase("ann")).is_complete
+        assert [it.text for it in await memory.history("bob")] == ["first", "second"]
+        assert [it.text for it in await memory.history("nna")] == ["second"]
