@@ -13,6 +13,7 @@ use crate::model::run::RunState;
 use crate::model::step::StepState;
 use crate::model::time::Timestamp;
 use crate::observe::metrics::{self, Sample};
+use crate::protocol::workflow::RunMachine;
 
 use super::Coordinator;
 use super::core::Core;
@@ -65,9 +66,11 @@ enum Progress {
 fn progress_of(entry: &Entry) -> Progress {
     use CoordinationType::{EventSourcing, EventualConsistency};
     let machine = &entry.machine;
+    let status = machine.run().map(RunMachine::status);
     if entry.is_queued() {
         Progress::Queued
-    } else if machine.is_parked() || machine.run().is_some_and(|it| !it.status().parked.is_empty())
+    } else if machine.is_parked()
+        || status.is_some_and(|it| it.state == RunState::Parked || !it.parked.is_empty())
     {
         Progress::Parked
     } else if machine.awaits_response() || !entry.is_recorded() {

@@ -28,7 +28,7 @@ from .._history.records import ALL, CoordinationRecord, History, history_filter
 from .._values.credentials import secrets_in_value
 from .._views.masked import masked
 from .._views.shortened import shortened
-from .._workflows.listing import reject_dispatcher, summary_of
+from .._workflows.listing import read_runs, reject_dispatcher, run_filter, summary_of
 from .._workflows.step_records import describe_or_step
 from .output import UsageError, pairs, print_json, print_json_list, report, say, warn
 from .services import CLUSTER as IN_CLUSTER
@@ -115,10 +115,11 @@ def status_verb(arguments: Namespace) -> int:
         # A failed coordination that is still open is waiting for an operator.
         chosen = history_filter("failed", None, None, None, ALL, only_open=True, outline=True)
         failed = reader.history(chosen)
+        parked = [row["id"] for row in read_runs(reader, run_filter(None, "parked", None))]
         # Do not count this process, which only reads.
         others = len(set(status["instances_alive"]) - {reader.instance()})
         stores = stores_held_up(reader, arguments.journal)
-    waiting = [row["coordination_id"] for row in failed]
+    waiting = list(dict.fromkeys([*(row["coordination_id"] for row in failed), *parked]))
     status["needs_operator"] = waiting
     status["stores_held_up"] = stores
     if arguments.json:
