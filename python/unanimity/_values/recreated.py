@@ -8,6 +8,7 @@ that it creates starts at the beginning.
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -82,21 +83,29 @@ def check_not_emptied(
     omitted: Mapping[str, Mapping[str, str]],
     write: Callable[[Any], object],
 ) -> None:
-    """Reject an object if a `defaultdict` of data is omitted only because of its factory."""
-    own = _with_private(value)
+    """Reject an object if an omitted attribute has plain data that would not be created again."""
+    own, hint = _with_private(value), hint_of(type(value))
     for name in [name for names in omitted.values() for name in names]:
-        if not isinstance(item := own[name], defaultdict) or not item:
+        if not (data := _data_in(own[name])):
             continue
         try:
-            write(dict(item))
+            write(data)
         except Problem:
             continue
-        recreated = _with_private(Reader().read(record, hint_of(type(value)))).get(name)
-        if not _is_alike(dict(item), dict(recreated or {}), {}):
+        one, other = (_data_in(_with_private(Reader().read(record, hint)).get(name)) for _ in "12")
+        # What differs for each object, such as a time, is not expected to be the same again.
+        if _is_alike(one, other, {}) and not _is_alike(data, one, {}):
             raise Problem(
-                "is a defaultdict whose factory cannot be recorded, so it would lose its items; "
-                "use a factory such as int or list, or a plain dict"
+                f"is a {type(own[name]).__name__} that cannot be recorded, so it would lose its "
+                "contents; use a dataclass or a plain dict, or call unanimity.register_type()"
             ).inside(f".{name}")
+
+
+def _data_in(item: Any) -> dict[Any, Any]:
+    if isinstance(item, defaultdict):
+        return dict(item)
+    is_helper = type(item).__module__.partition(".")[0] not in sys.stdlib_module_names
+    return attributes_of(item) if is_helper else {}
 
 
 def _with_private(value: Any) -> dict[str, Any]:

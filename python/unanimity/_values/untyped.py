@@ -37,6 +37,8 @@ def _copy(value: Any, keeps_collections: bool) -> Any:
     kind = type(value)
     if kind in SCALARS or isinstance(value, Tagged):
         return value
+    if kind is bytearray and keeps_collections:
+        return bytes(value)
     encoded = None if kind in (dict, list, tuple) or kind in _SETS else encode(value)
     key: Any = None
     copy: Any

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from .._base.log import logger
@@ -24,9 +25,14 @@ _DEFAULTS = StepOptions()
 class _ClosureShape(Shape):
     """The function does not receive the fingerprint, which may differ in a replay."""
 
+    check: Callable[[], None] | None = None
+    """Called before each attempt."""
+
     def arguments(
         self, recorded: dict[str, Any], patched: Callable[[str], bool] | None = None
     ) -> tuple[list[Any], dict[str, Any]]:
+        if self.check is not None:
+            self.check()
         return [], {}
 
     def accepts(self, recorded: Any, called: Any) -> bool:
@@ -34,6 +40,8 @@ class _ClosureShape(Shape):
 
 
 class _Closure(StepFunction[..., Any]):
+    shape: _ClosureShape
+
     def __init__(
         self, name: str, function: Callable[[], Any], options: StepOptions, code: Callable[..., Any]
     ) -> None:
@@ -77,6 +85,15 @@ class _BoundClosure(_Closure):
         return not has_moved
 
 
+def _warn_if_rebound(name: str, function: Callable[[], Any], fingerprint: str) -> None:
+    if fingerprint_of(function) != fingerprint:
+        _logger.warning(
+            "a variable of the function of durable.call(%r) has changed since the call, for "
+            "example in a loop; bind it with functools.partial",
+            name,
+        )
+
+
 def call_function(
     name: str, function: Callable[[], Any], options: StepOptions
 ) -> Coroutine[Any, Any, Any]:
@@ -86,6 +103,7 @@ def call_function(
         return call_closure(name, function, options)
     step = _BoundClosure(name, function, options, function)
     step.changes = run.changed_closures
+    step.shape.check = partial(_warn_if_rebound, name, function, fingerprint)
     if ("recorded", name, fingerprint) in step.changes:
         run.reject(
             f"the calls of durable.call({name!r}) have another order than before the replay, so "

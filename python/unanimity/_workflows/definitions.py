@@ -278,7 +278,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
             del self.__dict__["__code__"]
 
     def __call__(
-        self, *args: _Parameters.args, **kwargs: _Parameters.kwargs
+        self, /, *args: _Parameters.args, **kwargs: _Parameters.kwargs
     ) -> Coroutine[Any, Any, _Result]:
         """Call the function, as a step if the caller is a workflow."""
         run = run_here()
@@ -332,7 +332,7 @@ class StepFunction(Decorated, Generic[_Parameters, _Result]):
         """Bind a method to its object."""
         return bind_step(self, instance)
 
-    async def run(self, *args: Any, **kwargs: Any) -> _Result:
+    async def run(self, /, *args: Any, **kwargs: Any) -> _Result:
         """Call the underlying function. A synchronous function runs in a thread."""
         if self.is_async:
             return await self.function(*args, **kwargs)  # type: ignore[misc, no-any-return]
@@ -461,7 +461,7 @@ class WorkflowFunction(Decorated, Generic[_Parameters, _Result]):
         return child
 
     def __call__(
-        self, *args: _Parameters.args, **kwargs: _Parameters.kwargs
+        self, /, *args: _Parameters.args, **kwargs: _Parameters.kwargs
     ) -> Coroutine[Any, Any, _Result]:
         """Run the workflow as a child of the calling workflow, and return its result."""
         run = run_here()

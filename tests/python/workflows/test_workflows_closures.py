@@ -142,3 +142,13 @@ async def test_a_builtin_without_a_signature_and_groups_are_accepted():
 
     async with memory_service(workflows=[flow]) as service:
         assert await (await service.start_workflow(flow)).result() == ({}, [2, 1])
+
+
+async def test_a_variable_that_a_loop_changes_before_the_attempt_is_reported(caplog):
+    @durable.workflow
+    async def flow():
+        await asyncio.gather(*(durable.call("show", lambda: it) for it in "ab"))  # noqa: B023
+
+    async with memory_service(workflows=[flow]) as service:
+        await (await service.start_workflow(flow)).result()
+    assert caplog.text.count("bind it with functools.partial") == 1

@@ -288,10 +288,15 @@ def test_a_generator_is_no_compensation():
             durable.step(compensation=compensation)(lambda: None)
 
 
+class Notes:
+    def __init__(self):
+        self.lines = []
+
+
 @dataclass
 class Cart:
     def __post_init__(self):
-        self.counts = defaultdict(lambda: 0)
+        self.counts, self.notes = defaultdict(lambda: 0), Notes()
         self.locks = defaultdict(threading.Lock)
 
 
@@ -305,5 +310,9 @@ async def test_an_attribute_does_not_lose_its_items():
     async with memory_service(workflows=[size]) as service:
         assert await (await service.start_workflow(size, cart)).result() == 0
         cart.counts["tea"] += 3
-        with pytest.raises(InvalidRequest, match="would lose its items"):
+        with pytest.raises(InvalidRequest, match=r"defaultdict .* would lose its contents"):
+            await service.start_workflow(size, cart)
+        cart.counts.clear()
+        cart.notes.lines.append("green")
+        with pytest.raises(InvalidRequest, match=r"Notes .* would lose its contents"):
             await service.start_workflow(size, cart)
