@@ -302,7 +302,8 @@ class QdrantStore(PointStore):
         # Versions before 1.13 have no strict mode.
         strict = getattr(config, "strict_mode_config", None)
         found: list[Match] = []
-        for some in batches(keys, getattr(strict, "condition_max_size", None) or _KEYS_PER_REQUEST):
+        size = getattr(strict, "condition_max_size", None) or _KEYS_PER_REQUEST
+        for some in batches(list(dict.fromkeys(keys)), size):
             # `should` with a single condition makes that condition mandatory.
             ids = models.HasIdCondition(has_id=[_id_of(key) for key in some])
             filter = models.Filter(should=[ids], must=None if others is None else [others])
@@ -316,7 +317,7 @@ class QdrantStore(PointStore):
                 exact = models.SearchParams(exact=True)
                 matches = self._query(wanted, limit, filter, using, search_params=exact)
             found += matches
-        if len(keys) > _KEYS_PER_REQUEST or len(found) > limit:
+        if len(keys) > size or len(found) > limit:
             is_distance = _distance_of(config.params, using) in ("Euclid", "Manhattan")
             found.sort(key=lambda match: match.score, reverse=not is_distance)
         return found[:limit]

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .._events.buses import InProcessEventBus
+from .._observe.alerting import LogAlerting
 
 if TYPE_CHECKING:
     from types import CoroutineType
@@ -50,10 +51,12 @@ class Internals:
         self._service._journal = location
 
     def keep_in_memory(self) -> None:
-        """Replace the journal, and the configuration's cluster, locks and bus, before the start."""
+        """Replace the journal and the configuration's servers, before the start."""
         service = self._service
         service._journal = "memory:"
         replacements = {"consensus": None, "lock_manager": None, "event_bus": InProcessEventBus()}
+        if service.alerting in service._owned_parts:
+            service.alerting = LogAlerting()
         for name, replacement in replacements.items():
             if (part := getattr(service, name)) is not None and part in service._owned_parts:
                 service._owned_parts[service._owned_parts.index(part)] = replacement
