@@ -393,10 +393,9 @@ def _way_without_retry(letter: DeadLetter, record: CoordinationRecord | None) ->
     """Explain how to finish a coordination whose parked step can never succeed."""
     if record is None or record._run is not None or is_projection(letter):
         return ""
-    resolve = command("resolve", record.coordination_id, "commit", reason="why")
     return (
-        f"; if the step cannot succeed, complete it manually and run `{resolve}`, or make sure "
-        "that it has no effect and run that command with 'abort' instead of 'commit'"
+        "; if the step cannot succeed, complete or undo it manually, and record that with the "
+        "command 'resolve'"
     )
 
 

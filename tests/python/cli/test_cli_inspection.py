@@ -75,7 +75,7 @@ def test_stuck_says_of_each_why_and_the_next_step(journal: str, told: Any) -> No
     }
     assert "the bank is closed" in kinds["parked"]["why"]
     assert "unanimity redrive parked:0" in kinds["parked"]["next_step"]
-    assert "unanimity resolve parked commit" in kinds["parked"]["next_step"]
+    assert "the command 'resolve'" in kinds["parked"]["next_step"]
     assert "disk on fire" in kinds["contrary"]["why"]
     assert "unanimity resolve contrary" in kinds["contrary"]["next_step"]
     assert "is dead" in kinds["orphan"]["why"]
