@@ -3,8 +3,8 @@
 //! The server does not report these columns, but we need them for two reasons: a `timestamp` column
 //! interprets strings in the session's time zone, and only a JSON column can hold a list. We
 //! therefore query the columns of the tables that the statement mentions, and infer the target from
-//! the statement text. It is the column at the same position in a list, or otherwise the one
-//! mentioned most recently. Nothing is cached, so tables may be altered.
+//! the statement text. It is the column at the same position in a list, or otherwise the
+//! nearest one in its expression. Nothing is cached, so tables may be altered.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,6 +20,9 @@ use super::values::BINARY;
 /// The error codes for a name that is not a readable table. It may be a column, as in `EXTRACT(DAY
 /// FROM at)`, or be defined by the statement, as in a WITH clause.
 const NOT_READABLE: [u16; 7] = [1044, 1049, 1102, 1103, 1142, 1143, 1146];
+/// The units of time, which may also be the names of columns.
+const UNITS: [&str; 9] =
+    ["day", "hour", "microsecond", "minute", "month", "quarter", "second", "week", "year"];
 /// The words and symbols after which an operand begins.
 const BEFORE_OPERAND: [&str; 11] =
     [".", "(", ",", "and", "having", "not", "on", "or", "set", "when", "where"];
@@ -236,6 +239,9 @@ struct Reader<'c> {
     targets: Vec<Target>,
     /// Placeholders that are compared with the next column to be mentioned.
     ahead: Vec<usize>,
+    /// Whether a BETWEEN still lacks its AND, and an INTERVAL its unit.
+    is_in_between: bool,
+    is_in_interval: bool,
     /// The names that the statement gives to columns and expressions.
     aliases: HashMap<String, Target>,
     /// The columns that an INSERT writes, and the targets of all columns that are used.
@@ -260,6 +266,8 @@ impl<'c> Reader<'c> {
             cases: Vec::new(),
             targets: Vec::new(),
             ahead: Vec::new(),
+            is_in_between: false,
+            is_in_interval: false,
             aliases: HashMap::new(),
             inserted: Vec::new(),
             used: Vec::new(),
@@ -275,11 +283,15 @@ impl<'c> Reader<'c> {
             };
             if is_placeholder && is_comparison(token) {
                 reader.ahead.push(reader.targets.len() - 1);
+            } else if is_placeholder && word == "is" {
+                // Any value will do for `? IS NULL`.
+                reader.targets.last_mut().into_iter().for_each(|it| *it = Target::Other);
+                reader.ahead.clear();
             }
             is_placeholder = token == Token::Symbol('?');
             match token {
                 Token::Word(_) => {
-                    reader.word(&word);
+                    reader.word(&previous, &word);
                     reader.other_name(&previous, &word, Words(words.0).token());
                 }
                 Token::Symbol('(') => reader.open(&before),
@@ -328,13 +340,37 @@ impl<'c> Reader<'c> {
         }
     }
 
-    fn word(&mut self, word: &str) {
+    /// Begins an expression that has nothing to do with the columns before it.
+    fn separate(&mut self) {
+        self.last = None;
+        self.ahead.clear();
+    }
+
+    fn is_unit(&self, previous: &str, word: &str) -> bool {
+        let function = self.frames.last().map_or("", |it| it.function.as_str());
+        let takes_unit = matches!(function, "extract" | "timestampadd" | "timestampdiff");
+        UNITS.contains(&word) && (self.is_in_interval || takes_unit && previous == "(")
+    }
+
+    fn word(&mut self, previous: &str, word: &str) {
         let is_outside = self.frames.len() == 1;
+        let is_operand = BEFORE_OPERAND.contains(&previous)
+            || matches!(previous, "<" | ">" | "=" | "else" | "then");
         match word {
+            _ if self.is_unit(previous, word) => self.is_in_interval = false,
+            "interval" => self.is_in_interval = true,
+            "between" => self.is_in_between = true,
+            "and" if self.is_in_between => self.is_in_between = false,
+            "as" => self.ahead.clear(),
             "case" => self.cases.push(self.last),
             "then" | "else" => self.last = self.cases.last().copied().unwrap_or(self.last),
-            "end" if !self.cases.is_empty() => self.last = self.cases.pop().flatten(),
-            "and" | "or" => self.row.clear(),
+            "end" if !self.cases.is_empty() && !is_operand => {
+                self.last = self.cases.pop().flatten()
+            }
+            "and" | "or" | "having" => {
+                self.row.clear();
+                self.separate();
+            }
             "duplicate" => self.is_upsert = true,
             "values" | "value" | "select" if self.is_insert && is_outside && !self.is_upsert => {
                 if self.inserted.is_empty() {
@@ -350,16 +386,22 @@ impl<'c> Reader<'c> {
                     self.frames[0].item = 0;
                 }
             }
-            "from" | "where" | "on" if is_outside => {
+            "from" | "where" | "on" | "by" if is_outside => {
                 self.frames[0].row.clear();
-                self.is_distant = true;
+                self.separate();
             }
             _ => {
                 let Some(target) = self.target_of(word) else { return };
+                let is_clock =
+                    !self.columns.by_name.contains_key(word) && !self.aliases.contains_key(word);
+                let has_time = matches!(self.last, Some(Target::Timestamp | Target::Datetime));
+                if is_clock && has_time && word != "system_time" {
+                    return;
+                }
                 (self.last, self.is_distant) = (Some(target), false);
                 self.used.push(target);
                 self.row.clear();
-                for index in self.ahead.drain(..) {
+                for index in self.ahead.extract_if(.., |_| target != Target::Number) {
                     self.doubtful.retain(|it| *it != index);
                     self.targets[index] = target;
                 }
@@ -392,6 +434,8 @@ impl<'c> Reader<'c> {
             (self.last, self.is_distant) = (frame.row.get(frame.item).copied(), false);
         } else if frame.function == "if" {
             self.last = frame.before;
+        } else if self.frames.len() == 1 {
+            self.separate();
         }
     }
 
@@ -402,6 +446,7 @@ impl<'c> Reader<'c> {
         let Some(frame) = self.frames.pop() else { return };
         self.is_distant = true;
         if frame.function.is_empty() {
+            self.ahead.clear();
             let is_named = frame.row.is_empty() && frame.named.len() == frame.item + 1;
             self.row = if is_named { frame.named } else { frame.row };
         }
@@ -416,8 +461,11 @@ impl<'c> Reader<'c> {
         } else {
             if self.is_distant && self.last == Some(Target::Other) {
                 self.doubtful.push(self.targets.len());
+            } else if self.last.is_none() {
+                self.ahead.push(self.targets.len());
             }
-            self.last.unwrap_or(if self.is_insert { Target::Unclear } else { Target::Number })
+            let is_unknown = self.is_insert && self.inserted.is_empty();
+            self.last.unwrap_or(if is_unknown { Target::Unclear } else { Target::Number })
         };
         self.targets.push(target);
     }
@@ -473,6 +521,8 @@ mod tests {
             ("SELECT id FROM (SELECT ts AS a, d b, id FROM t) x WHERE a = ? AND x.b = ?", "t-"),
             ("SELECT MAX(ts) latest FROM t GROUP BY id HAVING latest > ?", "t"),
             ("UPDATE t SET hidden = ?, d = ? WHERE 1 = 1 AND ts NOT IN (?)", "?-t"),
+            ("DELETE FROM t WHERE j = 1 AND DATE_SUB(?, INTERVAL id HOUR) > ts OR ? IS NULL", "t-"),
+            ("SELECT d, TIMESTAMPDIFF(HOUR, ?, ts) FROM t WHERE d BETWEEN NOW() AND ?", "t-"),
             ("SELECT id FROM t FOR SYSTEM_TIME AS OF TIMESTAMP ?", "t"),
         ] {
             assert_eq!(targets(statement), expected, "{statement}");

@@ -53,8 +53,8 @@ impl Conversion {
                 (Some(_), Some(Target::Unclear)) => {
                     return Err(StatementError::Refused(format!(
                         "has a timezone-aware datetime as parameter {}, but the statement does \
-                         not show whether the value is for a timestamp column; list the \
-                         columns explicitly, or pass a naive datetime",
+                         not show whether the value is for a timestamp column; put it \
+                         next to its column, or pass a naive datetime",
                         index + 1
                     )));
                 }
